@@ -1,21 +1,24 @@
-"""``dataclass``, as the standard library has it, in a sixth of the time.
+"""``dataclass``, as the standard library has it, in a tenth of the time.
 
-The standard library writes the source of seven methods for each class and compiles it. For the 500 classes that a node imports, that was a
+The standard library writes the source of seven methods for each class and compiles it. For the 500 classes that a node imports, that would be a
 third of its start. Two classes with as many fields have the same methods, apart from the names in them: here each is compiled once for a
-number of fields, and every class gets a copy of its code with its own names. Fields, slots and their checks stay the standard library's.
+number of fields, and every class gets a copy of its code with its own names; of ``__eq__`` and ``__hash__`` when they are first used.
 
-That is done for what nearly all classes here are: ``frozen=True, slots=True``, fields without ``field(...)``, no dataclass above them and no
-such methods of their own. Others go to the standard library as they are. What comes out is the same: ``dataclasses.fields``, ``replace``,
-``pickle`` and ``match`` work, and a plugin's classes need none of this.
+That is done for what nearly all classes here are: ``frozen=True, slots=True``, fields without ``field(...)``, and no such methods of their own.
+Others go to the standard library as they are. What comes out is the same: ``dataclasses.fields``, ``replace``, ``pickle`` and ``match`` work,
+and a plugin's classes need none of this.
 """
 
 from __future__ import annotations
 
 import dataclasses
+from dataclasses import MISSING
 from functools import cache
 from reprlib import recursive_repr
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, dataclass_transform
+
+T = TypeVar("T")
 
 if TYPE_CHECKING:
     from dataclasses import dataclass as dataclass
@@ -23,6 +26,14 @@ else:
 
     def dataclass(cls=None, /, **options):
         return _record if cls is None and options == _USUAL else dataclasses.dataclass(cls, **options)
+
+
+@dataclass_transform(frozen_default=True)
+def transient(cls: type[T]) -> type[T]:
+    """A dataclass with slots that only the type checker keeps from being changed. One that refuses it by itself takes three times as long to
+    make. For what every call makes and drops again; never for rows, or what users and plugins are given.
+    """
+    return _record(cls, refuses_changes=False)
 
 
 _USUAL = {"frozen": True, "slots": True}
@@ -35,55 +46,86 @@ _MADE_HERE = {
     "__delattr__",
     "__getstate__",
     "__setstate__",
+    "__slots__",
+    "__match_args__",
 }
 _GLOBALS = {"__builtins__": __builtins__, "assign": object.__setattr__}
 
 
-def _record(cls: type) -> type:
-    if not _is_usual(cls):
+def _record(cls: type[T], refuses_changes: bool = True) -> type[T]:
+    own = _own_fields(cls)
+    if own is None:
         return dataclasses.dataclass(frozen=True, slots=True)(cls)
-    if not cls.__doc__:
-        cls.__doc__ = (
-            f"{cls.__name__}({', '.join(cls.__annotations__)})"  # the standard library would look at the signature
-        )
-    # Its type is not told that ``cls`` becomes another class, as ``slots`` demands.
-    made: Any = dataclasses.dataclass(slots=True, init=False, repr=False, eq=False)(cls)
-    fields = dataclasses.fields(made)
-    defaults = [field.default for field in fields if field.default is not dataclasses.MISSING]
-    if any(field.default is dataclasses.MISSING for field in fields[len(fields) - len(defaults) :]):
+    fields = {**getattr(cls, "__dataclass_fields__", {}), **own}
+    names = tuple(fields)
+    defaults = tuple([field.default for field in fields.values() if field.default is not MISSING])
+    if defaults and any(fields[name].default is MISSING for name in names[-len(defaults) :]):
         raise TypeError(f"{cls.__qualname__}: a field without a default follows one that has it")
-    names = tuple(field.name for field in fields)
-    init = _method("__init__", "__post_init__" if hasattr(cls, "__post_init__") else "", names, cls)
-    init.__defaults__ = tuple(defaults) or None
-    init.__annotations__ = {**{field.name: field.type for field in fields}, "return": None}
-    made.__init__ = init
-    made.__eq__ = _method("__eq__", "", names, cls)
-    made.__hash__ = _method("__hash__", "", names, cls)
-    made.__repr__, made.__setattr__, made.__delattr__ = _repr, _refuse_to_set, _refuse_to_delete
-    made.__getstate__, made.__setstate__ = _get_state, _set_state
-    made.__dataclass_params__ = _PARAMETERS  # a dataclass below it asks whether this one is frozen
-    return made  # type: ignore[no-any-return]
-
-
-def _is_usual(cls: type) -> bool:
-    own = vars(cls)
-    hints = own.get("__annotations__", {})
-    return (
-        own.keys().isdisjoint(_MADE_HERE)
-        and "self" not in hints
-        and not any(isinstance(value, dataclasses.Field) for value in own.values())
-        and not any(type(hint) is not str or "InitVar" in hint or "KW_ONLY" in hint for hint in hints.values())
-        and not any("__dataclass_fields__" in vars(base) for base in cls.__mro__[1:])
+    init = _method("__init__", names, cls, refuses_changes, hasattr(cls, "__post_init__"))
+    init.__defaults__ = defaults or None
+    init.__annotations__ = {**{name: field.type for name, field in fields.items()}, "return": None}
+    # Slots are given to a class when it is made, so it is made again.
+    body = {**vars(cls), **_ALIKE, **(_REFUSALS if refuses_changes else {})}
+    for name in (*own, "__dict__", "__weakref__"):
+        body.pop(name, None)
+    body.update(
+        __qualname__=cls.__qualname__,
+        __doc__=cls.__doc__ or f"{cls.__name__}({', '.join(names)})",
+        __slots__=tuple(own),
+        __match_args__=names,
+        __dataclass_fields__=fields,
+        __init__=init,
+        __eq__=_AtFirstUse(),
+        __hash__=_AtFirstUse(),
     )
+    return type(cls.__name__, cls.__bases__, body)
 
 
-def _method(name: str, last_call: str, names: tuple[str, ...], cls: type) -> Any:
+def _own_fields(cls: type) -> dict[str, dataclasses.Field[Any]] | None:
+    """None: there is something about this class that is left to the standard library."""
+    body = vars(cls)
+    above = [base.__dataclass_params__ for base in cls.__bases__ if hasattr(base, "__dataclass_params__")]
+    if type(cls) is not type or not _MADE_HERE.isdisjoint(body) or above not in ([], [_ALIKE["__dataclass_params__"]]):
+        return None
+    fields = {}
+    for name, hint in body.get("__annotations__", {}).items():
+        if type(hint) is not str:
+            return None
+        if hint.startswith("ClassVar["):
+            continue
+        default = getattr(cls, name, MISSING)
+        kind = type(default)
+        if name == "self" or name in getattr(cls, "__dataclass_fields__", ()) or "Var" in hint or "KW_ONLY" in hint:
+            return None
+        if kind is dataclasses.Field or kind.__hash__ is None or hasattr(kind, "__get__"):
+            return None
+        field: Any = dataclasses.field(default=default, kw_only=False)
+        field.name, field.type, field._field_type = name, hint, _ORDINARY
+        fields[name] = field
+    return fields
+
+
+class _AtFirstUse:
+    """Stands for a method, and puts that in its place. Most classes are never compared."""
+
+    __slots__ = ("_name", "_owner")
+
+    def __set_name__(self, owner: Any, name: str) -> None:
+        self._owner, self._name = owner, name
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        made = _method(self._name, self._owner.__match_args__, self._owner)
+        setattr(self._owner, self._name, made)
+        return made.__get__(instance, owner)
+
+
+def _method(name: str, names: tuple[str, ...], cls: type, refuses_changes: bool = True, checks: bool = False) -> Any:
     own = {f"a{place}": field for place, field in enumerate(names)}
-    code = _template(name, last_call, len(names))
+    code = _template(name, len(names), refuses_changes, checks)
     code = code.replace(
-        co_names=tuple([own.get(one, one) for one in code.co_names]),
-        co_varnames=tuple([own.get(one, one) for one in code.co_varnames]),
-        co_consts=tuple([own.get(one, one) if type(one) is str else one for one in code.co_consts]),
+        co_names=tuple(map(own.get, code.co_names, code.co_names)),
+        co_varnames=tuple(map(own.get, code.co_varnames, code.co_varnames)),
+        co_consts=tuple(map(own.get, code.co_consts, code.co_consts)),
         co_qualname=f"{cls.__qualname__}.{name}",
     )
     made = FunctionType(code, _GLOBALS, name)
@@ -92,15 +134,16 @@ def _method(name: str, last_call: str, names: tuple[str, ...], cls: type) -> Any
 
 
 @cache
-def _template(name: str, last_call: str, count: int) -> CodeType:
+def _template(name: str, count: int, refuses_changes: bool, checks: bool) -> CodeType:
     """The method of a class whose fields are ``a0``, ``a1``..."""
     names = [f"a{place}" for place in range(count)]
     mine, others = ("(" + "".join(f"{one}.{field}, " for field in names) + ")" for one in ("self", "other"))
+    assignment = "    assign(self, {0!r}, {0})" if refuses_changes else "    self.{0} = {0}"
     lines = {
         "__init__": [
             f"def __init__({', '.join(['self', *names])}):",
-            *(f"    assign(self, {field!r}, {field})" for field in names),
-            f"    self.{last_call}()" if last_call else "    return None",
+            *map(assignment.format, names),
+            "    self.__post_init__()" if checks else "    return None",
         ],
         "__eq__": [
             "def __eq__(self, other):",
@@ -147,7 +190,16 @@ def _set_state(self: Any, state: list[Any]) -> None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Standard:
-    """Has what the standard library notes of such a class."""
+    """Has what the standard library notes of such a class, and of a field."""
+
+    field: int
 
 
-_PARAMETERS = _Standard.__dataclass_params__  # type: ignore[attr-defined]
+_ORDINARY = dataclasses.fields(_Standard)[0]._field_type  # type: ignore[attr-defined]
+_ALIKE = {
+    **{name: value for name, value in vars(_Standard).items() if name in ("__dataclass_params__", "__replace__")},
+    "__repr__": _repr,
+    "__getstate__": _get_state,
+    "__setstate__": _set_state,
+}
+_REFUSALS = {"__setattr__": _refuse_to_set, "__delattr__": _refuse_to_delete}

@@ -16,6 +16,12 @@ from tauraft import records
 T = TypeVar("T")
 
 
+@records.dataclass(frozen=True, slots=True)
+class Row:
+    name: str
+    count: int = 0
+
+
 def made_by(dataclass):
     class Empty:
         pass
@@ -58,6 +64,12 @@ def made_by(dataclass):
     class WithSelf:
         self: int
 
+    class Below(dataclass(frozen=True, slots=True)(type("Above", (), {"__annotations__": {"name": "str"}}))):
+        count: int = 0
+
+    class Again(Row):
+        count: int = 5
+
     return [dataclass(frozen=True, slots=True)(one) for one in list(locals().values())[1:] if isinstance(one, type)]
 
 
@@ -69,6 +81,8 @@ ARGUMENTS = {
     "WithFactory": [(), ([1],)],
     "WithInitVar": [(1,)],
     "WithSelf": [(1,)],
+    "Below": [("a",), ("a", 1), ("b", 1)],
+    "Again": [("a",), ("a", 1)],
 }
 PAIRS = [
     pytest.param(ours, theirs, id=ours.__name__)
@@ -116,12 +130,6 @@ def test_a_field_without_a_default_cannot_follow_one_that_has_it():
         class Wrong:
             first: int = 0
             second: int
-
-
-@records.dataclass(frozen=True, slots=True)
-class Row:
-    name: str
-    count: int = 0
 
 
 @dataclasses.dataclass(frozen=True)
