@@ -12,7 +12,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 
-from tauraft.records import dataclass
+from tauraft.records import dataclass, transient
 
 Index: TypeAlias = int
 Term: TypeAlias = int
@@ -76,7 +76,7 @@ class SnapshotMeta:
     id: bytes = b""
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Message:
     sender: Member
     to: Member
@@ -84,7 +84,7 @@ class Message:
     cluster_id: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class VoteRequest(Message):
     """Thesis 3.4. With ``is_pre_vote`` (9.6), ``term`` is the one in which the sender would campaign."""
 
@@ -94,7 +94,7 @@ class VoteRequest(Message):
     is_transfer: bool = False  # sent because of TimeoutNow: voters skip the leader-is-alive check
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class VoteReply(Message):
     """A refusal carries the voter's commit index, so that a candidate learns of a committed membership change."""
 
@@ -104,7 +104,7 @@ class VoteReply(Message):
     commit_term: Term = 0
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Append(Message):
     prev_index: Index
     prev_term: Term
@@ -113,7 +113,7 @@ class Append(Message):
     sequence: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class AppendReply(Message):
     """If ``ok``, the logs agree up to ``match``. If not, ``match`` is the refused ``prev_index``, and the logs can agree only
     up to ``hint_index``, which has the term ``hint_term``: so the leader skips a whole diverging term at once.
@@ -126,7 +126,7 @@ class AppendReply(Message):
     sequence: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Heartbeat(Message):
     """``payload`` is for the node (clocks, digests); the core does not read it. The same is true of the reply."""
 
@@ -135,13 +135,13 @@ class Heartbeat(Message):
     payload: bytes = b""
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class HeartbeatReply(Message):
     read_context: int = 0
     payload: bytes = b""
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class InstallSnapshot(Message):
     """Offers a snapshot. It never has ``data`` here: the node transfers the files itself, in chunks."""
 
@@ -151,19 +151,19 @@ class InstallSnapshot(Message):
     done: bool = True
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class TimeoutNow(Message):
     """Campaign at once: leadership is handed to you (thesis 3.10)."""
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class ReadIndexRequest(Message):
     """A follower asks for an index it may read at. ``context`` is its own number for the read."""
 
     context: int
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class ReadIndexReply(Message):
     """``payload`` is for the node, as in a heartbeat: the driver adds it when it sends the reply."""
 
@@ -172,7 +172,7 @@ class ReadIndexReply(Message):
     payload: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class ReadState:
     """A read that may be answered once the replica has applied ``index``."""
 
@@ -196,7 +196,7 @@ class RoleChange:
     leader: Member | None
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Ready:
     """All that the driver has to do now, and in which order.
 

@@ -37,6 +37,7 @@ class Progress:
         "is_distrusted",
         "is_paused",
         "is_recently_active",
+        "is_spare",
         "is_window_full",
         "match",
         "member",
@@ -56,6 +57,9 @@ class Progress:
         self.next_index = next_index
         self.is_paused = False
         self.is_recently_active = True
+        self.is_spare = (
+            False  # the last majority came about without it: what is new may be withheld from it for a while
+        )
         self.must_send = False  # send it an Append even if there are no entries for it
         self.pending_snapshot: Index = 0
         self.offered: SnapshotMeta | None = None  # in SNAPSHOT: the one it was offered
@@ -97,7 +101,7 @@ class Progress:
     def _reset(self, state: ProgressState, next_index: Index) -> None:
         self.state = state
         self.next_index = next_index
-        self.is_paused = False
+        self.is_paused = self.is_spare = False
         self.pending_snapshot = 0
         self.offered = None
         self.sent_commit = min(self.sent_commit, next_index - 1)

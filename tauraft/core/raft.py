@@ -186,7 +186,7 @@ class Raft:
         self.reply_payload = b""  # for the reply to the message being handled
         self.may_vote = True
         self.may_lead = True  # False: it cannot apply the entries; it still votes and persists
-        self.told_at_once: frozenset[str] | None = None  # see ``tell_commits_at_once``
+        self.prompt_peers: frozenset[str] | None = None  # see ``withhold_from_all_but``
         self._random = random
         self._election_timeout = 0
         # A lease holds only if voters refuse others for a while after they heard the leader. A restarted voter does not
@@ -421,22 +421,21 @@ class Raft:
         if isinstance(self._state, Leader):
             self._state.report_snapshot(member, ok)
 
-    def tell_commits_at_once(self, peer_ids: frozenset[str] | None) -> None:
-        """Set which peers get a message of their own when the commit index advances: those where callers wait for it.
+    def withhold_from_all_but(self, peer_ids: frozenset[str]) -> None:
+        """From now on a leader tells everything at once only to these peers: those where callers wait for it.
 
-        The others hear of it with their next entries, a heartbeat, or ``tell_commit``. None: all peers.
+        The others hear of a commit with their next entries, and get entries and rounds of reads at once only while a majority needs them. The
+        rest follows with a heartbeat, or with ``send_withheld``, which the driver calls soon after ``withholds`` has become true.
         """
-        self.told_at_once = peer_ids
+        self.prompt_peers = peer_ids
 
-    @property
-    def has_untold_commit(self) -> bool:
-        """True for a leader if a member has not been told the commit index."""
-        return isinstance(self._state, Leader) and self._state.has_untold_commit
+    def withholds(self, *, with_commit: bool) -> bool:
+        """Is there something for ``send_withheld``? ``with_commit``: a commit index alone counts, too."""
+        return isinstance(self._state, Leader) and self._state.withholds(with_commit)
 
-    def tell_commit(self) -> None:
-        """Tell the commit index to all members that do not know it."""
+    def send_withheld(self) -> None:
         if isinstance(self._state, Leader):
-            self._state.tell_commit()
+            self._state.send_withheld()
 
     def acknowledged(self) -> Mapping[Member, Index]:
         """For a leader: up to which index each other member has acknowledged this log, in this term."""

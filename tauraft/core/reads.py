@@ -17,12 +17,12 @@ from __future__ import annotations
 from collections import defaultdict, deque
 
 from tauraft.core.messages import Index, Member
-from tauraft.records import dataclass
+from tauraft.records import transient
 
 _MAX_WAITING = 65_536
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class AskedRead:
     """``asker``: the follower that asked, None for this replica. ``context``: its number for the read."""
 
@@ -78,5 +78,6 @@ class PendingReads:
         answered: list[tuple[AskedRead, Index]] = []
         while self._rounds and self._rounds[0][0] <= number:
             _, index, reads = self._rounds.popleft()
-            answered.extend((read, index) for read in reads)
+            for read in reads:
+                answered.append((read, index))
         return answered

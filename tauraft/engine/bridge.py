@@ -47,6 +47,7 @@ class Mailbox(Protocol):
     """Where completions for one caller's loop are gathered."""
 
     is_dirty: bool
+    has_woken_one: bool  # task, and no others with it; and nothing was posted since
     promised_to: object | None  # the engine that this loop will wake at the end of its turn
     waiters: deque[Waiter]
 
@@ -90,11 +91,11 @@ class Waiter:
 
 
 class AsyncioMailbox:
-    __slots__ = ("_is_called", "is_dirty", "loop", "promised_to", "waiters")
+    __slots__ = ("_is_called", "has_woken_one", "is_dirty", "loop", "promised_to", "waiters")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self.is_dirty = False
+        self.is_dirty = self.has_woken_one = False
         self.promised_to: object | None = None
         self.waiters: deque[Waiter] = deque()
         self._is_called = False
@@ -115,6 +116,7 @@ class AsyncioMailbox:
     def _drain(self) -> None:
         self._is_called = False
         waiters = self.waiters
+        self.has_woken_one = len(waiters) == 1
         for _ in range(len(waiters)):
             future = waiters.popleft().handle
             if not future.done():
@@ -155,11 +157,11 @@ class AsyncioMailbox:
 
 
 class TrioMailbox:
-    __slots__ = ("_is_called", "is_dirty", "promised_to", "token", "waiters")
+    __slots__ = ("_is_called", "has_woken_one", "is_dirty", "promised_to", "token", "waiters")
 
     def __init__(self, token: Any) -> None:
         self.token = token
-        self.is_dirty = False
+        self.is_dirty = self.has_woken_one = False
         self.promised_to: object | None = None
         self.waiters: deque[Waiter] = deque()
         self._is_called = False

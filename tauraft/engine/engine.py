@@ -73,14 +73,10 @@ _CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 class SystemClock:
     """The machine's clocks (``replica.clock.Clock``)."""
 
-    # Without a call of ours: it is asked some fifty times for each write.
+    # Without a call of ours: they are asked some fifty times for each write.
     monotonic_ns = staticmethod(time.monotonic_ns)
-
-    def boottime_ns(self) -> int:
-        return boottime_ns()
-
-    def wall_ns(self) -> int:
-        return time.time_ns()
+    boottime_ns = staticmethod(partial(time.clock_gettime_ns, _CLOCK))
+    wall_ns = staticmethod(time.time_ns)
 
 
 class Engine:
@@ -173,12 +169,18 @@ class Engine:
         self._inbox.append((call, argument))
 
     def post_from_loop(self, call: Call, argument: Any, mailbox: Mailbox, /) -> None:
-        """As ``post``, from a callback of a caller's loop: the engine is woken at the end of that loop's turn.
+        """As ``post``, from a callback of a caller's loop: the engine is woken at the end of that loop's turn, for all its tasks together; at
+        once after an answer that woke one task alone.
 
         Only posts of that loop rely on this, because the loop may be stopped before the end of its turn.
         """
         self._inbox.append((call, argument))
-        if not self._is_woken and mailbox.promised_to is not self:
+        is_alone, mailbox.has_woken_one = mailbox.has_woken_one, False
+        if self._is_woken or mailbox.promised_to is self:
+            return
+        if is_alone:
+            self._wake_once()
+        else:
             mailbox.promised_to = self
             mailbox.soon(partial(self._wake_after_turn, mailbox))
 

@@ -18,6 +18,9 @@ from __future__ import annotations
 import select
 import threading  # noqa: TID251 - whose loop runs here
 from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from time import monotonic  # noqa: TID251 - only a loop with the machine's clock has a lane
 from typing import Any, Final
 
 import trio
@@ -64,6 +67,9 @@ class Lane(trio.abc.Instrument):
         self._closed: dict[int, trio.Event] = {}  # for those who wait in ``watch``
         self._soon: list[Callable[[], object]] = []
         self._has_passed = False
+        self._timers: list[tuple[float, int, Callable[[], object]]] = []  # a heap
+        self._numbers = count()
+        self._trio_ahead_s = trio.current_time() - monotonic()
 
     def end(self) -> None:
         _here.lane = None
@@ -73,6 +79,10 @@ class Lane(trio.abc.Instrument):
     def soon(self, call: Callable[[], object]) -> None:
         """When all tasks that are ready now have run."""
         self._soon.append(call)
+
+    def after(self, seconds: float, call: Callable[[], object]) -> None:
+        """It cannot be taken back, so this is for short times."""
+        heappush(self._timers, (monotonic() + seconds, next(self._numbers), call))
 
     def add(self, descriptor: int, call: Callable[[], object]) -> None:
         """``call`` runs whenever ``descriptor`` is readable."""
@@ -111,25 +121,34 @@ class Lane(trio.abc.Instrument):
                 ended.set()
 
     def before_io_wait(self, timeout: float) -> None:
-        may_wait = timeout > 0
+        may_wait, timers = timeout > 0, self._timers
         while True:
             if self._soon:
                 if self._ready and not self._has_passed:
                     self._has_passed = True  # tasks that are ready run first, once
                 else:
                     self._run_soon()
+            now = monotonic()
+            timeout = self._next_deadline() - self._trio_ahead_s - now if may_wait and not self._ready else 0.0
+            if may_wait and timeout <= 0:
+                self._wake_trio()
+                return
+            if self._soon:
+                timeout = 0.0
+            elif timers:
+                timeout = max(0.0, min(timeout, timers[0][0] - now))
+            elif timeout > LONGEST_WAIT_S:
+                timeout = LONGEST_WAIT_S
             has_trio = False
-            for descriptor, _ in self._epoll.poll(0 if self._soon or self._ready else timeout, EVENTS_AT_ONCE):
+            for descriptor, _ in self._epoll.poll(timeout, EVENTS_AT_ONCE):
                 if descriptor == self._trio:
                     has_trio = True
                 elif call := self._calls.get(descriptor):  # else one of the calls before has closed it
                     self._run(call)
+            if timers and timers[0][0] <= now:
+                self._run(heappop(timers)[2])
             if has_trio or not may_wait:
                 return  # trio's own look ends at once, too
-            timeout = min(self._next_deadline() - trio.current_time(), LONGEST_WAIT_S)
-            if self._ready or timeout <= 0:
-                self._wake_trio()
-                return
 
     def _run_soon(self) -> None:
         calls, self._soon, self._has_passed = self._soon, [], False

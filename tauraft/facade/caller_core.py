@@ -333,7 +333,7 @@ class CallerCore(OfThisProcess):
         reply.session = session = self._session
         assert session is not None
         try:
-            if any(tenure.binds(self) for tenure in reply.blocks):
+            if reply.blocks and any(tenure.binds(self) for tenure in reply.blocks):
                 raise errors.LockLost("this block's hold was lost with its session; nothing was sent: end the block")
             reply.held = reply.ask(session, reply)
         except errors.TauraftError as error:
@@ -480,7 +480,7 @@ class CallerCore(OfThisProcess):
         life = self.life if self.life.session is None else Life(self._engine.completions, self.now_ns())
         life.session = Session(
             ttl_ns=int(self.session_ttl * 1e9),
-            clock=self.now_ns,
+            clock=self._engine.clock.boottime_ns,
             random_bytes=self._engine.entropy,
             on_open=self._has_opened,
             on_lost=self._session_was_lost,

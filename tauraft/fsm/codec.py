@@ -26,6 +26,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
+from operator import call
 from typing import Any, Final, Literal, TypeVar
 
 import msgpack
@@ -72,19 +73,33 @@ class ValueCodec:
 
     def encode(self, value: Any) -> bytes:
         """Raises ``TypeError`` if the value is not of the type."""
-        packed: bytes = msgpack.packb(self.pack(value))
-        return packed
+        return pack_bytes(self.pack(value))
 
     def encode_accepted(self, value: Any) -> bytes:
         """The same bytes, for a value that was accepted before."""
         if not self.is_plain:
             value = self.pack(value) if self.pack_accepted is None else self.pack_accepted(value)
-        packed: bytes = msgpack.packb(value)
-        return packed
+        return pack_bytes(value)
 
     def decode(self, data: bytes) -> Any:
         """Raises ``CodecError``."""
         return self.unpack(unpack_bytes(data))
+
+
+_packers: Final[list[Callable[[Any], bytes]]] = []  # that no thread uses now
+_PACKER_BYTES: Final = 256 << 10  # one that has packed more keeps as much memory
+
+
+def pack_bytes(value: Any) -> bytes:
+    """As ``msgpack.packb``, which spends most of its time on a new packer."""
+    try:
+        pack = _packers.pop()
+    except IndexError:
+        pack = msgpack.Packer().pack
+    data = pack(value)
+    if len(data) <= _PACKER_BYTES:
+        _packers.append(pack)
+    return data
 
 
 def unpack_bytes(data: bytes) -> Any:
@@ -92,7 +107,7 @@ def unpack_bytes(data: bytes) -> Any:
     if len(data) > MAX_ENCODED_BYTES:
         raise CodecError(f"a value of {len(data)} bytes: the limit is {MAX_ENCODED_BYTES}")
     try:
-        return msgpack.unpackb(data, strict_map_key=True, max_ext_len=0)
+        return msgpack.unpackb(data, max_ext_len=0)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise CodecError(f"not msgpack: {error}") from error
 
@@ -409,11 +424,12 @@ def _tuple(hint: Any, arguments: tuple[Any, ...]) -> ValueCodec:
     def pack(value: Any) -> Any:
         if type(value) is not tuple or len(value) != size:
             raise _wrong(f"a tuple of {size}", value)
-        return [packer(item) for packer, item in zip(packers, value, strict=True)]
+        return list(map(call, packers, value))
 
     def unpack(value: Any) -> Any:
         if type(value) is not list or len(value) != size:
             raise CodecError(f"expected {size} values")
+        # Not by ``map``, which would take a ``StopIteration`` of a plugin's ``__post_init__`` for the end.
         return tuple([unpacker(item) for unpacker, item in zip(unpackers, value, strict=True)])
 
     return _joined(ValueCodec(hint, pack, unpack), codecs)
@@ -426,7 +442,7 @@ def _sequence(hint: Any, argument: Any, result: type) -> ValueCodec:
     def pack(value: Any) -> Any:
         if not isinstance(value, (tuple, list)):
             raise _wrong("a sequence", value)
-        return [packer(item) for item in value]
+        return list(map(packer, value))
 
     def unpack(value: Any) -> Any:
         if type(value) is not list:
@@ -579,6 +595,14 @@ def _maker(field: dataclasses.Field[Any], codec: ValueCodec) -> Callable[[], Any
     return lambda: default
 
 
+def _default_source(place: int, field: dataclasses.Field[Any], codec: ValueCodec, scope: Scope) -> str:
+    """Source for the value of a field that was left out."""
+    make = _maker(field, codec)
+    is_always_the_same = field.default is not dataclasses.MISSING and not codec.is_mutable
+    scope[f"d{place}"] = make() if is_always_the_same else make
+    return f"d{place}" if is_always_the_same else f"d{place}()"
+
+
 def _has_default(field: dataclasses.Field[Any]) -> bool:
     return field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
 
@@ -636,9 +660,8 @@ def _generate_unpack(kind: type, fields: list[tuple[dataclasses.Field[Any], Valu
             if place < required:
                 lines += [f"    v{place} = value[{place}]", unpack[4:]]
             else:
-                scope[f"d{place}"] = _maker(field, codec)
                 lines += [f"    if size > {place}:", f"        v{place} = value[{place}]", unpack]
-                lines.append(f"    else: v{place} = d{place}()")
+                lines.append(f"    else: v{place} = {_default_source(place, field, codec, scope)}")
         return [*lines, f"    return kind({', '.join(names)})"]
 
     return _generate(write)
@@ -741,7 +764,6 @@ def message_codec(kind: Any) -> ValueCodec:
     if parameters is None or not parameters.frozen:
         raise TypeError(f"{kind.__name__} must be a frozen dataclass")
     fields = field_codecs(kind)
-    makers = [_maker(field, codec) if _has_default(field) else None for field, codec in fields]
 
     def write(scope: Scope) -> list[str]:
         scope |= {"kind": kind, "CodecError": CodecError}
@@ -757,13 +779,12 @@ def message_codec(kind: Any) -> ValueCodec:
             scope[f"u{place}"] = codec.unpack
             names.append(f"{field.name}=v{place}" if is_by_name else f"v{place}")
             unpack = _unless_plain(place, codec, f"v{place} = u{place}(v{place})")
-            if makers[place] is None:
+            if not _has_default(field):
                 lines += [f"        v{place} = value[{field.name!r}]; left -= 1", unpack]
             else:
-                scope[f"d{place}"] = makers[place]
                 lines.append(f"        if {field.name!r} in value:")
                 lines += [f"            v{place} = value[{field.name!r}]; left -= 1", f"    {unpack}"]
-                lines.append(f"        else: v{place} = d{place}()")
+                lines.append(f"        else: v{place} = {_default_source(place, field, codec, scope)}")
         return [
             *lines,
             "    except KeyError as error: raise CodecError(f'{kind.__name__} lacks its field {error}') from None",

@@ -12,12 +12,10 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any, cast, get_args, get_type_hints
 
-import msgpack
-
 from tauraft import errors
 from tauraft.fsm import Message, answer_hint
 from tauraft.fsm.checks import plain
-from tauraft.fsm.codec import ValueCodec, compile_codec, message_codec
+from tauraft.fsm.codec import ValueCodec, compile_codec, message_codec, pack_bytes
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES
 
 
@@ -39,7 +37,7 @@ def encode_message(message: Message[Any]) -> bytes:
         fields = pack(message)
     except TypeError:
         fields = pack(_with_plain_fields(message))
-    payload: bytes = msgpack.packb([fsm, tag, fields])
+    payload = pack_bytes([fsm, tag, fields])
     if len(payload) > MAX_COMMAND_BYTES:
         raise errors.TooLarge(
             f"{tag} has {len(payload)} bytes, at most {MAX_COMMAND_BYTES} fit one command; nothing was sent",
@@ -83,7 +81,7 @@ def _plainly(value: Any) -> Any:
 def encode_answer(message: Message[Any], value: Any) -> bytes:
     """Raises ``TypeError`` if ``value`` is not of the type that ``message`` declares, and ``TooLarge``."""
     kind: Any = type(message)
-    data = _answers(kind).encode(value)
+    data = pack_bytes(_answers(kind).pack(value))
     return data if len(data) <= MAX_ANSWER_BYTES else check_answer(data)
 
 

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from gc import is_tracked
 from hashlib import blake2b
 from itertools import islice
-from typing import Any, Final, Generic, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, overload
 from weakref import WeakSet
 
 import msgpack
@@ -41,7 +41,10 @@ D = TypeVar("D")
 
 DIGEST_BITS: Final = 128
 MODULUS = 1 << DIGEST_BITS
+_HASHER: Final = blake2b(digest_size=DIGEST_BITS // 8)  # a copy is made more quickly than a new one
 _PACKER: Final = msgpack.Packer()  # making one for each row costs twice as much
+
+_replace: Final = dict.__setitem__  # for a key that a SortedDict has: the order stays
 
 
 class Absent:
@@ -119,6 +122,15 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     def get(self, key: K, /, default: Any = None) -> Any:
         return self.rows.get(key, default)
 
+    if not TYPE_CHECKING:  # as a ``MutableMapping`` has it, which raises and catches for each key that is not there
+
+        def pop(self, key, default=ABSENT):
+            if default is not ABSENT and key not in self.rows:
+                return default
+            row = self.rows[key]
+            del self[key]
+            return row
+
     def __contains__(self, key: object) -> bool:
         return key in self.rows
 
@@ -146,8 +158,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         if is_tracked(row):
             untrack_row(row)
         self._record(key, old)
-        if old is ABSENT:
-            self.shape += 1
+        if old is not ABSENT:
+            _replace(self.rows, key, row)
+            return
+        self.shape += 1
         try:
             self.rows[key] = row
         except RecursionError:
@@ -166,8 +180,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
     def range(self, low: K | None = None, high: K | None = None, *, reverse: bool = False) -> Iterator[tuple[K, V]]:
         """(key, row) with low <= key < high, in order; None is no bound."""
-        keys = self.rows.irange(low, high, inclusive=(True, False), reverse=reverse)
         rows = self.rows
+        if not rows:
+            return iter(())
+        keys = rows.irange(low, high, (True, False), reverse)
         return ((key, rows[key]) for key in self._guarded(keys))
 
     def under(self, *first: Any) -> Iterator[tuple[K, V]]:
@@ -323,6 +339,8 @@ class TableSet:
                     self._unfolded[table.name] = table
                 if key not in stale:
                     stale[key] = old
+                elif stale[key] is new:
+                    del stale[key]  # it came and went, as waiters and timers do
                 change = (table.name, key, old, new)
                 untrack(change)
                 changes.append(change)
@@ -426,20 +444,12 @@ def load_rows(tables: Iterable[Table[Any, Any]], rows: Iterable[tuple[str, bytes
     )
 
 
-def _first_changes(journal: Sequence[Any]) -> list[Sequence[Any]]:
+def _first_changes(journal: Sequence[Any]) -> Iterable[Sequence[Any]]:
     """(table, key, the row that it had before) for each key that changed, in the order in which they changed."""
-    found = []
-    seen: dict[str, set[Any]] = {}
+    found: dict[tuple[str, Any], Sequence[Any]] = {}
     for place in range(0, len(journal), 3):
-        change = journal[place : place + 3]
-        table, key, _ = change
-        keys = seen.get(table.name)
-        if keys is None:
-            keys = seen[table.name] = set()
-        if key not in keys:
-            keys.add(key)
-            found.append(change)
-    return found
+        found.setdefault((journal[place].name, journal[place + 1]), journal[place : place + 3])
+    return found.values()
 
 
 _all_sets: Final[WeakSet[TableSet]] = WeakSet()
@@ -455,12 +465,10 @@ def _untrack_maps(phase: str, info: Mapping[str, int]) -> None:
 
 
 def row_hash(table: str, key: bytes, row: bytes) -> int:
-    hasher = blake2b(digest_size=DIGEST_BITS // 8)
-    hasher.update(b"%d:%d:" % (len(table), len(key)))
-    hasher.update(table.encode())
-    hasher.update(key)
+    hasher = _HASHER.copy()
+    hasher.update(b"%d:%d:%b%b" % (len(table), len(key), table.encode(), key))
     hasher.update(row)
-    return int.from_bytes(hasher.digest(), "big")
+    return int.from_bytes(hasher.digest())
 
 
 class _Observer(Protocol):

@@ -24,6 +24,8 @@ def never_collect(value: Any) -> None:
 def untrack_row(row: Any) -> None:
     """The row, which is tracked, with the tuples and dataclasses in it."""
     untrack(row)
-    for part in get_referents(row):
-        if is_tracked(part) and (type(part) is tuple or hasattr(type(part), "__dataclass_fields__")):
+    for part in filter(is_tracked, get_referents(row)):
+        kind = type(part)
+        # An object refers to its class, too, and to ask that for what it lacks would cost an exception.
+        if kind is tuple or (kind is not type and hasattr(kind, "__dataclass_fields__")):
             untrack_row(part)

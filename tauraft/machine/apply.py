@@ -88,8 +88,8 @@ class Machine(SessionRunner):
         super().__init__(registry)
         self.membership = Membership()
         self.applied_term = 0
-        nothing: tuple[Entry | None, Batch] = (None, Batch(0, 0, "", ()))
-        self._last_batches = nothing, nothing
+        nothing: tuple[bytes | None, Batch] = (None, Batch(0, 0, "", ()))
+        self._kept_batches = nothing, nothing
         self.generation = 0  # changes whenever a snapshot replaces the state
         # Called after each entry that changed rows.
         self.on_changes: list[Callable[[Sequence[RevisionChanges]], object]] = []
@@ -137,17 +137,17 @@ class Machine(SessionRunner):
         self.applied_index, self.applied_term = index, term
 
     def batch_of(self, entry: Entry) -> Batch:
-        """The content of ``entry``. The last two are kept: an entry is read when it is written, and again when it is applied, and in between
-        a follower usually writes the next one.
+        """The content of ``entry``."""
+        for data, batch in self._kept_batches:
+            if data is entry.data:
+                return batch
+        return decode_batch(entry.data)
+
+    def keep_batch(self, data: bytes, batch: Batch) -> None:
+        """An entry was made, or read when it was written. The last two are kept until they are applied: in between a follower usually writes
+        the next one.
         """
-        before, last = self._last_batches
-        if last[0] is entry:
-            return last[1]
-        if before[0] is entry:
-            return before[1]
-        batch = decode_batch(entry.data)
-        self._last_batches = last, (entry, batch)
-        return batch
+        self._kept_batches = (data, batch), self._kept_batches[0]
 
     def apply(
         self, entry: Entry, decoded: Sequence[Message[Any] | None] | None = None
@@ -174,9 +174,8 @@ class Machine(SessionRunner):
         self.tables.writer = SYSTEM
         if self.timers.is_any_due(self.now_ns, self.wall_ns):
             self._fire_timers()
-        for message, (session, sequence, acked_below, wait_ns, payload, *kept) in zip(
-            messages, batch.items, strict=True
-        ):
+        for place, (session, sequence, acked_below, wait_ns, payload, *kept) in enumerate(batch.items):
+            message = messages[place]
             if session:
                 self._run_of_session(session, sequence, acked_below, kept, wait_ns, payload, message)
             else:
@@ -612,6 +611,5 @@ class Machine(SessionRunner):
         meta = state.meta
         self.applied_index, self.applied_term, self.membership = meta.index, meta.term, meta.membership
         self.generation += 1
-        self._deadlines_of = -1
         self.change_log.restart(state.revision, state.now_ns)
         return before

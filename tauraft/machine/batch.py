@@ -12,12 +12,13 @@ from typing import Any
 import msgpack
 
 from tauraft.fsm import Message
-from tauraft.records import dataclass
+from tauraft.fsm.codec import pack_bytes
+from tauraft.records import transient
 
 FORMAT = 1
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Item:
     """A command that is to enter the log (docs/internals/log-and-disks.md).
 
@@ -37,7 +38,7 @@ class BatchError(Exception):
     """A committed entry that cannot be decoded: this replica must stop before it (SAFETY 13, 29)."""
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Batch:
     """The content of an entry. ``items`` are (session, sequence, acked_below, wait_ns, payload, *kept)."""
 
@@ -52,8 +53,7 @@ def pack_item(item: Item) -> list[Any]:
 
 
 def encode_batch(now_ns: int, wall_ns: int, proposer: str, items: Sequence[Item]) -> bytes:
-    packed: bytes = msgpack.packb([FORMAT, now_ns, wall_ns, proposer, [pack_item(item) for item in items]])
-    return packed
+    return pack_bytes([FORMAT, now_ns, wall_ns, proposer, list(map(pack_item, items))])
 
 
 def decode_batch(data: bytes) -> Batch:

@@ -24,7 +24,6 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from heapq import merge
-from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from sortedcontainers import SortedDict
@@ -69,6 +68,8 @@ class ChangeLog:
         self.now_ns = 0
         self.total_bytes = 0  # recorded so far, dropped ones included
         self.restarts = 0
+        # The numbers of the first frame that is still here, and of the next one. Numbers never start again, whatever is dropped.
+        self.first = self.end = 0
         self._tables = tables
         self._max_bytes = max_bytes
         self._frames: list[RevisionChanges] = []
@@ -76,7 +77,7 @@ class ChangeLog:
         self._gone = 0  # how many frames at the front of the list are dropped but not deleted yet
         self._cut = 0  # frames deleted from the front so far; the number of a frame is its place in the list plus this
         self._bytes = 0
-        self._weighers: dict[str, tuple[Weigh, Weigh] | None] = {}
+        self._weighers: dict[str, tuple[Weigh | None, Weigh | None] | None] = {}
         self._pasts: dict[tuple[str, int], _Past] = {}
 
     # ---- writing ----
@@ -84,35 +85,33 @@ class ChangeLog:
     def record(self, frames: Sequence[RevisionChanges]) -> None:
         """Add the frames of one entry, in the order of their revisions."""
         weighers = self._weighers
-        weight, is_foreign = FRAME_BYTES * len(frames), False
+        weight, count = FRAME_BYTES * len(frames), 0
         for frame in frames:
+            foreign = 0  # changes of the system's tables
             for name, key, old, new in frame.changes:
                 try:
                     weigher = weighers[name]
                 except KeyError:
                     weigher = weighers[name] = self._weigher(name)
                 if weigher is None:
-                    is_foreign = True
+                    foreign += 1
                     continue
                 weigh_key, weigh_row = weigher
-                weight += weigh_key(key) + CHANGE_BYTES
-                if old is not ABSENT:
-                    weight += weigh_row(old)
-                if new is not ABSENT:
-                    weight += weigh_row(new)
-        if is_foreign:
-            kept = (
-                frame._replace(changes=[change for change in frame.changes if weighers[change[0]] is not None])
-                for frame in frames
-            )
-            frames = [frame for frame in kept if frame.changes]
-            if not frames:
-                return
-        for frame in frames:
+                weight += CHANGE_BYTES if weigh_key is None else CHANGE_BYTES + weigh_key(key)
+                if weigh_row is not None:
+                    weight += (0 if old is ABSENT else weigh_row(old)) + (0 if new is ABSENT else weigh_row(new))
+            if foreign == len(frame.changes):
+                continue
+            if foreign:
+                frame = frame._replace(changes=[change for change in frame.changes if weighers[change[0]] is not None])
             untrack(frame)
             untrack(frame.changes)
-        self._frames += frames
-        self._entries.append((len(frames), weight))
+            self._frames.append(frame)
+            count += 1
+        if not count:
+            return
+        self.end += count
+        self._entries.append((count, weight))
         self._bytes += weight
         self.total_bytes += weight
         if self._bytes > self._max_bytes:
@@ -120,7 +119,7 @@ class ChangeLog:
 
     def restart(self, revision: int, now_ns: int) -> None:
         """The state was replaced: drop all frames, which do not lead to it."""
-        self._cut += len(self._frames)
+        self._cut = self.first = self.end
         self._frames, self._gone, self._bytes = [], 0, 0
         self._entries.clear()
         self._pasts.clear()
@@ -137,34 +136,24 @@ class ChangeLog:
             self._bytes -= weight
             # Free the frames now; their places in the list are deleted later, many at once.
             self._frames[self._gone : end] = [_EVICTED] * count
-            self._gone = end
+            self._gone, self.first = end, self._cut + end
         if self._gone > 1024 and self._gone * 2 > len(self._frames):
             del self._frames[: self._gone]
             self._cut += self._gone
             self._gone = 0
         self._pasts = {place: past for place, past in self._pasts.items() if place[1] >= self.base}
 
-    def _weigher(self, name: str) -> tuple[Weigh, Weigh] | None:
+    def _weigher(self, name: str) -> tuple[Weigh | None, Weigh | None] | None:
         if name.startswith(f"{SYSTEM}/"):
             return None
         table = self._tables[name]
-        return _weigher(table.key_codec.hint) or _nothing, _weigher(table.row_codec.hint) or _nothing
+        return _weigher(table.key_codec.hint), _weigher(table.row_codec.hint)
 
     # ---- reading ----
 
     def table(self, name: str) -> Table[Any, Any] | None:
         """The plugin's table of that name, if there is one now."""
         return None if name.startswith(f"{SYSTEM}/") else self._tables.find(name)
-
-    @property
-    def end(self) -> int:
-        """The number of the next frame. Numbers never start again, whatever is dropped."""
-        return self._cut + len(self._frames)
-
-    @property
-    def first(self) -> int:
-        """The number of the first frame that is still here."""
-        return self._cut + self._gone
 
     def number_after(self, revision: int) -> int:
         """The number of the first frame that ends after ``revision``, which is not below ``base``."""
@@ -251,10 +240,6 @@ def _first_revision(frame: RevisionChanges) -> int:
     return frame.first
 
 
-def _nothing(value: Any) -> int:
-    return 0
-
-
 def _weigher(hint: Any) -> Weigh | None:
     """Returns a function that gives the approximate size of such values in bytes; None: they are always small."""
     if hint in (bytes, str):
@@ -278,15 +263,13 @@ def _weigher(hint: Any) -> Weigh | None:
         heavy = [(name, weigh) for name, weigh in parts if weigh is not None]
         if not heavy:
             return None
-        if len(heavy) == 1:
-            name, weigh = heavy[0]
-            return lambda row: weigh(getattr(row, name))
-        values_of, weighers = attrgetter(*(name for name, _ in heavy)), [weigh for _, weigh in heavy]
 
         def weigh_row(row: Any) -> int:
             total = 0  # called for each row of each command, so no generator: it would cost as much as all the rest
-            for value, weigh in zip(values_of(row), weighers, strict=True):
-                total += weigh(value)
+            for name, weigh in heavy:
+                value = getattr(row, name)
+                if value is not None:
+                    total += weigh(value)
             return total
 
         return weigh_row
@@ -322,7 +305,13 @@ def weigh_value(value: Any) -> int:
     if kind is tuple:
         return 8 * len(value) + sum(map(weigh_value, value))
     fields = getattr(kind, "__dataclass_fields__", None)
-    return 8 if fields is None else sum(weigh_value(getattr(value, name)) for name in fields)
+    if fields is None:
+        return 8
+    total = 0
+    for name in fields:
+        part = getattr(value, name)
+        total += 8 if part is None or type(part) is int else weigh_value(part)
+    return total
 
 
 _UNCHANGED: Final[Any] = object()

@@ -17,7 +17,7 @@ from tauraft import errors
 from tauraft.errors import InvalidCommand, PluginSuspended, Refused, TooLarge
 from tauraft.fsm import FSM, Message, Query, Table, Ticket
 from tauraft.fsm.codec import compile_codec, names_of
-from tauraft.fsm.payloads import check_answer
+from tauraft.fsm.payloads import check_answer, encode_answer
 from tauraft.fsm.shapes import why_not_after
 from tauraft.fsm.tables import TableSet
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
@@ -61,11 +61,9 @@ class Runner:
         self.user_commands = 0
         self._fsms: dict[str, FSM] = {}
         self._context = CommandContext(self)
-        self._effects: list[tuple[Ticket[Any], AnswerKind, bytes]] = []
+        self._effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
         self._changes: list[RevisionChanges] = []
         self._handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool]] = {}
-        self._deadlines: tuple[int | None, int | None] = (None, None)
-        self._deadlines_of = -1  # the applied index for which ``_deadlines`` is right
         self.change_log = ChangeLog(self.tables)
         self._parts = self._depth = self._part_bytes = 0
         self._has_whole_stack = False
@@ -73,22 +71,13 @@ class Runner:
         # Called with each exception of a plugin's code, after its scope was undone: for logs only.
         self.on_mistake: Callable[[BaseException], object] = lambda error: None
 
-    def next_deadlines_ns(self) -> tuple[int | None, int | None]:
-        """The next deadlines of timers on `now` and on `wall`. Kept until the next entry, because this is called
-        several times in between.
-        """
-        if self._deadlines_of != self.applied_index:
-            self._deadlines_of = self.applied_index
-            self._deadlines = self.timers.next_deadline_ns(), self.timers.next_wall_deadline_ns()
-        return self._deadlines
-
     def now_of_reads_ns(self, cluster_now_ns: int) -> int:
         """The `now` of a read between entries, when the cluster's clock shows ``cluster_now_ns`` (docs/internals/sessions.md).
 
         If a deadline has passed but its timer has not fired here yet, the state is still that of the moment before the deadline, and so is
         `now`.
         """
-        return _unless_due(self.now_ns, cluster_now_ns, self.next_deadlines_ns()[0])
+        return _unless_due(self.now_ns, cluster_now_ns, self.timers.next_deadlines_ns()[0])
 
     def answer(self, query: Query[Any], now_ns: int = 0) -> Any:
         """Run a query. ``now_ns``: from ``now_of_reads_ns``; if left out, the time of the last entry."""
@@ -109,7 +98,7 @@ class Runner:
     def _reading(self, fsm: str, now_ns: int) -> AnswerContext:
         now_ns = max(now_ns, self.now_ns)
         # `wall` is as much later than its last stamp as `now` is.
-        wall_ns = _unless_due(self.wall_ns, self.wall_ns + now_ns - self.now_ns, self.next_deadlines_ns()[1])
+        wall_ns = _unless_due(self.wall_ns, self.wall_ns + now_ns - self.now_ns, self.timers.next_deadlines_ns()[1])
         return AnswerContext(self, fsm, now_ns, wall_ns)
 
     def measurements(self, now_ns: int) -> Iterator[Sample]:
@@ -204,7 +193,7 @@ class Runner:
         if isinstance(value, Ticket):
             own = self._own_answer(value, session_id, sequence, effects)
             return (None, b"", True) if own is None else (*own, may_withdraw)
-        return AnswerKind.VALUE, self.registry.encode_answer(message, value), may_withdraw
+        return AnswerKind.VALUE, encode_answer(message, value), may_withdraw
 
     def _attempt(self, run: Callable[..., R], *arguments: Any) -> R | Raised:
         """Run a plugin's code. If it raises, it is undone, and the exception is returned; otherwise the caller must
@@ -250,7 +239,7 @@ class Runner:
         if (ticket.session, ticket.sequence) != (session_id, sequence):
             raise TypeError("a handler returned another caller's ticket")
         for place in range(started_with, len(self._effects)):
-            answered, kind, data = self._effects[place]
+            answered, _, kind, data = self._effects[place]
             if answered.session == session_id and answered.sequence == sequence:
                 del self._effects[place]
                 return kind, data
@@ -336,9 +325,9 @@ class Runner:
         if message is None:
             return  # withdrawn meanwhile, or its session has ended; its plugin was told then
         if isinstance(value, Refused):
-            self._effects.append((ticket, AnswerKind.ERROR, errors.encode(value)))
+            self._effects.append((ticket, message, AnswerKind.ERROR, errors.encode(value)))
         else:
-            self._effects.append((ticket, AnswerKind.VALUE, self.registry.encode_answer(message, value)))
+            self._effects.append((ticket, message, AnswerKind.VALUE, self.registry.encode_answer(message, value)))
 
     def _finish_scope(self, first: int = 0, session: int | None = None) -> None:
         """Keep the changes of a scope. ``first``: its first revision, if it has several."""

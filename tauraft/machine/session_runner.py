@@ -74,12 +74,12 @@ class SessionRunner(Runner):
     def _deliver_effects(self) -> None:
         """Store the answers that handlers gave to tickets in their sessions, and report them to the replica (SAFETY 3)."""
         while self._effects:
-            ticket, kind, data = self._effects.pop(0)
+            ticket, answered, kind, data = self._effects.pop(0)
             session = self.sessions.to_change(ticket.session)
             opened = None if session is None else session.end_wait(ticket.sequence)
             if session is None or opened is None:
                 continue  # one command answered it twice: the first answer counts
-            message = self._kept(opened.payload)
+            message = answered if self._why_inactive(opened.payload, answered) is None else None
             self._in_own_scope(
                 lambda at=ticket: self.timers.cancel(SYSTEM, patience_key(at.session, at.sequence))  # type: ignore[misc]
             )

@@ -30,7 +30,7 @@ class Timers:
     def __init__(self, system: System) -> None:
         self._system = system
         self.order = 0  # of the timer scheduled last; replicated, and in the snapshot's header
-        self._next_ns = self._next_wall_ns = END + 1  # deadlines, for these shapes of the two tables
+        self._deadlines: tuple[int | None, int | None] = (None, None)  # for these shapes of the two tables
         self._shapes = (-1, -1)
 
     def schedule(self, fsm: str, key: str, at_ns: int, payload: bytes, is_wall: bool) -> None:
@@ -52,14 +52,16 @@ class Timers:
 
     def is_any_due(self, now_ns: int, wall_ns: int) -> bool:
         """Asked for each entry, and rarely true."""
+        next_ns, next_wall_ns = self.next_deadlines_ns()
+        return (next_ns is not None and next_ns <= now_ns) or (next_wall_ns is not None and next_wall_ns <= wall_ns)
+
+    def next_deadlines_ns(self) -> tuple[int | None, int | None]:
+        """On `now` and on `wall`. Asked several times for each call, so they are kept until a timer comes or goes."""
         system = self._system
         shapes = system.timers.shape, system.wall_timers.shape
         if shapes != self._shapes:
-            deadline_ns, wall_deadline_ns = self.next_deadline_ns(), self.next_wall_deadline_ns()
-            self._next_ns = END + 1 if deadline_ns is None else deadline_ns
-            self._next_wall_ns = END + 1 if wall_deadline_ns is None else wall_deadline_ns
-            self._shapes = shapes
-        return self._next_ns <= now_ns or self._next_wall_ns <= wall_ns
+            self._deadlines, self._shapes = (self.next_deadline_ns(), self.next_wall_deadline_ns()), shapes
+        return self._deadlines
 
     def take_due(self, now_ns: int, wall_ns: int) -> tuple[int, TimerRow] | None:
         """(deadline, timer) of the earliest one that is due, whose row is deleted; None if there is none."""

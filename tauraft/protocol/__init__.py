@@ -25,7 +25,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import msgpack
 
-from tauraft.fsm.codec import limit_elements
+from tauraft.fsm.codec import limit_elements, pack_bytes
 from tauraft.limits import (
     MAX_ANSWER_BYTES,
     MAX_COMMAND_BYTES,
@@ -34,7 +34,7 @@ from tauraft.limits import (
     MAX_KEY_BYTES,
     MAX_OUTSTANDING,
 )
-from tauraft.records import dataclass
+from tauraft.records import dataclass, transient
 
 # The newest first. A release adds its own and drops none, so that it works with every earlier one.
 PROTOCOLS: Final = (1,)
@@ -106,7 +106,7 @@ class Attach:
     seen_index: int
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Submit:
     """One command. The client has finished with all sequences below ``acked_below`` except those in ``kept`` (docs/internals/sessions.md)."""
 
@@ -140,7 +140,7 @@ class Close:
     session: int
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Ask:
     """A query. ``request``: the client's number for it; queries and calls are sent again on a new link.
 
@@ -238,7 +238,7 @@ class Attached:
     index: int
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Answer:
     session: int
     sequence: int
@@ -277,7 +277,7 @@ class Gone:
     session: int
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class Response:
     """Answers a query or call. ``now_ns``: the cluster's time at which a query was answered."""
 
@@ -451,10 +451,9 @@ def _consistency(value: Any) -> str:
 
 
 def _answer_kind(value: Any) -> AnswerKind:
-    try:
-        return AnswerKind(_unsigned(value))
-    except ValueError as error:
-        raise MalformedFrame("unknown kind of answer") from error
+    if type(value) is not int or value not in _ANSWER_KINDS:
+        raise MalformedFrame("unknown kind of answer")
+    return _ANSWER_KINDS[value]
 
 
 def _arguments(value: Any) -> dict[str, Any]:
@@ -486,6 +485,7 @@ def _watch_start(value: Any) -> WatchStart:
         raise MalformedFrame("unknown start of a watch") from error
 
 
+_ANSWER_KINDS = {kind.value: kind for kind in AnswerKind}  # faster than ``AnswerKind(value)``
 _NONCE = _bounded_bytes(MAX_SECRET_BYTES)
 _COMMAND = _bounded_bytes(MAX_COMMAND_BYTES)
 _ANSWER = _bounded_bytes(MAX_ANSWER_BYTES)
@@ -527,6 +527,15 @@ _TO_CLIENT: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
 
 
 def _writer(kind: type[Any], tag: int) -> Callable[[Any], list[Any]]:
+    if kind is Welcome:
+        return lambda m: [
+            tag,
+            m.version,
+            m.peer_id,
+            m.cluster_id,
+            m.leader,
+            list(map(attrgetter("peer_id", "addresses"), m.members)),
+        ]
     names = tuple(kind.__dataclass_fields__)
     if not names:
         return lambda message: [tag]
@@ -540,16 +549,9 @@ def _writer(kind: type[Any], tag: int) -> Callable[[Any], list[Any]]:
 _WRITERS: Final = {kind: _writer(kind, tag) for table in (_TO_REPLICA, _TO_CLIENT) for tag, (kind, _) in table.items()}
 
 
-def _flatten(value: Any) -> Any:
-    if type(value) is MemberAddress:
-        return [value.peer_id, value.addresses]
-    raise TypeError(f"{type(value).__name__} cannot be in a message")
-
-
 def encode(message: ToReplica | ToClient) -> bytes:
     """The frame of ``message``."""
-    frame: bytes = msgpack.packb(_WRITERS[type(message)](message), default=_flatten)
-    return frame
+    return pack_bytes(_WRITERS[type(message)](message))
 
 
 def decode_to_replica(frame: bytes) -> ToReplica:
@@ -609,7 +611,8 @@ def _decode(frame: bytes, table: dict[int, tuple[type[Any], tuple[_Check, ...]]]
     if len(parts) != len(checks) + 1:
         raise MalformedFrame(f"{kind.__name__} has {len(checks)} fields")
     fields = []
-    for check, part in zip(checks, parts[1:], strict=True):
+    for place, check in enumerate(checks, 1):
+        part = parts[place]
         if check is not _unsigned:
             fields.append(check(part))
         elif type(part) is int and 0 <= part < _INT64:

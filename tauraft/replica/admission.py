@@ -4,7 +4,6 @@ leader does this.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any, Final
 
 import msgpack
@@ -45,14 +44,22 @@ class Admission:
         self._check_fields(item.payload)
         if message.by_operator:
             self._must_be_operators(item, message)
-        for part, decoded in self._registry.check_parts(message):
+        for part, decoded in self._registry.check_parts(message) if message.encoded_parts else ():
             self._check_fields(part)
             if decoded.by_operator:
                 self._must_be_operators(item, decoded)
         # Large messages are decoded again when they are applied: otherwise their values would be in memory twice until
         # then.
         is_kept = not item.session or len(item.payload) <= LARGE_BYTES
-        return replace(item, message=message if is_kept else None)
+        return Item(
+            item.session,
+            item.sequence,
+            item.acked_below,
+            item.wait_ns,
+            item.payload,
+            message if is_kept else None,
+            item.kept,
+        )
 
     def admit_forwarded(self, sender: str, item: Item) -> Item:
         """Check a command that another replica forwards. Raises what the leader refuses."""

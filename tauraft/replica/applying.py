@@ -86,7 +86,6 @@ class Applying:
 
     def apply(self, entries: Sequence[Entry]) -> None:
         raft, machine = self._raft, self._machine
-        self._proposer.no_timer_before_ns = 0  # ``look_at_timers``
         if entries:
             self._committed = entries[-1].index
         for entry in entries:
@@ -121,6 +120,8 @@ class Applying:
                 self.news_ns = self._clock.monotonic_ns()
             raft.applied(entry.index)
             self._told.entry_applied(entry.index, outcomes, events)
+        if raft.is_leader:
+            self._proposer.entries_applied()
         if self._waiting:
             self._answer_waiting()
 

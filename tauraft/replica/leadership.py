@@ -40,7 +40,7 @@ class Leadership:
         self._proposer.begin_term()
         self._cluster_clock.start_leading()
         self._confirm_alone()
-        self._raft.tell_commits_at_once(frozenset())
+        self._raft.withhold_from_all_but(frozenset())
 
     def _confirm_alone(self) -> None:
         """If this is the only voter, it is the quorum, and its clock is the cluster's."""
@@ -112,10 +112,10 @@ class Leadership:
 
     def _has_forwarded(self, sender: str, now_ns: int) -> None:
         if sender not in self._forwarded_ns:
-            self._raft.tell_commits_at_once(frozenset([*self._forwarded_ns, sender]))
+            self._raft.withhold_from_all_but(frozenset([*self._forwarded_ns, sender]))
         self._forwarded_ns[sender] = now_ns
 
     def tick(self, now_ns: int) -> None:
         for sender in [sender for sender, at_ns in self._forwarded_ns.items() if now_ns - at_ns > TOLD_AT_ONCE_NS]:
             del self._forwarded_ns[sender]
-            self._raft.tell_commits_at_once(frozenset(self._forwarded_ns))
+            self._raft.withhold_from_all_but(frozenset(self._forwarded_ns))

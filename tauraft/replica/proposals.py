@@ -91,13 +91,17 @@ class ProposalQueue:
     def add(self, items: Sequence[Item]) -> None:
         """Take all of them; those that wait here already, only once. Raises ``Overloaded``, and takes none, if there is no room."""
         sessions, sizes = self._sessions, self._bytes_of
-        items = [item for item in items if not (item.session in sessions and _waits(item, sessions[item.session]))]
-        size = sum(len(item.payload) for item in items)
+        if sessions:
+            items = [item for item in items if not (item.session in sessions and _waits(item, sessions[item.session]))]
+        size = 0
+        for item in items:
+            size += len(item.payload)
         free, free_bytes = MAX_QUEUED_ITEMS - self.count - len(items), MAX_PROPOSED_BYTES - self._bytes - size
-        if min(free, free_bytes) < 0 or any(
+        has_too_much = sessions and any(
             len(sessions[one]) > free or sizes[one] > free_bytes
             for one in {item.session for item in items} & sizes.keys()
-        ):
+        )
+        if free < 0 or free_bytes < 0 or has_too_much:
             error = Overloaded(
                 "the replica's queue of commands is full; nothing was taken: try again shortly, or send less at once"
             )
@@ -126,6 +130,8 @@ class ProposalQueue:
 
     def may_wait(self, time_ns: int) -> bool:
         """May all that is queued wait for so long? Only keepalives may, as long as their ``wait_ns`` says."""
+        if len(self._sessions) > (0 in self._sessions):
+            return False  # these are the system's
         return all(item.wait_ns >= time_ns and type(item.message) is KeepAlive for item in self._items())
 
     def take_only(self, wanted: Callable[[Item], bool]) -> list[Item]:
@@ -227,7 +233,7 @@ class ProposalQueue:
                     del sessions[session], self._bytes_of[session]
         if turn:  # the batch was full before this session's turn ended: the next one begins with another
             sessions.move_to_end(session)
-        for session in reversed(waiting):
+        for session in reversed(waiting) if waiting else ():
             sessions[session] = waiting[session]
             sessions.move_to_end(session, last=False)
         is_large = cost_ns > SHARED_NS and len(batch) == 1
@@ -242,13 +248,16 @@ class ProposalQueue:
         later entries tell them apart.
         """
         costs = self._cost_ns
-        expected_ns = sum([costs.get(type(message), UNKNOWN_COST_NS) for message in messages])
+        expected_ns, kinds = 0.0, set()
+        for message in messages:
+            kinds.add(type(message))
+            expected_ns += costs.get(type(message), UNKNOWN_COST_NS)
         entry = self._under_way.popleft() if self._under_way else None
         if entry is None or entry[1] <= expected_ns:  # otherwise its bytes took the time, not its kinds
             slower = (ended_ns - began_ns) / expected_ns
             if len(messages) < ITEMS_A_TURN:
                 slower = min(slower, MOST_SLOWER)
-            for kind in {type(message) for message in messages}:
+            for kind in kinds:
                 costs[kind] = max(1.0, costs.get(kind, UNKNOWN_COST_NS) * slower)
         if entry is not None:
             self._note_applied(entry)

@@ -18,7 +18,7 @@ from tauraft.core.raft import ProposalDropped, Raft
 from tauraft.fsm import Message
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Item, encode_batch
+from tauraft.machine.batch import Batch, Item, decode_batch, encode_batch, pack_item
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.protocol.system import Activate, Announce, Resume, SetWall, Suspend
 from tauraft.records import dataclass
@@ -67,15 +67,19 @@ class Proposer:
         # A timer is due, but the entry that fires it is under way, or none may be proposed now. The turn after the next
         # commit or tick proposes one; waking earlier would spin.
         self._timers_wait = False
-        # No timer is due before this time, unless something is applied or the cluster's clock is set. 0: not known. Until then, and while the
+        # No timer is due before this time, unless the next timer is another one or the cluster's clock is set. 0: not known. Until then, and while the
         # queue is empty, there is nothing to propose.
         self.no_timer_before_ns = 0
         self._resumes_ns = NEVER_NS  # when more of the queue may be proposed, unless something is applied before
+        self._deadlines_ns: tuple[int | None, int | None] = (None, None)  # from which that was reckoned
         self._wall_settles_ns = 0
         self._backlog: _Backlog | None = None
         cluster_clock.hold_back = self._hold_back
 
     def _hold_back(self, now_ns: int, wall_ns: int) -> tuple[int, int]:
+        system = self._machine.system
+        if len(system.timers.rows) + len(system.wall_timers.rows) <= AT_ONCE:
+            return now_ns, wall_ns
         # Where an entry takes long to commit, few at once would never do. They may keep the replicas busy for as long.
         at_once = min(max(AT_ONCE, self.queue.way_ns // TIMER_NS), MOST_AT_ONCE)
         return self._machine.timers.hold_back(now_ns, wall_ns, at_once)
@@ -87,8 +91,12 @@ class Proposer:
         self.no_timer_before_ns = 0
 
     def look_at_timers(self) -> None:
-        """Something was applied, or the cluster's clock was set: a timer may be due now."""
+        """The cluster's clock was set: a timer may be due now."""
         self.no_timer_before_ns = 0
+
+    def entries_applied(self) -> None:
+        if self._machine.timers.next_deadlines_ns() != self._deadlines_ns:
+            self.no_timer_before_ns = 0
 
     def next_deadline_ns(self, now_ns: int) -> int:
         """When to call ``propose`` again, if nothing else happens before."""
@@ -111,7 +119,8 @@ class Proposer:
         self._resumes_ns, self._timers_wait = NEVER_NS, False
         queue = self.queue
         while True:
-            must_tick = self._look_for_timer(self._clock.monotonic_ns())
+            monotonic_ns = self._clock.monotonic_ns()
+            must_tick = self.no_timer_before_ns <= monotonic_ns and self._look_for_timer(monotonic_ns)
             if not must_tick:
                 if self._backlog is not None:
                     self._end_backlog()
@@ -129,7 +138,7 @@ class Proposer:
                     self._see_to_backlog(now_ns, wall_ns)
                 elif self._backlog is not None:
                     self._end_backlog()
-                items = queue.take(self._clock.monotonic_ns())
+                items = queue.take(monotonic_ns)
                 self._resumes_ns = queue.resumes_ns
             if not items and not (must_tick and self._tick_is_wanted()):
                 self._timers_wait = must_tick
@@ -142,6 +151,7 @@ class Proposer:
                 queue.not_proposed(items)
                 self._timers_wait = must_tick
                 return
+            self._machine.keep_batch(data, Batch(now_ns, wall_ns, self._peer_id, list(map(pack_item, items))))
             self._decoded[index] = (term, [item.message for item in items])
             if not queue.count:
                 self._timers_wait = must_tick  # this entry fires the timers
@@ -195,7 +205,7 @@ class Proposer:
 
     def _until_timer_ns(self) -> int | None:
         """How long until a timer is due, by the local clock. None: there is no timer, or it cannot be known now."""
-        timer, wall_timer = self._machine.next_deadlines_ns()
+        timer, wall_timer = self._deadlines_ns = self._machine.timers.next_deadlines_ns()
         delay = None if timer is None else self._cluster_clock.until_now_ns(timer)
         if wall_timer is None:
             return delay
@@ -247,7 +257,8 @@ class Proposer:
                 term, _ = self._decoded.get(entry.index, (0, None))
                 if term != entry.term:
                     # Stamped by another leader, whose entry may have overwritten one of ours.
-                    batch = self._machine.batch_of(entry)
+                    batch = decode_batch(entry.data)
+                    self._machine.keep_batch(entry.data, batch)
                     self._cluster_clock.saw_in_log(batch.now_ns, batch.wall_ns)
                 return
 

@@ -47,7 +47,6 @@ from tauraft.fsm import Message, Query
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import BatchError, Item, pack_item, unpack_items
-from tauraft.machine.change_log import ChangeLog
 from tauraft.machine.divergence import Verdict
 from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
 from tauraft.replica import heartbeats, leaderless, wire
@@ -73,6 +72,7 @@ from tauraft.replica.stored_log import StoredLog
 from tauraft.replica.trials import Trials
 from tauraft.replica.turn_loop import TurnLoop
 from tauraft.replica.upkeep import Upkeep
+from tauraft.replica.withheld import Withheld
 from tauraft.sql.recorder import Recorder
 from tauraft.storage.log_store import StorageFull
 from tauraft.storage.member_record import halted
@@ -80,7 +80,7 @@ from tauraft.transport.transport import Channel
 
 _log = get_logger("tauraft.node")
 MAX_FOLDED_ROWS: Final = 2_000  # added to the digest at each tick: some milliseconds
-TELL_COMMIT_NS: Final = 5_000_000  # how late a follower without waiting callers may learn of a commit
+FEW_STALE_ROWS: Final = 200  # are left to the next checkpoint: most change again before it, or are gone
 QUIET_NS: Final = 2 * SECOND_NS  # after so long without news, a leader sends heartbeats at its idle pace
 LONG_TURN_NS: Final = 10_000_000  # after this, the rest waits for the next turn
 WANT_SNAPSHOT_TICKS: Final = 10  # how often the leader is asked for a snapshot
@@ -113,7 +113,7 @@ class Replica:
         self.me, self.peer_id = me, me.peer_id
         self.raft, self.machine, self.registry, self.timing = raft, machine, parts.registry, parts.timing
         self._log, self._channel, self.snapshots, self.recorder = log, channel, snapshots, recorder
-        self.clock, self._cluster_clock = clock, cluster_clock
+        self.clock, self._cluster_clock, self.change_log = clock, cluster_clock, machine.change_log
         self._engine, self._mark_halted = parts.engine, parts.mark_halted
         self._loop = TurnLoop(clock, self.turn, self._next_deadline_ns)
         self._pacer = Pacer(parts.timing, clock.monotonic_ns())
@@ -140,7 +140,7 @@ class Replica:
         self._member_filter = MemberFilter(me.peer_id, raft.membership)
 
         self.leadership: Leadership | None = None  # for the last term in which this replica led
-        self._tell_commit_at_ns: int | None = None
+        self._withheld = Withheld(raft, self.applying)
 
         self._has_written = False  # since the log was last prepared
 
@@ -163,7 +163,7 @@ class Replica:
         # called with the peer id of whoever speaks as a member and is not known as one
         self.heard_stranger: Callable[[str], object] = lambda peer_id: None
 
-        raft.tell_commits_at_once(frozenset())
+        raft.withhold_from_all_but(frozenset())
         snapshots.send = lambda peer_id, frame, bulk: channel.send(peer_id, frame, bulk=bulk)
         snapshots.on_failed = self._snapshot_failed
 
@@ -197,10 +197,6 @@ class Replica:
     @property
     def applied_index(self) -> int:
         return self.machine.applied_index
-
-    @property
-    def change_log(self) -> ChangeLog:
-        return self.machine.change_log
 
     @property
     def is_leader(self) -> bool:
@@ -340,9 +336,13 @@ class Replica:
         raft, reads, proposer, pacer = self.raft, self._reads, self.proposer, self._pacer
         if self._inbox or self._held or self._closed:
             self._step_inbox()
-        now_ns, tell_ns = self.clock.monotonic_ns(), self._tell_commit_at_ns
+        now_ns, withheld = self.clock.monotonic_ns(), self._withheld
+        if now_ns >= withheld.due_ns:
+            withheld.send()
+        elif proposer.queue.count:
+            withheld.before_entry(now_ns)
         pacer.has_ticked = False
-        if now_ns >= pacer.next_tick_ns or pacer.has_heard_leader or (tell_ns is not None and now_ns >= tell_ns):
+        if now_ns >= pacer.next_tick_ns or pacer.has_heard_leader:
             self._tick_when_due(now_ns)
         if proposer.queue.count or (raft.is_leader and proposer.no_timer_before_ns <= now_ns):
             self._propose_batch()
@@ -357,33 +357,22 @@ class Replica:
             if self.clock.monotonic_ns() > now_ns + LONG_TURN_NS and raft.has_ready():
                 self._loop.go_on_later()  # the rest waits, so that other tasks of the loop get their turn
                 break
-        if not raft.is_leader:
-            self._tell_commit_at_ns, self.applying.has_news = None, False
-        elif self.applying.has_news or self._tell_commit_at_ns is not None:
-            self._plan_commit_message()
-
-    def _plan_commit_message(self) -> None:
-        """Decide when to tell followers of a commit if no other message does. Such a message for each follower costs
-        more than all the rest of a single write, so followers without waiting callers are told a little later."""
-        if not self.raft.has_untold_commit:
-            self._tell_commit_at_ns, self.applying.has_news = None, False
-        elif self.applying.has_news and self._tell_commit_at_ns is None:
-            self._tell_commit_at_ns = self.clock.monotonic_ns() + TELL_COMMIT_NS
+        if raft.is_leader:
+            withheld.plan(now_ns)
 
     def _next_deadline_ns(self) -> int:
         if self._unwritten is not None:
             return self._retry_at_ns
-        deadline = self._pacer.next_tick_ns
-        if self._tell_commit_at_ns is not None:
-            deadline = min(deadline, self._tell_commit_at_ns)
-        if self.raft.is_leader:
-            deadline = min(deadline, self.proposer.next_deadline_ns(self.clock.monotonic_ns()))
-        return deadline
+        if not self.raft.is_leader:
+            return self._pacer.next_tick_ns
+        return min(
+            self._pacer.next_tick_ns, self._withheld.due_ns, self.proposer.next_deadline_ns(self.clock.monotonic_ns())
+        )
 
     def _propose_batch(self) -> None:
         queue = self.proposer.queue
         if self._leads():
-            if self.applying.is_split or self.dissolved.is_set():
+            if self.applying.is_split or self.machine.system.endings.rows:
                 self.proposer.propose_nothing()
             else:
                 self.proposer.propose(is_settled=self.upkeep.is_settled)
@@ -404,9 +393,6 @@ class Replica:
     # Ticks.
 
     def _tick_when_due(self, now: int) -> None:
-        if self._tell_commit_at_ns is not None and now >= self._tell_commit_at_ns:
-            self._tell_commit_at_ns, self.applying.has_news = None, False
-            self.raft.tell_commit()
         ticks = self._pacer.ticks_due(now, self._may_idle)
         if not ticks:
             return
@@ -418,7 +404,8 @@ class Replica:
         self._reads.tick()
         self.snapshots.tick()
         self._lost_tail.tick()
-        self.machine.tables.fold(MAX_FOLDED_ROWS)
+        if self.machine.tables.stale_rows > FEW_STALE_ROWS:
+            self.machine.tables.fold(MAX_FOLDED_ROWS)
         if self.is_leader and self.upkeep.is_settled and not self.applying.is_split:
             self.proposer.set_wall_back(now)
         self._tick_upkeep(now)

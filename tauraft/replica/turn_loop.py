@@ -3,6 +3,9 @@
 A frame, a proposal or a read runs a turn in the task that brought it, because switching to another task costs a whole pass of the event
 loop. At deadlines, turns run in the task ``run``, which also raises the failures of all turns.
 
+A busy leader has a new deadline every few milliseconds, which the next write makes needless. To wake ``run`` for each would cost a fifth of
+those writes, so where the loop has a lane, that looks at deadlines which come before ``run`` wakes anyway.
+
 Not here: what a turn does, and what is due when (``replica``).
 """
 
@@ -15,6 +18,7 @@ from typing import Final
 import anyio
 import anyio.lowlevel
 
+from tauraft.engine.lane import Lane, lane_here
 from tauraft.replica.clock import SECOND_NS, Clock
 
 WORTH_MOVING_NS: Final = 10_000_000  # move the wake-up time only if the deadline is at least so much later
@@ -32,10 +36,12 @@ class TurnLoop:
         self._sleep: anyio.CancelScope | None = None  # the sleep of ``run``, until ``_sleeps_until_ns``
         self._sleeps_until_ns = clock.monotonic_ns()
         self._wakes_soon = False
+        self._lane: Lane | None = None
+        self._looks_at_ns = math.inf  # when the lane calls ``_look``
 
     async def run(self) -> None:
         """Runs until cancelled, or until a turn fails: then it raises that exception."""
-        self._is_running = True
+        self._is_running, self._lane = True, lane_here()
         try:
             while True:
                 if self._failure is not None:
@@ -76,8 +82,20 @@ class TurnLoop:
             self._failure = error
             self.wake()
             return False
-        self._sleep_until(self._next_deadline_ns())
+        deadline_ns = self._next_deadline_ns()
+        if deadline_ns < self._looks_at_ns and deadline_ns != self._sleeps_until_ns:
+            self._sleep_until(deadline_ns)
         return True
+
+    def _look(self) -> None:
+        self._looks_at_ns = math.inf
+        if not self._is_running:
+            return
+        deadline_ns = self._next_deadline_ns()
+        if deadline_ns <= self._clock.monotonic_ns():
+            self.turn_now()
+        else:
+            self._sleep_until(deadline_ns)
 
     def _set_deadline(self, deadline_ns: int) -> None:
         self._sleeps_until_ns = deadline_ns
@@ -90,6 +108,12 @@ class TurnLoop:
                 self.wake()
             return
         change_ns = deadline_ns - self._sleeps_until_ns
+        if change_ns < 0 and self._lane is not None and self._looks_at_ns == math.inf:
+            left_ns = deadline_ns - self._clock.monotonic_ns()
+            if 0 < left_ns <= SOON_NS:
+                self._looks_at_ns = deadline_ns
+                self._lane.after(left_ns / SECOND_NS, self._look)
+                return
         if change_ns < 0 or (change_ns > WORTH_MOVING_NS and not self._wakes_soon):
             self._sleep.deadline += change_ns / SECOND_NS
             self._set_deadline(deadline_ns)

@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from itertools import zip_longest
 from typing import Any, Final
 
 import trio
@@ -96,15 +95,12 @@ SWEPT_AT_ONCE: Final = 500  # takes 2 ms
 RETRY_NS: Final = 2000 * MILLISECOND_NS  # a forwarded command may have been lost
 GATHER_NS: Final = 50 * MILLISECOND_NS  # keepalives within this time share one command
 DEFAULT_TTL_NS: Final = 10_000 * MILLISECOND_NS
-MAX_CALLS: Final = 64
 # Of one client, in the task that brings them. More are left to the client's own task.
 FRAMES_AT_ONCE: Final = 16
 BYTES_AT_ONCE: Final = 64 << 10
 ALONE_AFTER: Final = 8  # times in a row that only this client has sent something
 MAX_SESSIONS_OF_A_LINK: Final = 1024
 MAX_OPENING: Final = 4_096
-READING_PATIENCE_S: Final = 10.0
-HELD_PAUSE_S: Final = 0.02
 ROOM_PAUSE_S: Final = 0.02
 
 Key = tuple[int, int]
@@ -292,10 +288,13 @@ class CommandService:
         if self._in_a_row > ALONE_AFTER and self._nursery is not None:
             self._turn_now()  # nobody else is likely to send something that could share an entry of the log with it
         else:
-            self._wake.set()
+            self._turn_soon()
 
     def receive(self, end: LocalEnd, message: ToReplica) -> None:
         self._incoming.append((end, message))
+        self._turn_soon()
+
+    def _turn_soon(self) -> None:
         if self._at_end_of_turn is not None and self._nursery is not None:
             self._at_end_of_turn(self._turn_now)
         else:
@@ -600,7 +599,8 @@ class CommandService:
             message.acked_below,
             message.wait_ns,
             message.payload,
-            kept=message.kept,
+            None,
+            message.kept,
         )
         self._take(end, item, is_withdrawal=False)
 
@@ -640,6 +640,8 @@ class CommandService:
             self._drop(key)
             pending.end.deliver(Gone(key[0]))
             return False
+        if stored is StoredState.UNKNOWN:
+            return True
         if isinstance(stored, Outcome):
             if pending.kind is Withdraw and stored.kind is AnswerKind.VALUE:
                 return True
@@ -710,7 +712,8 @@ class CommandService:
 
     def applied(self, index: int, outcomes: Sequence[Outcome], events: Sequence[SessionEvent]) -> None:
         pending_of, tickets = self._pending, self._tickets
-        answered: list[tuple[ClientEnd, Answer]] = []
+        # Each is delivered when it is known whether the next one is for the same client.
+        last: tuple[ClientEnd, Answer] | None = None
         for outcome in outcomes:
             key = (outcome.session, outcome.sequence)
             pending = pending_of.get(key) or tickets.get(key)
@@ -719,9 +722,11 @@ class CommandService:
             if pending.kind is Withdraw and outcome.kind is AnswerKind.VALUE:
                 continue  # the grant came first; the withdrawal, which is still to be applied, undoes it
             self._drop(key)
-            answered.append((pending.end, Answer(*key, index, outcome.kind, outcome.data)))
-        for (end, answer), following in zip_longest(answered, answered[1:]):
-            end.deliver(answer, is_followed=following is not None and following[0] is end)
+            if last is not None:
+                last[0].deliver(last[1], is_followed=last[0] is pending.end)
+            last = pending.end, Answer(outcome.session, outcome.sequence, index, outcome.kind, outcome.data)
+        if last is not None:
+            last[0].deliver(last[1])
         for event in events:
             if event.kind == "announced":
                 self._tell_members()

@@ -20,7 +20,7 @@ from tauraft.keys import Rank
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_PENDING, MAX_PENDING_BYTES
 from tauraft.machine.plugin_errors import PluginErrors
 from tauraft.protocol import Ask, Call, Failed, Response
-from tauraft.records import dataclass
+from tauraft.records import transient
 from tauraft.replica.authority import Authority, refusal, refused_to
 from tauraft.replica.served import ServedReplica
 from tauraft.service.client_ends import ClientEnd
@@ -36,7 +36,7 @@ FOR_OPERATORS: Final = frozenset(
 )  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class _Waiting:
     """Something to do once this replica has applied all that was committed."""
 

@@ -418,10 +418,10 @@ class Recorder:
 
 def _upgrades(frame: RevisionChanges) -> bool:
     """Does this frame activate another version of a plugin, or retire it? Then its rows are in other tables, or in none."""
-    return any(
-        table == MANIFEST and name != SYSTEM and old is not ABSENT and (new is ABSENT or old.version != new.version)
-        for table, name, old, new in frame.changes
-    )
+    for table, name, old, new in frame.changes:
+        if table == MANIFEST and name != SYSTEM and old is not ABSENT and (new is ABSENT or old.version != new.version):
+            return True
+    return False
 
 
 def _blocks(frames: Sequence[RevisionChanges]) -> Iterator[Sequence[RevisionChanges]]:

@@ -239,6 +239,10 @@ class RecordOpener:
         if self._rest:
             data = self._rest + data
         position, size = 0, len(data)
+        length = int.from_bytes(data[:RECORD_HEADER_BYTES])
+        if _SEAL_BYTES <= length == size - RECORD_HEADER_BYTES <= MAX_RECORD_BYTES:  # nearly always
+            self._rest, self.has_more = b"", False
+            return self._open(data[RECORD_HEADER_BYTES:])
         opened: list[bytes] = []
         while size - position >= RECORD_HEADER_BYTES and len(opened) < OPENED_AT_ONCE:
             length = int.from_bytes(data[position : position + RECORD_HEADER_BYTES], "big")

@@ -86,6 +86,7 @@ class Chaos:
         self.read_floor: dict[tuple[str, int, int], int] = {}
         self.reads_asked = 0
         self.loss = self.random.choice((0.0, 0.05, 0.2))
+        self.withholds = seed // len(PROFILES) % 2 == 1
 
     def act(self) -> None:
         name = self.random.choice(self.names)
@@ -97,6 +98,10 @@ class Chaos:
         self.check(name)
 
     def send(self, replica: Replica) -> None:
+        if self.withholds:
+            replica.raft.withhold_from_all_but(frozenset())
+            if self.random.random() < 0.05:
+                replica.raft.send_withheld()
         self.wire.extend(replica.turn())
 
     # What may happen to one of them.

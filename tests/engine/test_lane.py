@@ -13,7 +13,9 @@ import pytest
 import trio
 
 from tauraft.engine import lane as lanes
+from tauraft.engine.engine import SystemClock
 from tauraft.engine.lane import Lane
+from tauraft.replica.turn_loop import TurnLoop
 from tauraft.transport.sockets import close_socket
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "eventfd"), reason="there is no epoll: tasks do it")
@@ -253,3 +255,50 @@ def test_another_trio_has_no_lane(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.undo()
 
     trio.run(main)
+
+
+@pytest.mark.parametrize("beside", ["nothing", "a busy task", "a busy socket"])
+def test_timers_run_in_their_order_and_not_early(beside: str) -> None:
+    async def story(lane: Lane) -> None:
+        began, ran, ended = time.monotonic(), [], trio.Event()
+        for seconds in (0.2, 0.0, 0.1):
+            lane.after(
+                began + seconds - time.monotonic(), lambda seconds=seconds: ran.append((seconds, time.monotonic()))
+            )
+        lane.after(0.2, ended.set)
+        with pair() as (near, far):
+            if beside == "a busy socket":
+                far.send(b"never read")
+                await lane.watch(near.fileno(), ended.is_set)
+            while beside == "a busy task" and not ended.is_set():
+                await trio.lowlevel.checkpoint()
+            await ended.wait()
+        assert [seconds for seconds, at in ran if at >= began + seconds] == [0.0, 0.1, 0.2]
+
+    run(story)
+
+
+def test_a_replica_takes_its_turn_at_a_near_deadline_also_after_that_was_moved() -> None:
+    async def story(lane: Lane) -> None:
+        far_ns = deadline_ns = time.monotonic_ns() + 3600 * 10**9
+        reached = trio.Event()
+
+        def turn() -> None:
+            nonlocal deadline_ns
+            if time.monotonic_ns() >= deadline_ns:
+                deadline_ns = far_ns
+                reached.set()
+
+        loop = TurnLoop(SystemClock(), turn, lambda: deadline_ns)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(loop.run)
+            for moves_ms in ([2], [1, 4], [4, 1], [1, 20], [0]):
+                await trio.sleep(0.001)
+                for ms in moves_ms:
+                    reached, deadline_ns = trio.Event(), time.monotonic_ns() + ms * 10**6
+                    loop.turn_now()
+                await reached.wait()
+                assert deadline_ns == far_ns
+            nursery.cancel_scope.cancel()
+
+    run(story)

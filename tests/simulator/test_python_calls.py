@@ -19,7 +19,7 @@ from tests.counting import Counter
 Operation: TypeAlias = Callable[[], object]
 
 ONE_WAY_S = 0.0002  # on every link, so that all goes the same way each time
-CALLS = 40
+CALLS = 40  # before the next snapshot, which simulated nodes take far more often than others
 
 
 def putting(client: Any) -> Operation:
@@ -39,25 +39,21 @@ def locking(client: Any) -> Operation:
     return take_and_give_back
 
 
-@pytest.mark.parametrize(("begin", "most"), [(putting, 720), (getting, 380), (locking, 1410)])
+@pytest.mark.parametrize(("begin", "most"), [(putting, 595), (getting, 320), (locking, 1360)])
 def test_an_operation_enters_few_functions(begin: Callable[[Any], Operation], most: int) -> None:
     """``most`` is hardly above what it takes, which is some calls more in a process that has run other tests. Lower it with each change that makes the way shorter; raise it only for a reason."""
     with SimulatedCluster() as cluster:
-        _make_links_alike(cluster)
+        make_links_alike(cluster)
         operation = begin(cluster.client(cluster.leader))
         for _ in range(10):
             operation()
-        calls = []
         with _counting(cluster) as counter:
             for _ in range(CALLS):
-                before = counter.calls
                 operation()
-                calls.append(counter.calls - before)
-    usual = sorted(calls)[CALLS // 4]  # the others also did what is due from time to time
-    assert usual <= most
+    assert counter.calls / CALLS <= most  # with what a spare member does for several of them together
 
 
-def _make_links_alike(cluster: SimulatedCluster) -> None:
+def make_links_alike(cluster: SimulatedCluster) -> None:
     async def set_delays() -> None:
         names = [*(node.peer_id for node in cluster.world.nodes), "client-0"]
         for one, other in permutations(names, 2):

@@ -4,6 +4,9 @@ Proposals and acknowledgements send nothing themselves: they only change what ea
 called when a Ready is made, sends that in as few Appends as the windows allow. So any number of proposals between two
 Readies become one Append for each member.
 
+If the driver allows it (``Raft.withhold_from_all_but``), small entries and rounds of reads go at once only to the members that made the last
+majority. The others are *spare*, and get them with ``send_withheld`` or the next heartbeat. To Raft that is a message that comes late.
+
 Rules kept here: only entries of the leader's own term are committed by counting (thesis 3.6.2); the leader's own disk
 counts as one acknowledgement, once it has written (10.2.1); reads wait for the first commit of the leader's term (6.4);
 a membership change is proposed only when the one before it is applied (4.1, 4.3).
@@ -12,7 +15,7 @@ a membership change is proposed only when the one before it is applied (4.1, 4.3
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from tauraft.core.log import Compacted
@@ -41,10 +44,14 @@ from tauraft.core.reads import AskedRead, PendingReads
 if TYPE_CHECKING:
     from tauraft.core.raft import Raft
 
+MAX_WITHHELD_BYTES = 2 << 10  # of one proposal; a larger one is worth a message to each member
+_REPLICATE = ProgressState.REPLICATE  # to look it up costs as much as a call
+
 
 class Leader:
     __slots__ = (
         "_heartbeat_elapsed",
+        "_is_round_withheld",
         "_match",
         "_raft",
         "_sequence",
@@ -69,6 +76,7 @@ class Leader:
         self._match: dict[Member, Index] = {}
         self._sequence = 0  # of the newest Append, to whichever member
         self.reads = PendingReads(raft.me)
+        self._is_round_withheld = False  # the newest one is not confirmed, and some member was not asked
         self.transferee: Member | None = None
         # Stays True for the rest of the term. Voters do not wait out the lease for a candidate that got a TimeoutNow, and
         # that message may arrive late.
@@ -95,19 +103,19 @@ class Leader:
         uncommitted = self._uncommitted_bytes
         if size and uncommitted and uncommitted + size > self._raft.config.max_uncommitted_bytes:
             return None
+        if size > MAX_WITHHELD_BYTES:
+            self._spare_nobody()
         return self._append(kind, data)
 
     def _append(self, kind: EntryKind, data: Sequence[bytes]) -> Index:
         log = self._raft.log
         first = log.last_index + 1
         term = self._raft.term
-        entries = [Entry(index, term, kind, item) for index, item in enumerate(data, first)]
-        log.append(entries)
-        for entry in entries:
-            size = len(entry.data)
-            if size:
-                self._uncommitted.append((entry.index, size))
-                self._uncommitted_bytes += size
+        for item in data:
+            log.append((Entry(log.last_index + 1, term, kind, item),))
+            if item:
+                self._uncommitted.append((log.last_index, len(item)))
+                self._uncommitted_bytes += len(item)
         if kind is EntryKind.CONFIG:
             self.pending_config_index = log.last_index
         self.must_flush = True
@@ -183,6 +191,7 @@ class Leader:
                 progress.must_send = bool(kept)
             self.progress[member] = progress
             self._match[member] = 0 if progress.is_distrusted else progress.match
+        self._spare_nobody()
         self.must_flush = True
         if self.transferee is not None and self.transferee not in raft.membership.voters:
             self.transferee = None
@@ -232,6 +241,7 @@ class Leader:
         self._heartbeat_elapsed += ticks
         if self._heartbeat_elapsed >= raft.config.heartbeat_ticks:
             self._heartbeat_elapsed = 0
+            self._spare_nobody()  # all are woken now anyway, and the next majority shows who is quickest
             if self.reads.has_waiting and self.has_own_commit:
                 self._start_round(self.heartbeat_payload)
             else:
@@ -276,7 +286,7 @@ class Leader:
             self._match[progress.member] = match
             progress.sequence_at_match = self._sequence
         state = progress.state
-        if state is ProgressState.REPLICATE:
+        if state is _REPLICATE:
             if not is_news:
                 return
             progress.free_up_to(match)
@@ -291,7 +301,8 @@ class Leader:
             # The member has the snapshot, but the log was compacted beyond it meanwhile: it needs a newer one.
             progress.become_probe()
         self.must_flush = True
-        self._advance_commit()
+        if match > log.commit:
+            self._advance_commit()
         if progress.member == self.transferee and progress.match == log.last_index:
             self._send_timeout_now()
         if self.is_leaving:
@@ -343,8 +354,9 @@ class Leader:
         # Figure 8 of the Raft paper: entries of earlier terms are committed only together with one of this term.
         if index <= log.commit or index < self.first_own_index:
             return False
-        was_first = not self.has_own_commit
+        was_first = log.commit < self.first_own_index
         log.commit_to(index)
+        self._find_spares(self._match.__getitem__, index)
         uncommitted = self._uncommitted
         while uncommitted and uncommitted[0][0] <= index:
             self._uncommitted_bytes -= uncommitted.popleft()[1]
@@ -364,17 +376,58 @@ class Leader:
         raft = self._raft
         while True:
             number = joint_committed_index(raft.membership, self.reads.acknowledged_by)
-            for read, index in self.reads.confirmed(number):
+            confirmed = self.reads.confirmed(number)
+            if confirmed and number == self.reads.number:
+                self._is_round_withheld = False
+                self._find_spares(self.reads.acknowledged_by, number)
+            for read, index in confirmed:
                 if read.asker is None:
                     raft.answer_read(read.context, index)
                 else:
                     raft.send_now(ReadIndexReply(raft.me, read.asker, raft.term, raft.cluster_id, read.context, index))
                     asker = self.progress.get(read.asker)
-                    if asker is not None and self._lacks_commit(asker):
+                    if asker is not None and (
+                        self._lacks_commit(asker) or (asker.is_spare and asker.next_index <= index)
+                    ):
                         asker.must_send = self.must_flush = True  # it answers its read once it has applied up to there
             if self.reads.is_round_in_flight or not self.reads.has_waiting or not self.has_own_commit:
                 return
             self.reads.start_round(raft.me, raft.log.commit)
+            self._send_heartbeats()
+
+    # Spare members.
+
+    def _find_spares(self, reached_by: Callable[[Member], int], reached: int) -> None:
+        """A majority has ``reached`` this index, or this round."""
+        prompt = self._raft.prompt_peers
+        if prompt is None:
+            return
+        for member, progress in self.progress.items():
+            if reached_by(member) < reached and progress.state is _REPLICATE and member.peer_id not in prompt:
+                progress.is_spare = True
+            elif progress.is_spare:
+                progress.is_spare, self.must_flush = False, True
+
+    def _spare_nobody(self) -> None:
+        for progress in self.progress.values():
+            if progress.is_spare:
+                progress.is_spare, self.must_flush = False, True
+
+    def withholds(self, with_commit: bool) -> bool:
+        log = self._raft.log
+        for progress in self.progress.values():
+            if progress.is_spare and progress.next_index <= log.last_index and not progress.is_paused:
+                return True
+            if with_commit and progress.sent_commit < log.commit and self._lacks_commit(progress):
+                return True
+        return self._is_round_withheld
+
+    def send_withheld(self) -> None:
+        self._spare_nobody()
+        for progress in self.progress.values():
+            if self._lacks_commit(progress):
+                progress.must_send = self.must_flush = True
+        if self._is_round_withheld:
             self._send_heartbeats()
 
     # Sending.
@@ -383,7 +436,11 @@ class Leader:
         """``payload``: of a tick's. One that only confirms reads has none: who answers it need not say more than that he follows."""
         raft = self._raft
         commit = raft.log.commit
+        self._is_round_withheld = False
         for member, progress in self.progress.items():
+            if progress.is_spare:
+                self._is_round_withheld = True
+                continue
             raft.send_now(
                 Heartbeat(
                     raft.me,
@@ -405,11 +462,13 @@ class Leader:
     def flush(self) -> None:
         """Send each member the entries and the commit index that it lacks, as far as its window allows. Due if ``must_flush``."""
         self.must_flush = False
-        log, told = self._raft.log, self._raft.told_at_once
+        log, prompt = self._raft.log, self._raft.prompt_peers
         for progress in self.progress.values():
+            if progress.is_spare and not progress.must_send:
+                continue
             while progress.next_index <= log.last_index and self._send_append(progress):
                 pass
-            is_told = told is None or progress.member.peer_id in told
+            is_told = prompt is None or progress.member.peer_id in prompt
             if progress.must_send or (is_told and self._lacks_commit(progress)):
                 progress.must_send = False
                 self._send_append(progress, may_be_empty=True)
@@ -422,16 +481,6 @@ class Leader:
             and progress.state is not ProgressState.SNAPSHOT
         )
 
-    @property
-    def has_untold_commit(self) -> bool:
-        commit = self._raft.log.commit  # most members have been told, and this is asked in nearly every turn
-        return any(one.sent_commit < commit and self._lacks_commit(one) for one in self.progress.values())
-
-    def tell_commit(self) -> None:
-        for progress in self.progress.values():
-            if self._lacks_commit(progress):
-                progress.must_send = self.must_flush = True
-
     def _send_append(self, progress: Progress, may_be_empty: bool = False) -> bool:
         if progress.is_paused or progress.is_distrusted or progress.state is ProgressState.SNAPSHOT:
             return False
@@ -441,9 +490,7 @@ class Leader:
         entries: tuple[Entry, ...] = ()
         try:
             prev_term: Term = log.term(prev_index)
-            if prev_index < log.last_index and not (
-                progress.state is ProgressState.REPLICATE and progress.is_window_full
-            ):
+            if prev_index < log.last_index and not (progress.is_window_full and progress.state is _REPLICATE):
                 entries = tuple(log.entries(prev_index + 1, log.last_index + 1, raft.config.max_append_bytes))
         except Compacted:
             return self._send_snapshot(progress)

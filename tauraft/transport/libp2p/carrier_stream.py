@@ -18,7 +18,6 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Callable
-from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -34,6 +33,7 @@ if TYPE_CHECKING:
 log = get_logger("tauraft.transport.libp2p")
 
 FRAME: Final = struct.Struct("!II")  # the stream's number; kind << 24 | length
+HEAD_BYTES: Final = FRAME.size
 SMALL_BYTES: Final = 16 << 10  # goes before all that is larger
 PART_BYTES: Final = MAX_BULK_FRAME_BYTES
 MIN_PART_BYTES: Final = 16 << 10  # of any but the last of a message, so that a message comes in few
@@ -48,7 +48,9 @@ CREDIT_STEP_BYTES: Final = 128 << 10
 UNREAD_S: Final = 30.0
 
 
-class Kind(IntEnum):
+class Kind:
+    """Of a frame. Not an enum: to look up a member of one costs as much as a call, several times for each message."""
+
     MESSAGE = 0  # a whole one, or the last part of one
     PART = 1
     CREDIT = 2
@@ -100,7 +102,7 @@ class CarrierStream:
         """For the carrier's next flush. The caller watches ``queued_bytes``; after the end it is dropped."""
         if self.end_reason is not None or self._is_closing:
             return
-        size = len(message) + FRAME.size
+        size = len(message) + HEAD_BYTES
         if size <= SMALL_BYTES and size <= self._credit_bytes and not self._waiting:
             self._credit_bytes -= size
             self.small_until_bytes = self.carrier.add(self.number, Kind.MESSAGE, message)
@@ -114,7 +116,7 @@ class CarrierStream:
         """Something waits, and there is credit for the next part of it."""
         if not self._waiting:
             return False
-        return min(len(self._waiting[0]) - self._sent_of_first, PART_BYTES) + FRAME.size <= self._credit_bytes
+        return min(len(self._waiting[0]) - self._sent_of_first, PART_BYTES) + HEAD_BYTES <= self._credit_bytes
 
     @property
     def is_halfway(self) -> bool:
@@ -135,7 +137,7 @@ class CarrierStream:
             kind, self._sent_of_first = Kind.MESSAGE, 0
             self._waiting.popleft()
         payload = message[start:end]
-        self._credit_bytes -= len(payload) + FRAME.size
+        self._credit_bytes -= len(payload) + HEAD_BYTES
         self._queue(-len(payload))
         self._changed.set()  # for ``write``
         if self._is_closing and not self._waiting:
@@ -168,16 +170,16 @@ class CarrierStream:
     def take(self, kind: int, payload: bytes) -> None:
         """A frame that the carrier has read. Raises ``BrokenRecord``."""
         if kind <= Kind.PART:
-            size = len(payload) + FRAME.size
+            size = len(payload) + HEAD_BYTES
             self._allowed_bytes -= size
             if self._allowed_bytes < 0:
                 raise BrokenRecord("the peer sends beyond its credit")
             if self._is_closing:
                 return
             self._owed_bytes += size
-            if kind == Kind.PART and len(payload) < MIN_PART_BYTES:
-                raise BrokenRecord("a part of a message is smaller than any that is sent")
             if kind == Kind.PART or self._parts:
+                if kind == Kind.PART and len(payload) < MIN_PART_BYTES:
+                    raise BrokenRecord("a part of a message is smaller than any that is sent")
                 self._parts.append(payload)
                 self._parts_bytes += len(payload)
                 if self._parts_bytes > MAX_FRAME_BYTES:
