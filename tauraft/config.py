@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import os
 import re
-import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from typing import Any, Final, Literal, TypeVar
@@ -312,6 +311,8 @@ def _of_file() -> dict[str, Any]:
         raise InvalidOption(f"tauraft.toml cannot be read: {error.strerror}", option="tauraft.toml") from error
     except ValueError as error:
         raise InvalidOption(f"tauraft.toml is no text: {error}; save it as UTF-8", option="tauraft.toml") from error
+    import tomllib  # few have such a file
+
     try:
         found = tomllib.loads(_as_toml(text))
     except tomllib.TOMLDecodeError as error:

@@ -15,12 +15,13 @@ Windows in which nothing counts any more are deleted by a timer.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument
 from tauraft.fsm import FSM, Command, Context, Query, QueryContext, Table, answers, applies
 from tauraft.hookspecs import hookimpl
+from tauraft.records import dataclass
 
 WINDOWS: Final = "tauraft.windows"
 NANOSECONDS: Final = 1_000_000_000

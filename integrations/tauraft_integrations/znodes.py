@@ -9,12 +9,13 @@ A refusal has the code ``zookeeper.<number>.<place>``: ZooKeeper's own number of
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import ClassVar, Final, Literal, NoReturn, TypeAlias
 
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Command, Context, Query, QueryContext, Table, TableName, answers, applies, session_ended
 from tauraft.hookspecs import hookimpl
+from tauraft.records import dataclass
 
 ZNODES: Final = "tauraft.znodes"
 ANY_VERSION: Final = -1

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
-import anyio
+import trio
 
 from tauraft.administration import report
 from tauraft.administration.backups import Backups
@@ -157,7 +157,7 @@ class Administration:
                 return
             else:
                 about["problem"] = f"it did not answer in {ANSWER_TIMEOUT_S:g} s"
-                with anyio.move_on_after(ANSWER_TIMEOUT_S):
+                with trio.move_on_after(ANSWER_TIMEOUT_S):
                     try:
                         at = LeaderInfo(member["peer_id"], tuple(member["addresses"]))
                         [own] = await forward(at, "keys", arguments)
@@ -166,7 +166,7 @@ class Administration:
                         about["problem"] = str(error)
             found.append(about)
 
-        async with anyio.create_task_group() as tasks:
+        async with trio.open_nursery() as tasks:
             for member in report.members(self._replica):
                 tasks.start_soon(ask, member)
         return sorted(found, key=lambda about: about["peer_id"])
@@ -201,9 +201,9 @@ class Administration:
         leadership = self._replica.leadership
         assert leadership is not None  # it leads
         has_answered, timing = leadership.new_answer_from(member), self._replica.timing
-        with anyio.move_on_after(timing.election_s):
+        with trio.move_on_after(timing.election_s):
             while not has_answered():
-                await anyio.sleep(timing.heartbeat_s)
+                await trio.sleep(timing.heartbeat_s)
             raise IdentityInUse(
                 f"a member with the identity {member.peer_id} is running already, and this node has a copy of it; nothing changed: "
                 "give this node a data directory that is empty, not one copied from another node or from an image"
@@ -242,9 +242,9 @@ class Administration:
 
     async def _wait_until(self, is_done: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until ``is_done()``, which is checked after each applied entry. False if that takes too long."""
-        with anyio.move_on_after(timeout_s):
+        with trio.move_on_after(timeout_s):
             while not is_done():
-                applied = anyio.Event()
+                applied = trio.Event()
                 self._replica.when_applied(self._replica.machine.applied_index + 1, applied.set)
                 await applied.wait()
         return is_done()
@@ -265,13 +265,13 @@ class Administration:
 
     async def _invite(self, peer_id: str, address: str) -> Member | None:
         assert self._around.invite is not None
-        with anyio.move_on_after(INVITE_TIMEOUT_S):
+        with trio.move_on_after(INVITE_TIMEOUT_S):
             while True:
                 if not await self._around.invite(peer_id, (address,)):
                     raise Refused(
                         "not-reachable", f"{peer_id} does not answer at {address}; nothing changed", retry_after=1.0
                     )
-                with anyio.move_on_after(0.2):
+                with trio.move_on_after(0.2):
                     await self._replica.members_changed.wait()
                 known = self._member_named(peer_id)
                 if known is not None:
@@ -297,7 +297,7 @@ class Administration:
         If this leader were lost before that, they would still need the vote of the removed member, which may be switched off now.
         """
         term, said_at = self._replica.raft.term, 0
-        with anyio.move_on_after(KNOWN_TIMEOUT_S):
+        with trio.move_on_after(KNOWN_TIMEOUT_S):
             while not said_at:
                 try:
                     # A member that has this entry on disk also knows that the change before it is committed.
@@ -319,7 +319,7 @@ class Administration:
     async def _transfer_to_another(self) -> LeaderInfo:
         """Transfer leadership to another voter, and return which. Raises ``Refused``."""
         await self._transfer_leadership({})
-        with anyio.move_on_after(2 * self._replica.timing.election_s):
+        with trio.move_on_after(2 * self._replica.timing.election_s):
             while self._replica.is_leader or self._replica.leader is None:
                 await self._replica.leader_known.wait()
         successor = self._replica.leader
@@ -336,7 +336,7 @@ class Administration:
         from tauraft.sql.database import Question
 
         seconds = float(arguments.get("timeout") or DEFAULT_TIMEOUT_S)
-        with anyio.move_on_after(seconds) as patience:
+        with trio.move_on_after(seconds) as patience:
             if not arguments.get("stale"):
                 await confirm_read(self._replica)
         if patience.cancelled_caught:
@@ -426,7 +426,7 @@ class Administration:
 
         async def ask(member: dict[str, Any]) -> None:
             try:
-                with anyio.fail_after(ANSWER_TIMEOUT_S):
+                with trio.fail_after(ANSWER_TIMEOUT_S):
                     if member["peer_id"] == self._replica.peer_id:
                         told = await self.backups.snapshot({"index": index})
                     elif self._around.forward is None:
@@ -435,10 +435,10 @@ class Administration:
                         at = LeaderInfo(member["peer_id"], tuple(member["addresses"]))
                         told = await self._around.forward(at, "snapshot", {"index": index})
                 found["writing"] += "written" not in told
-            except (TauraftError, TimeoutError):
+            except (TauraftError, trio.TooSlowError):
                 found["away"].append(member["host"] or member["peer_id"])
 
-        async with anyio.create_task_group() as tasks:
+        async with trio.open_nursery() as tasks:
             for member in report.members(self._replica):
                 tasks.start_soon(ask, member)
         return found

@@ -12,7 +12,7 @@ import posixpath
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-import anyio
+import trio
 
 from tauraft.administration.forwarding import FORWARDED
 from tauraft.administration.surroundings import Surroundings
@@ -37,15 +37,15 @@ class Backups:
     def __init__(self, replica: Replica, around: Surroundings) -> None:
         self._replica, self._run, self._around = replica, replica.snapshots.run_in_worker, around
         self._open: dict[bytes, tuple[BackupSource, int]] = {}  # by the snapshot's id; with the time of its last use
-        self._has_opened = anyio.Event()
+        self._has_opened = trio.Event()
 
     async def run(self) -> None:
         """Closes snapshots that nobody asks for any more. Runs until cancelled."""
         while True:
             await self._has_opened.wait()
-            self._has_opened = anyio.Event()
+            self._has_opened = trio.Event()
             while self._open:
-                await anyio.sleep(IDLE_NS / 1e9)
+                await trio.sleep(IDLE_NS / 1e9)
                 self._close_idle()
 
     async def begin(self, arguments: dict[str, Any]) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-import anyio
+import trio
 
 from tauraft.administration import report
 from tauraft.administration.surroundings import Surroundings
@@ -47,7 +47,7 @@ class Examination:
     async def examine_all(self, arguments: Facts) -> list[Facts]:
         """Every member. ``error``: why one gave no answer."""
         told: list[Facts] = []
-        async with anyio.create_task_group() as tasks:
+        async with trio.open_nursery() as tasks:
             for member in sorted(self._replica.raft.membership.all_members()):
                 told.append(self._known_of(member))
                 tasks.start_soon(self._ask_one, member, told[-1])
@@ -70,13 +70,13 @@ class Examination:
             if member == self._replica.me:
                 told |= await self.examine({})
             elif self._around.ask is not None:
-                with anyio.fail_after(PATIENCE_S):
+                with trio.fail_after(PATIENCE_S):
                     answer = await self._around.ask(LeaderInfo(member.peer_id, tuple(told["addresses"])), "examine", {})
                 if answer.get("cluster_id", self._replica.cluster_id.hex()) == self._replica.cluster_id.hex():
                     told |= answer
                 else:  # restored or recovered there: whom it is connected to says nothing about this cluster
                     told["error"] = f"it runs in another cluster of this name now, {answer['cluster_id']}"
-        except TimeoutError:
+        except (trio.TooSlowError, TimeoutError):
             told["error"] = f"no answer within {PATIENCE_S:g} s"
         except (TauraftError, TransportError, MalformedFrame) as error:
             told["error"] = str(error)

@@ -13,8 +13,8 @@ import socket
 from collections.abc import Mapping
 from typing import Any, Final
 
-import anyio
 import msgpack
+import trio
 
 from tauraft import errors
 from tauraft.protocol import (
@@ -39,11 +39,11 @@ async def forward_call(
 ) -> Any:
     """Returns what the leader answers. Raises what it raises; ``NoLeader`` if it cannot be reached; ``Unavailable``."""
     try:
-        with anyio.fail_after(PATIENCE_S):
+        with trio.fail_after(PATIENCE_S):
             return await ask_member(transport, namespace, leader, method, {**arguments, FORWARDED: True})
     except PeerUnreachable as error:
         raise errors.NoLeader(f"the member {leader.peer_id} cannot be reached ({error}); nothing was done") from error
-    except (StreamClosed, MalformedFrame, TimeoutError) as error:
+    except (StreamClosed, MalformedFrame, trio.TooSlowError, TimeoutError) as error:
         raise errors.Unavailable(
             f"the member {leader.peer_id} was asked for {method} and gave no answer; it may have been done: look at the "
             "members before asking again",
@@ -63,7 +63,7 @@ async def ask_member(
         stream.send(encode(Call(1, method, arguments)))
         return await _answer(stream)
     finally:
-        with anyio.CancelScope(shield=True):
+        with trio.CancelScope(shield=True):
             await stream.aclose()
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-import anyio
+import trio
 
 from tauraft.addresses import Contacts
 from tauraft.administration.surroundings import Surroundings
@@ -48,7 +48,7 @@ class Healing:
         """
         contacts = _contacts(arguments.get("contacts", ()))
         if not contacts:
-            with anyio.move_on_after(LOOK_TIMEOUT_S):  # this node may have started just now, and have met nobody yet
+            with trio.move_on_after(LOOK_TIMEOUT_S):  # this node may have started just now, and have met nobody yet
                 await self._around.look_around()
         own, rivals = self._replica.cluster_id, self._replica.rivals.known()
         keep = self._meant(arguments.get("keep", ""), rivals, is_passed_on=bool(contacts))
@@ -147,14 +147,14 @@ class Healing:
 
     async def _commit(self, command: Message[Any], is_done: Callable[[], bool]) -> None:
         replica = self._replica
-        with anyio.move_on_after(COMMIT_TIMEOUT_S):
+        with trio.move_on_after(COMMIT_TIMEOUT_S):
             while not is_done():
                 if replica.machine.ending is not None:
                     raise Refused("dissolved", "this cluster is dissolved already; nothing was done")
                 replica.propose_system(command)
-                with anyio.move_on_after(PROPOSE_AGAIN_S):  # it may be lost with a leader
+                with trio.move_on_after(PROPOSE_AGAIN_S):  # it may be lost with a leader
                     while not is_done():
-                        applied = anyio.Event()
+                        applied = trio.Event()
                         replica.when_applied(replica.machine.applied_index + 1, applied.set)
                         await applied.wait()
         if not is_done():

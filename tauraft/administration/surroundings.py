@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
-import anyio
+import trio
 
 from tauraft.records import dataclass
 from tauraft.replica.served import LeaderInfo
@@ -30,5 +30,5 @@ class Surroundings:
     invite: Callable[[str, Sequence[str]], Awaitable[bool]] | None = None
     key_names: Callable[[], Sequence[str]] = tuple
     measurements: Callable[[], Sequence[Sample]] = tuple
-    look_around: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint
+    look_around: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     facts_of_node: Callable[[Sequence[str]], Awaitable[Mapping[str, Any]]] = _nothing

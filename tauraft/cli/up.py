@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tauraft import Cluster
     from tauraft.http.server import Server
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h of glibc
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h of glibc
 
 
 @click.command()
@@ -53,8 +53,8 @@ def up(
     """Run a node of NAMESPACE until SIGTERM or SIGINT; a second one ends it at once."""
     say_what_is_logged(target.as_json)
     give_back_freed_memory()
-    # Until it serves hardly anything is thrown away, and to look for that takes a tenth of the start.
-    gc.set_threshold(1_000_000)
+    # Until it serves little is thrown away, and to look for that as often as usual takes a tenth of the start.
+    gc.set_threshold(50_000)
     with ended_by_signals():
         import tauraft
         from tauraft.config import is_set_outside
@@ -110,6 +110,7 @@ def give_back_freed_memory() -> None:
     if hasattr(libc, "mallopt"):
         libc.mallopt(_M_TRIM_THRESHOLD, MIB)
         libc.mallopt(_M_MMAP_THRESHOLD, MIB)
+        libc.mallopt(_M_ARENA_MAX, 1)  # threads take turns here anyway, and one can use what another has freed
 
 
 def say_what_is_logged(as_json: bool) -> None:

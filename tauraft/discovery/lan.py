@@ -21,7 +21,6 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-import anyio
 import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -122,7 +121,7 @@ class Lan:
 
     async def _run_thread(self) -> None:
         with trio.CancelScope(shield=True):  # it ends by itself, because of ``_is_ending``
-            await run_in_thread(lambda: asyncio.run(self._speak()), limiter=anyio.CapacityLimiter(1))
+            await run_in_thread(lambda: asyncio.run(self._speak()), limiter=trio.CapacityLimiter(1))
 
     def join(self, discoverer: LanDiscoverer) -> None:
         """Called again when the node has other addresses."""

@@ -22,7 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from weakref import WeakSet
 
-import anyio
+import trio
 
 from tauraft import forks
 from tauraft.addresses import is_address, is_loopback
@@ -100,7 +100,7 @@ class LocalHostDiscoverer:
                     told[found.peer_id] = found.addresses
                     pause_s = FASTEST_S
                     yield found
-            await anyio.sleep(pause_s)
+            await trio.sleep(pause_s)
             pause_s = min(pause_s * 1.5, SLOWEST_S)
 
     def look(self) -> list[Found]:

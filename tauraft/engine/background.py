@@ -9,7 +9,6 @@ No caller waits for this work, so its exceptions are logged with their traceback
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import sys
 import threading
@@ -22,12 +21,20 @@ from typing import TYPE_CHECKING, Any, Final
 from tauraft.logs import get_logger
 
 if TYPE_CHECKING:
+    import asyncio
+
     import anyio
     import trio
 
 _log: Final = get_logger("tauraft.background")
 
 Work = Callable[..., Coroutine[Any, Any, object]]
+
+
+def asyncio_loop_here() -> asyncio.AbstractEventLoop | None:
+    """That which runs in this thread. A program without one need not import asyncio for the answer; another thread may be importing it."""
+    running = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+    return None if running is None else running()
 
 
 class AsyncTasks:
@@ -49,8 +56,8 @@ class AsyncTasks:
         """Run ``work`` in the background. Does nothing once closed."""
         if self.is_closed:
             return
-        if asyncio._get_running_loop() is not None:
-            task = asyncio.get_running_loop().create_task(self._logged(work, arguments))
+        if (loop := asyncio_loop_here()) is not None:
+            task = loop.create_task(self._logged(work, arguments))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
             return
@@ -101,7 +108,7 @@ class AsyncTasks:
     def stop(self) -> None:
         """Cancel all work except the calling task. Nothing is started from here on."""
         self.is_closed = True
-        if asyncio._get_running_loop() is not None:
+        if asyncio_loop_here() is not None:
             for task in self._others():
                 task.cancel()
         else:
@@ -110,7 +117,9 @@ class AsyncTasks:
 
     async def wait(self, patience: float) -> None:
         """Wait until all have ended, or ``patience`` seconds are over."""
-        if asyncio._get_running_loop() is not None:
+        if asyncio_loop_here() is not None:
+            import asyncio
+
             others = self._others()
             if others:
                 await asyncio.wait(others, timeout=patience)
@@ -142,6 +151,8 @@ class AsyncTasks:
         return [scope for scope, task in self._scopes.items() if task is not here]
 
     def _others(self) -> list[asyncio.Task[object]]:
+        import asyncio
+
         return [task for task in self._tasks if task is not asyncio.current_task()]
 
 
@@ -223,7 +234,7 @@ class AsyncCalls:
         if _is(function, inspect.iscoroutinefunction):
             await _result_of(function(*arguments))
             return
-        import anyio
+        import anyio.to_thread
 
         from tauraft.engine.worker_threads import run_in_thread
 
@@ -236,16 +247,18 @@ class AsyncCalls:
             finally:
                 close_connections()
 
-        result = await run_in_thread(call, abandon_on_cancel=True, limiter=limiter)
+        result = await run_in_thread(call, abandon_on_cancel=True, limiter=limiter, library=anyio)
         await _result_of(result)
 
 
 async def _result_of(returned: Any) -> Any:
     while inspect.isawaitable(returned) or isinstance(returned, Future):
         if isinstance(returned, Future):
+            import anyio.to_thread
+
             from tauraft.engine.worker_threads import run_in_thread
 
-            returned = await run_in_thread(returned.result, abandon_on_cancel=True)
+            returned = await run_in_thread(returned.result, abandon_on_cancel=True, library=anyio)
         else:
             returned = await returned
     return must_have_run(returned)

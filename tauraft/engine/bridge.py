@@ -15,7 +15,6 @@ things on in order. Waiting and taking are separate calls, so a wait that is can
 
 from __future__ import annotations
 
-import asyncio
 import sys
 import threading
 from _thread import allocate_lock
@@ -24,12 +23,15 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Any, Final, NoReturn, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 from tauraft import errors, forks
-from tauraft.engine.background import close_connections, must_have_run
+from tauraft.engine.background import asyncio_loop_here, close_connections, must_have_run
 from tauraft.logs import get_logger
+
+if TYPE_CHECKING:
+    import asyncio
 
 T = TypeVar("T")
 Call: TypeAlias = Callable[[Any], object]
@@ -244,7 +246,7 @@ _here = threading.local()
 
 def mailbox_here() -> AsyncioMailbox | TrioMailbox:
     """The mailbox of the running loop. Raises ``RuntimeError`` outside asyncio and trio."""
-    loop = asyncio._get_running_loop()
+    loop = asyncio_loop_here()
     if loop is not None:
         mailbox = getattr(_here, "asyncio", None)
         if mailbox is None or mailbox.loop is not loop:
@@ -269,7 +271,9 @@ def begin_engine() -> None:
 def task_number() -> int:
     """The number of the running task. Raises ``RuntimeError`` outside asyncio and trio, and in a loop's callback."""
     task: Any
-    if asyncio._get_running_loop() is not None:
+    if asyncio_loop_here() is not None:
+        import asyncio
+
         task = asyncio.current_task()
         if task is None:
             raise RuntimeError("the asyncio loop runs a callback here, not a task")

@@ -10,8 +10,8 @@ import socket
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-import anyio.lowlevel
 import ifaddr
+import trio
 
 from tauraft.addresses import is_name, place_at, split_address
 from tauraft.engine.worker_threads import run_in_thread
@@ -20,7 +20,7 @@ R = TypeVar("R")
 
 MOST_LOOK_UPS: Final = 8
 _FAMILIES: Final = {"dns": socket.AF_UNSPEC, "dns4": socket.AF_INET, "dns6": socket.AF_INET6}
-_threads: anyio.lowlevel.RunVar[anyio.CapacityLimiter] = anyio.lowlevel.RunVar("tauraft_look_ups")
+_threads: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("tauraft_look_ups")
 
 
 async def look_up(ask: Callable[[], R]) -> R:
@@ -28,7 +28,7 @@ async def look_up(ask: Callable[[], R]) -> R:
     try:
         limiter = _threads.get()
     except LookupError:
-        limiter = anyio.CapacityLimiter(MOST_LOOK_UPS)
+        limiter = trio.CapacityLimiter(MOST_LOOK_UPS)
         _threads.set(limiter)
     return await run_in_thread(ask, abandon_on_cancel=True, limiter=limiter)
 

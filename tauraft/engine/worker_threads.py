@@ -7,10 +7,9 @@ there is one again. An error instead would end the replica, and with it all that
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
-import anyio
-import anyio.to_thread
+import trio
 
 from tauraft.logs import get_logger
 
@@ -22,9 +21,12 @@ _log: Final = get_logger("tauraft.engine")
 
 
 async def run_in_thread(
-    work: Callable[[], R], *, abandon_on_cancel: bool = False, limiter: anyio.CapacityLimiter | None = None
+    work: Callable[[], R], *, abandon_on_cancel: bool = False, limiter: Any = None, library: Any = trio
 ) -> R:
-    """As ``anyio.to_thread.run_sync``, but if the system gives this process no thread, it waits for one."""
+    """As ``trio.to_thread.run_sync``, but if the system gives this process no thread, it waits for one.
+
+    ``library``: anyio, in a caller's loop, which may be asyncio's; ``limiter`` is one of the same.
+    """
     has_begun = has_complained = False
 
     def begin() -> R:
@@ -34,7 +36,8 @@ async def run_in_thread(
 
     while True:
         try:
-            return await anyio.to_thread.run_sync(begin, abandon_on_cancel=abandon_on_cancel, limiter=limiter)
+            result: R = await library.to_thread.run_sync(begin, abandon_on_cancel=abandon_on_cancel, limiter=limiter)
+            return result
         except RuntimeError as error:
             if has_begun:
                 raise
@@ -43,4 +46,4 @@ async def run_in_thread(
                     "background work waits for a thread: %s (see `ulimit -u`, and the limits of its container)", error
                 )
                 has_complained = True
-        await anyio.sleep(TRY_AGAIN_S)
+        await library.sleep(TRY_AGAIN_S)

@@ -6,7 +6,6 @@ import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from random import Random
-from typing import Any
 
 import trio
 
@@ -40,8 +39,7 @@ class SocketHost:
             ):  # the directory may be created after this client has started
                 self._presence = Presence(directory, Random(os.urandom(16)))
             path = os.path.join(directory, "socket")
-            tasks: Any = nursery  # a trio nursery starts tasks in the same way as anyio's task group
-            return await connect_local(path, namespace, tasks, presence=self._presence.name)
+            return await connect_local(path, namespace, nursery, presence=self._presence.name)
 
         self._dialer = StreamDialer(open_stream, has_choice=False)
 

@@ -17,7 +17,7 @@ from itertools import accumulate
 from random import Random
 from typing import Final, Protocol
 
-import anyio
+import trio
 
 from tauraft.discovery.discovery import Discoverer, Found
 from tauraft.errors import TauraftError, WrongKey
@@ -167,11 +167,11 @@ class Formation:
         self._wrong_key: WrongKey | None = None  # of a peer that this node called
         self._round = 0
         self._membership: Membership | None = None
-        self._heard = anyio.Event()
+        self._heard = trio.Event()
         self._announced: tuple[str, ...] | None = None
         self._began_s = 0.0  # this node's age when it began to look for others
         self._lost_s = 0.0
-        self._calls: set[anyio.CancelScope] = set()
+        self._calls: set[trio.CancelScope] = set()
         self._dissolved, self._admits = dissolved, admits
         for peer_id, addresses in dissolved[-1].contacts if dissolved else ():
             if peer_id != transport.peer_id:
@@ -247,7 +247,7 @@ class Formation:
             await discoverer.announce(self._transport.peer_id, self._announced)
             for found in discoverer.look():
                 self._found(found)
-        async with anyio.create_task_group() as tasks:
+        async with trio.open_nursery() as tasks:
             for discoverer in self._discoverers:
                 tasks.start_soon(self._discover, discoverer)
             tasks.start_soon(self._note_lag)
@@ -283,7 +283,7 @@ class Formation:
         """
         while True:
             before_s = self._age_s()
-            await anyio.sleep(LOOK_AT_LAG_S)
+            await trio.sleep(LOOK_AT_LAG_S)
             lost_s = self._age_s() - before_s - 2 * LOOK_AT_LAG_S
             if lost_s > 0:
                 self._lost_s += lost_s
@@ -307,7 +307,7 @@ class Formation:
     async def _rounds(self) -> Formed:
         pause_s, began_s, said = ROUND_S, self._age_s(), ""
         while True:
-            self._heard = anyio.Event()
+            self._heard = trio.Event()
             if self._searches:
                 await self._exchange(pause_s)
             step = steps.decide(self._situation())
@@ -323,7 +323,7 @@ class Formation:
             if self._age_s() - began_s >= SPEAK_AFTER_S and reason != said:
                 said = reason
                 self._waiting(reason)
-            with anyio.move_on_after(pause_s * self._random.uniform(0.75, 1.25)):
+            with trio.move_on_after(pause_s * self._random.uniform(0.75, 1.25)):
                 await self._heard.wait()
             pause_s = max(min(pause_s * 1.2, SLOWEST_ROUND_S), self._least_round_s())
 
@@ -394,8 +394,8 @@ class Formation:
     async def _take_up(self, chosen: Genesis) -> Formed | None:
         if Voter(self._request.peer_id, self._request.incarnation) in chosen.voters:
             formed = self._found_cluster(chosen)
-            with anyio.move_on_after(TELL_FOUNDERS_S):
-                async with anyio.create_task_group() as tasks:
+            with trio.move_on_after(TELL_FOUNDERS_S):
+                async with trio.open_nursery() as tasks:
                     for voter in chosen.voters:
                         if voter.peer_id != self._transport.peer_id:
                             tasks.start_soon(self._call, voter.peer_id, messages.Chosen(chosen))
@@ -458,7 +458,7 @@ class Formation:
                     case messages.BallotRefused(_, Ballot(round, _)):
                         self._round = max(self._round, round)
 
-            async with anyio.create_task_group() as tasks:
+            async with trio.open_nursery() as tasks:
                 for peer_id in acceptors:
                     tasks.start_soon(ask, peer_id)
         return proposer.chosen
@@ -497,7 +497,7 @@ class Formation:
                 (peer_id, self._peers[peer_id].addresses)
                 for peer_id in self._random.sample(members, min(2, len(members)))
             ]
-            async with anyio.create_task_group() as tasks:
+            async with trio.open_nursery() as tasks:
                 for peer_id, known in friends:
                     tasks.start_soon(self._hello, peer_id, known)
             return
@@ -506,7 +506,7 @@ class Formation:
             for peer_id, peer in sorted(self._peers.items())
             if peer.report is not None and (peer.told != saying or now_s - peer.answered_at_s >= pause_s)
         ]
-        async with anyio.create_task_group() as tasks:
+        async with trio.open_nursery() as tasks:
             for peer_id, known in friends:
                 tasks.start_soon(self._hello, peer_id, known)
 
@@ -541,7 +541,7 @@ class Formation:
                     if one[0] < self._transport.peer_id or now_s - one[1].found_at_s >= LOWER_CALLS_AFTER_S
                 ][:at_once]
             if self._searches and not self._live_members():
-                async with anyio.create_task_group() as tasks:
+                async with trio.open_nursery() as tasks:
                     for peer_id, stranger in strangers:
                         stranger.asked_at_s = now_s
                         tasks.start_soon(self._hello, peer_id or None, stranger.addresses)
@@ -549,7 +549,7 @@ class Formation:
                 pause_s, at_once = min(pause_s * 2, LONGEST_PAUSE_S), max(1, at_once // 2)
             else:
                 pause_s, at_once = ROUND_S, min(at_once + 1, STRANGERS_AT_ONCE)
-            await anyio.sleep(pause_s * self._random.uniform(0.5, 1.5))
+            await trio.sleep(pause_s * self._random.uniform(0.5, 1.5))
 
     def _saying(self) -> object:
         """The part of this node's report by which others decide."""
@@ -574,7 +574,7 @@ class Formation:
         if addresses is None and peer_id in self._peers:
             addresses = self._peers[peer_id].addresses
         limit_s = ANSWER_TIMEOUT_S * (5 if isinstance(message, messages.JoinRequest) else 1)
-        with anyio.move_on_after(limit_s) as scope, self._counted(scope):
+        with trio.move_on_after(limit_s) as scope, self._counted(scope):
             try:
                 stream = await self._transport.connect(self._protocol, peer_id=peer_id, addresses=addresses or ())
             except OwnAddress:
@@ -609,7 +609,7 @@ class Formation:
             except (TransportError, CodecError):
                 return None
             finally:
-                with anyio.CancelScope(shield=True):
+                with trio.CancelScope(shield=True):
                     await stream.aclose()
             if isinstance(answer, messages.HelloAnswer):
                 if answer.report.peer_id != stream.peer_id:
@@ -619,7 +619,7 @@ class Formation:
         return None
 
     @contextmanager
-    def _counted(self, scope: anyio.CancelScope) -> Iterator[None]:
+    def _counted(self, scope: trio.CancelScope) -> Iterator[None]:
         self._calls.add(scope)
         try:
             yield

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
-import anyio
+import trio
 
 from tauraft.addresses import is_name, plain
 from tauraft.formation.decide import SilentAddress
@@ -41,7 +41,7 @@ class Places:
         self._namespace, self._resolve, self._age_s = namespace, resolve, age_s
         self._named: dict[str, tuple[str, ...]] = {}  # for each address that was given: the places that it stands for
         self._places: dict[str, Place] = {}
-        self._new_name = anyio.Event()
+        self._new_name = trio.Event()
         self._unknown: set[str] = set()  # names that could not be looked up, which the log has said
 
     def add(self, addresses: Iterable[str]) -> None:
@@ -54,14 +54,14 @@ class Places:
         """Again and again, until cancelled."""
         pause_s, began_s = LOOK_UP_AGAIN_S, self._age_s()
         while True:
-            async with anyio.create_task_group() as tasks:
+            async with trio.open_nursery() as tasks:
                 for address in self._named:
                     if is_name(address):
                         tasks.start_soon(self._look_up, address, began_s)
-            with anyio.move_on_after(pause_s):
+            with trio.move_on_after(pause_s):
                 await self._new_name.wait()
                 pause_s = LOOK_UP_AGAIN_S
-            self._new_name = anyio.Event()
+            self._new_name = trio.Event()
             pause_s = min(pause_s * 1.2, SLOWEST_LOOK_UP_S)
 
     async def _look_up(self, address: str, began_s: float) -> None:

@@ -10,6 +10,8 @@ import builtins
 import inspect
 import sys
 import typing
+from functools import lru_cache
+from types import CodeType
 from typing import Any
 
 
@@ -23,8 +25,27 @@ def hint_of(kind: type, name: str) -> Any:
         found = known.get(hint) or (None if hint in vars(owner) else vars(builtins).get(hint))
         if isinstance(found, type):
             return found
+        if "'" not in hint and '"' not in hint:
+            found = eval(_compiled(hint), dict(vars(owner)), known)
+            if typing.get_origin(found) is typing.Annotated:
+                found = found.__origin__
+            if _is_finished(found):
+                return found
     alone = type(owner.__name__, (), {"__annotations__": {name: hint}})
     return typing.get_type_hints(alone, dict(vars(owner)), known)[name]
+
+
+@lru_cache(maxsize=256)
+def _compiled(hint: str) -> CodeType:
+    return compile(hint, "<string>", "eval")
+
+
+def _is_finished(hint: Any) -> bool:
+    """Is it made of classes alone, so that ``typing`` would find nothing to resolve or take away?"""
+    if isinstance(hint, type) or hint is Ellipsis:
+        return True
+    parts = getattr(hint, "__args__", ())
+    return bool(parts) and not hasattr(hint, "__metadata__") and all(map(_is_finished, parts))
 
 
 def parameters_of(function: Any) -> tuple[str, ...]:

@@ -62,8 +62,10 @@ def load_plugins(given: Sequence[object] = (), *, autoload: bool | None = None, 
         autoload = os.environ.get("TAURAFT_PLUGIN_AUTOLOAD", "1") != "0"
     if autoload:
         for point in sorted(_entry_points(), key=lambda p: (p.name, p.value)):
-            own = "tauraft" if point.value in OWN_PLUGINS.values() else point.value
-            package = own if point.dist is None else point.dist.name
+            if point.value in OWN_PLUGINS.values():
+                package = "tauraft"  # to ask for the name would parse all of its metadata, for each of them
+            else:
+                package = point.value if point.dist is None else point.dist.name
             if package == "tauraft" and not with_own:
                 continue
             try:

@@ -51,7 +51,6 @@ from tauraft.storage.data_dir import (
 from tauraft.storage.file_system import FileSystem, MemoryFileSystem, RealFileSystem
 from tauraft.storage.user_key import user_key
 from tauraft.transport.local_socket import LocalSocketServer, LocalStream
-from tauraft.transport.memory import MemoryNetwork
 from tauraft.transport.transport import Transport
 
 TRY_LOCK_S = 0.1
@@ -535,6 +534,8 @@ class NodeHost:
         if theirs is not None:
             return theirs
         if self._directory is None:
+            from tauraft.transport.memory import MemoryNetwork
+
             return MemoryNetwork(self.random).transport("memory-node")
         from tauraft.transport.libp2p.transport import Libp2pTransport
 

@@ -21,7 +21,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 
-import anyio
 import trio
 
 from tauraft.administration.administration import Administration, IdentityInUse
@@ -292,7 +291,7 @@ class Namespace:
             ended = await self._serve(transport, files, paths, record, formed, formation, discoverers, before)
         finally:
             self._formation = None
-            with anyio.CancelScope(shield=True):
+            with trio.CancelScope(shield=True):
                 await formation.aclose()
         aside = leave_cluster(files, paths, ended)
         _log.warning(
@@ -407,7 +406,7 @@ class Namespace:
             self.replica = self.administration = self.service = None
             self.notify_changed()
             transport.stop_serving(options.namespace)
-            with anyio.CancelScope(shield=True), anyio.move_on_after(CONNECT_TIMEOUT_S):
+            with trio.CancelScope(shield=True), trio.move_on_after(CONNECT_TIMEOUT_S):
                 await channels[0].aclose()
             administration.close()
             replica.close()
@@ -503,14 +502,13 @@ class HostDialer:
         options = namespace.options
 
         async def open_stream(leader: LeaderIs | None) -> MessageStream:
-            tasks: Any = nursery  # a trio nursery starts tasks in the same way as an anyio task group
             wants = {
                 "plugins": node.required_plugins,
                 "options": {name: getattr(options, name) for name in ASKED_OPTIONS},
             }
             self._refusal = None
             try:
-                return await connect_local(node.socket_path, options.namespace, tasks, wants, node.presence)
+                return await connect_local(node.socket_path, options.namespace, nursery, wants, node.presence)
             except PluginMissing as missing:
                 self._refusal = missing
                 raise PeerUnreachable(str(missing)) from missing
@@ -526,7 +524,7 @@ async def _until_dissolved(replica: Replica, detector: ClusterDetector) -> Disso
     """Wait until this cluster is dissolved: by an entry that was applied here, or as a former member says."""
     async with trio.open_nursery() as nursery:
 
-        async def end_with(event: anyio.Event | trio.Event) -> None:
+        async def end_with(event: trio.Event | trio.Event) -> None:
             await event.wait()
             nursery.cancel_scope.cancel()
 
@@ -568,7 +566,7 @@ class _Joins:
 
     async def is_pristine(self) -> bool | None:
         replica = self._replica
-        with anyio.move_on_after(CONFIRM_S):
+        with trio.move_on_after(CONFIRM_S):
             await confirm_read(replica)
             if replica.machine.ending is None and replica.missing_plugin is None:
                 return replica.machine.is_pristine

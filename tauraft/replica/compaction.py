@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-import anyio
+import trio
 
 from tauraft.core.messages import Index, InstallSnapshot, Member, SnapshotMeta
 from tauraft.core.raft import Raft
@@ -80,9 +80,9 @@ class Compaction:
         self.snapshot_commands = snapshot_commands
         self._retention = LogRetention(log.store.first_index - 1, log.snapshot.index)
         self.wrote = self._retention.wrote
-        self._wanted = anyio.Event()
-        self._tried = anyio.Event()  # set, and replaced, after each attempt
-        self._taking = anyio.Lock()
+        self._wanted = trio.Event()
+        self._tried = trio.Event()  # set, and replaced, after each attempt
+        self._taking = trio.Lock()
         self._newest = _Applied.by(machine)
         # What an earlier process wrote after the snapshot was not counted: it may be much.
         self._may_be_long = log.last_index() > log.snapshot.index
@@ -97,10 +97,10 @@ class Compaction:
             except StorageFull as full:
                 _log.warning("no snapshot was taken: %s", full)
                 pause_s = FULL_PAUSE_S
-            self._wanted = anyio.Event()  # it is set again by the next entry, if that is due, and by who still waits
-            tried, self._tried = self._tried, anyio.Event()
+            self._wanted = trio.Event()  # it is set again by the next entry, if that is due, and by who still waits
+            tried, self._tried = self._tried, trio.Event()
             tried.set()
-            await anyio.sleep(pause_s)
+            await trio.sleep(pause_s)
 
     async def take(self) -> Index:
         """Take a snapshot, and compact the log below it. Returns its index; it is durable then, and its digest was checked. Raises
@@ -125,7 +125,7 @@ class Compaction:
         """The newest snapshot, open, which has at least the entry ``index``. Raises ``SnapshotNotFound`` if there is none within
         ``patience_s``: it is being taken then.
         """
-        with anyio.move_on_after(patience_s):
+        with trio.move_on_after(patience_s):
             while self._log.snapshot.index < index:
                 tried = self._tried
                 self._wanted.set()
@@ -152,7 +152,7 @@ class Compaction:
         if newest.commands_since(self._machine) >= max(self.snapshot_commands // LAST_PART, newest.rows):
             tried = self._tried
             self._wanted.set()
-            with anyio.move_on_after(LAST_S):
+            with trio.move_on_after(LAST_S):
                 await tried.wait()
 
     def _newest_applied(self) -> _Applied:

@@ -22,7 +22,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-import anyio
+import trio
 
 from tauraft.core.log import AcknowledgedEntriesLost
 from tauraft.core.membership import MembershipChange
@@ -155,11 +155,11 @@ class Replica:
         self._leader: Member | None = None  # as the listeners were last told
         self._listeners: list[ReplicaListener] = []
         self.leaderless_since_ns = clock.monotonic_ns()
-        self.has_heard_leader = anyio.Event()
-        self.leader_known = anyio.Event()  # set, and replaced, at each change
-        self.members_changed = anyio.Event()  # set, and replaced, at each change
-        self.stopped = anyio.Event()  # see ``missing_plugin``
-        self.dissolved = anyio.Event()  # see ``Machine.ending``
+        self.has_heard_leader = trio.Event()
+        self.leader_known = trio.Event()  # set, and replaced, at each change
+        self.members_changed = trio.Event()  # set, and replaced, at each change
+        self.stopped = trio.Event()  # see ``missing_plugin``
+        self.dissolved = trio.Event()  # see ``Machine.ending``
         # called with the peer id of whoever speaks as a member and is not known as one
         self.heard_stranger: Callable[[str], object] = lambda peer_id: None
 
@@ -174,7 +174,7 @@ class Replica:
             self.dissolved.set()
         await self.recorder.open()
         self.when_applied(self.raft.commit, self.raft.campaign_at_start)
-        async with anyio.create_task_group() as tasks:
+        async with trio.open_nursery() as tasks:
             self.snapshots.spawn = lambda task: tasks.start_soon(task)
             tasks.start_soon(self._loop.run)
             tasks.start_soon(self.compaction.run)
@@ -722,7 +722,7 @@ class Replica:
             self.leader_changes += 1
             self.has_heard_leader.set()
             self.leader_known.set()
-            self.leader_known = anyio.Event()
+            self.leader_known = trio.Event()
         for listener in list(self._listeners):
             listener.leader_changed(self.leader)
 
@@ -743,7 +743,7 @@ class Replica:
     def membership_applied(self, membership: Membership) -> None:
         self.trust.membership_applied(membership)
         self._member_filter.applied(membership)
-        changed, self.members_changed = self.members_changed, anyio.Event()
+        changed, self.members_changed = self.members_changed, trio.Event()
         changed.set()
         self.admission.members_changed()
         peers = self._tell_where_members_are(membership)

@@ -20,8 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, Final
 
-import anyio
-import anyio.lowlevel
+import trio
 
 from tauraft.core.messages import InstallSnapshot, Member, SnapshotMeta
 from tauraft.errors import PluginMissing
@@ -241,7 +240,7 @@ class SnapshotMover:
                     batch, gathered = gathered, []
                     await self.run_in_worker(lambda batch=batch: add(batch))  # type: ignore[misc]
                 elif since_pause >= ROWS_A_SLICE:
-                    await anyio.lowlevel.checkpoint()
+                    await trio.lowlevel.checkpoint()
                 else:
                     continue
                 since_pause = 0
@@ -282,7 +281,7 @@ class SnapshotMover:
         while (stale := machine.tables.stale_rows) > ROWS_A_FOLD:
             machine.tables.fold(ROWS_A_FOLD + max(0, stale - before))
             before = machine.tables.stale_rows
-            await anyio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()
 
     def open(self, meta: SnapshotMeta) -> SnapshotReader:
         """Raises ``SnapshotNotFound``."""

@@ -15,8 +15,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from enum import Enum, auto
 from typing import Any, Final
 
-import anyio
-import anyio.lowlevel
+import trio
 
 from tauraft.core.messages import Member
 from tauraft.fsm.tables import FrozenView
@@ -57,7 +56,7 @@ class Trials:
         self.run_in_worker = run_in_worker
         self._machine, self._me = machine, me
         self._begun: list[_Copy] = []
-        self._has_begun = anyio.Event()
+        self._has_begun = trio.Event()
         self._results: dict[str, VersionTried] = {}  # for the newest trial of each plugin
         machine.on_trial = self._begin
 
@@ -82,7 +81,7 @@ class Trials:
         try:
             while True:
                 await self._has_begun.wait()
-                self._has_begun = anyio.Event()
+                self._has_begun = trio.Event()
                 while self._begun:
                     copy = self._begun[0]
                     state, error = await self._try(copy)
@@ -110,7 +109,7 @@ class Trials:
                     batch, gathered = gathered, []
                     await self.run_in_worker(lambda batch=batch: copy.add(batch))  # type: ignore[misc]
                 else:
-                    await anyio.lowlevel.checkpoint()
+                    await trio.lowlevel.checkpoint()
                 if copy.is_closed:
                     return b"", ""
         finally:

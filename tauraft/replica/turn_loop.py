@@ -15,8 +15,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-import anyio
-import anyio.lowlevel
+import trio
 
 from tauraft.engine.lane import Lane, lane_here
 from tauraft.replica.clock import SECOND_NS, Clock
@@ -28,12 +27,12 @@ SOON_NS: Final = 5_000_000  # a deadline so near changes with every write: wakin
 class TurnLoop:
     def __init__(self, clock: Clock, turn: Callable[[], object], next_deadline_ns: Callable[[], int]) -> None:
         self._clock, self._turn, self._next_deadline_ns = clock, turn, next_deadline_ns
-        self._wake = anyio.Event()
+        self._wake = trio.Event()
         self._is_running = False
         self.is_turning = False  # set by the turn, which may also be taken by a test
         self.is_behind = False  # the last turn has left work for the next one; each turn sets it back
         self._failure: Exception | None = None
-        self._sleep: anyio.CancelScope | None = None  # the sleep of ``run``, until ``_sleeps_until_ns``
+        self._sleep: trio.CancelScope | None = None  # the sleep of ``run``, until ``_sleeps_until_ns``
         self._sleeps_until_ns = clock.monotonic_ns()
         self._wakes_soon = False
         self._lane: Lane | None = None
@@ -49,16 +48,16 @@ class TurnLoop:
                 self._turn()
                 if self._wake.is_set():
                     # A turn may have taken long: let other tasks run before the next.
-                    await anyio.lowlevel.checkpoint()
+                    await trio.lowlevel.checkpoint()
                 else:
                     self._set_deadline(self._next_deadline_ns())
                     # Rounded up to a microsecond: waking a little too early would spin.
                     sleep_s = math.ceil((self._sleeps_until_ns - self._clock.monotonic_ns()) / 1_000) / 1e6
-                    with anyio.move_on_after(max(0.0, sleep_s)) as self._sleep:
+                    with trio.move_on_after(max(0.0, sleep_s)) as self._sleep:
                         await self._wake.wait()
                     self._sleep = None
                 if self._wake.is_set():
-                    self._wake = anyio.Event()
+                    self._wake = trio.Event()
         finally:
             self._is_running = False
 

@@ -28,6 +28,7 @@ from typing import Any, Final, Literal
 
 from tauraft.fsm.codec import field_codecs
 from tauraft.fsm.shapes import view_name
+from tauraft.records import dataclass
 
 ToJSON = Callable[[Any], str]
 _quote: Callable[[str], str] = json.encoder.encode_basestring
@@ -36,7 +37,7 @@ LARGE_BYTES: Final = 16 << 10
 _BASE64: Final = r"\b64:"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SqlType:
     """``raw``: the type as which its JSON is read. ``name``: the type to which that is cast; it differs for bytes and
     datetimes only.
@@ -48,7 +49,7 @@ class SqlType:
     fields: tuple[tuple[str, SqlType], ...] = ()  # of a dataclass or a fixed tuple
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TableShape:
     """A table in SQL. ``select`` reads (key, value) rows of JSON from ``{source}`` and gives typed columns."""
 

@@ -25,8 +25,7 @@ from dataclasses import field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-import anyio
-import anyio.lowlevel
+import trio
 
 from tauraft.errors import Refused, Unavailable
 from tauraft.fsm.shapes import view_name
@@ -104,13 +103,13 @@ class Recorder:
         self._views: tuple[
             tuple[tuple[str, str], ...], ...
         ] = ()  # those that the database has: of tables, and short ones
-        self._lock = anyio.Lock()
+        self._lock = trio.Lock()
         self._segments = [_Segment()]
         self._changes = 0
         self._bytes_before = machine.applied_bytes
         self._known = 0  # up to this revision, history on disk is complete
         self._generation = machine.generation
-        self._wake = anyio.Event()
+        self._wake = trio.Event()
         self._shapes: dict[str, tuple[Any, TableShape]] = {}
         self._lines_kept: list[tuple[int, int]] = []  # for a history in memory: (revision, bytes)
         self.gaps = 0
@@ -140,7 +139,7 @@ class Recorder:
         """Writes pending changes whenever there are enough. Runs until cancelled."""
         while True:
             await self._wake.wait()
-            self._wake = anyio.Event()
+            self._wake = trio.Event()
             await self.flush()
 
     def record(self, frames: Sequence[RevisionChanges]) -> None:
@@ -246,7 +245,7 @@ class Recorder:
             assert database is not None
             cursor = await self._run(database.cursor)
         try:
-            async with anyio.create_task_group() as tasks:
+            async with trio.open_nursery() as tasks:
                 tasks.start_soon(_interrupt_after, timeout_s, cursor)
                 outcome = await self._run(lambda: _outcome(lambda: cursor.run(question)))
                 tasks.cancel_scope.cancel()
@@ -278,7 +277,7 @@ class Recorder:
                     load, gathered = gathered, []
                     await self._run(lambda load=load: made.load_rows(_state_lines(load, batch.shapes)))  # type: ignore[misc]
                 else:
-                    await anyio.lowlevel.checkpoint()
+                    await trio.lowlevel.checkpoint()
                 if self._machine.generation != generation:
                     raise Unavailable("the state was replaced while SQL was made ready: ask again")
             await self._run(lambda: made.load_rows(_state_lines(gathered, batch.shapes)))
@@ -488,7 +487,7 @@ def as_of_from_wire(told: Any) -> int | datetime | None:
 
 async def _interrupt_after(seconds: float, cursor: Any) -> None:
     try:
-        await anyio.sleep(min(seconds, 3_600) if math.isfinite(seconds) else 3_600)
+        await trio.sleep(min(seconds, 3_600) if math.isfinite(seconds) else 3_600)
     finally:
         cursor.interrupt()
 

@@ -19,8 +19,6 @@ This module is about the operating system (locks, modes, links) and therefore do
 
 from __future__ import annotations
 
-import ctypes
-import ctypes.util
 import errno
 import fcntl
 import hashlib
@@ -31,8 +29,6 @@ import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-
-import platformdirs
 
 from tauraft import forks
 from tauraft.errors import DataDirectoryError
@@ -88,6 +84,8 @@ def state_directory(environment: Mapping[str, str] = os.environ) -> str:
     if chosen:
         return os.path.abspath(chosen)
     try:
+        import platformdirs
+
         found = platformdirs.user_state_dir()
     except (KeyError, RuntimeError):  # no HOME, and no entry in passwd
         found = ""
@@ -173,6 +171,8 @@ def read_machine_id() -> str:
 
 
 def _mac_host_uuid() -> str:
+    import ctypes.util
+
     library = ctypes.CDLL(ctypes.util.find_library("c"))
     uuid = ctypes.create_string_buffer(16)
     no_waiting = (ctypes.c_long * 2)(0, 0)

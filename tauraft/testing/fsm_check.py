@@ -37,6 +37,7 @@ from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.registry import Registry
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, Open, Tick, Withdraw
+from tauraft.records import dataclass
 
 MAX_COMMANDS = 12
 SESSIONS = 3
@@ -53,7 +54,7 @@ class FSMViolation(AssertionError):
         self.rule = rule
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Do:
     """``session`` sends ``command``."""
 
@@ -61,19 +62,19 @@ class Do:
     command: Command[Any]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class GiveUp:
     """``session`` withdraws what it sent last."""
 
     session: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Leave:
     session: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Pass:
     seconds: int
 

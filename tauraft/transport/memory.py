@@ -1,7 +1,7 @@
 """A network in memory whose links fail as told: the twin of the libp2p transport for tests and the simulator.
 
 ``MemoryNetwork`` holds who is up and the state of every directed link; ``network.transport(peer_id)`` is a node on
-it.  Time is anyio's clock and chance is the given ``random``, so under trio's ``MockClock`` and deterministic
+it.  Time is trio's clock and chance is the given ``random``, so under trio's ``MockClock`` and deterministic
 scheduling equal seeds give equal runs; nothing here iterates over a set.
 
 How a link behaves: it delays each frame by a draw from ``delay_s`` and keeps order, as TCP does.  ``loss`` and
@@ -23,8 +23,7 @@ from random import Random
 from types import TracebackType
 from typing import Final, NamedTuple, Self
 
-import anyio
-from anyio.abc import TaskGroup
+import trio
 
 from tauraft.addresses import split_address
 from tauraft.errors import WrongKey
@@ -64,7 +63,7 @@ class FrameInbox:
         self.size_bytes = 0
         self._frames: list[bytes] = []
         self._end: str | None = None
-        self._changed = anyio.Event()
+        self._changed = trio.Event()
 
     def put(self, frames: Sequence[bytes]) -> None:
         if self._end is not None:
@@ -87,7 +86,7 @@ class FrameInbox:
         while not self._frames:
             if self._end is not None:
                 raise StreamClosed(self._end)
-            self._changed = anyio.Event()
+            self._changed = trio.Event()
             await self._changed.wait()
         frames, self._frames = self._frames, []
         self.size_bytes = 0
@@ -108,7 +107,7 @@ class Link:
 
     def due_s(self, random: Random, *, in_order: bool = True) -> float:
         low, high = self.delay_s
-        due = anyio.current_time() + (low if low == high else random.uniform(low, high))
+        due = trio.current_time() + (low if low == high else random.uniform(low, high))
         if in_order:
             due = self.last_due_s = max(due, self.last_due_s)
         return due
@@ -118,12 +117,12 @@ class Alarm:
     """Wakes the task that waits for it. Its time can be brought forward meanwhile."""
 
     def __init__(self) -> None:
-        self._sleep = anyio.CancelScope()
+        self._sleep = trio.CancelScope()
 
     async def wait_until(self, time_s: float) -> None:
-        """``time_s``: on anyio's clock."""
-        with anyio.CancelScope(deadline=time_s) as self._sleep:
-            await anyio.sleep_forever()
+        """``time_s``: on trio's clock."""
+        with trio.CancelScope(deadline=time_s) as self._sleep:
+            await trio.sleep_forever()
 
     def bring_forward(self, time_s: float) -> None:
         """It rings at ``time_s`` at the latest."""
@@ -200,7 +199,7 @@ class MemoryNetwork:
             link.cuts += 1
             node = self._running.get(receiver) or self._running.get(sender)
             if node is not None:
-                node.schedule(anyio.current_time() + SILENCE_S, self._silence(sender, receiver, link.cuts))
+                node.schedule(trio.current_time() + SILENCE_S, self._silence(sender, receiver, link.cuts))
 
     def partition(self, *groups: Sequence[str]) -> None:
         """Cut every link between two groups; links within a group stay as they are."""
@@ -308,14 +307,14 @@ class MemoryTransport:
         self._heap: list[_Delivery] = []
         self._order = 0
         self._next_due = network.make_alarm()
-        self._tasks: TaskGroup | None = None
+        self._tasks: trio.Nursery | None = None
         self._stack = AsyncExitStack()
         self._listeners: list[ProblemListener] = []
         self._halted = False
 
     async def __aenter__(self) -> Self:
         self._network.started(self)
-        self._tasks = await self._stack.enter_async_context(anyio.create_task_group())
+        self._tasks = await self._stack.enter_async_context(trio.open_nursery())
         self._tasks.start_soon(self._deliver)
         return self
 
@@ -350,7 +349,7 @@ class MemoryTransport:
         if not candidates:
             raise PeerUnreachable(f"no address of {peer_id} is known; give one of its addresses")
         failures: list[PeerUnreachable] = []
-        with anyio.move_on_after(CONNECT_TIMEOUT_S):
+        with trio.move_on_after(CONNECT_TIMEOUT_S):
             for address in candidates:
                 try:
                     return await self._connect(namespace, peer_id, address)
@@ -362,7 +361,7 @@ class MemoryTransport:
         raise PeerUnreachable(told or f"{candidates[0]} did not answer in {CONNECT_TIMEOUT_S:g} s")
 
     async def resolve(self, address: str) -> tuple[str, ...]:
-        await anyio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()
         return self._network.names.get(address, (address,))
 
     def learn(self, peer_id: str, addresses: Sequence[str]) -> None:
@@ -461,7 +460,7 @@ class MemoryTransport:
     async def _deliver(self) -> None:
         while True:
             await self._next_due.wait_until(self._heap[0].due_s if self._heap else math.inf)
-            self._deliver_due(anyio.current_time())
+            self._deliver_due(trio.current_time())
 
     def _deliver_due(self, now: float) -> None:
         due: list[_Delivery] = []
@@ -493,16 +492,16 @@ class MemoryTransport:
         network = self._network
         target = network.node_at(place)
         if target is self:
-            await anyio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()
             raise OwnAddress(f"at {place} is this node itself")
         if target is None:
-            await anyio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()
             raise PeerUnreachable(f"nobody listens at {place}")
         there, back = network.link(self.peer_id, target.peer_id), network.link(target.peer_id, self.peer_id)
         if there.is_cut or back.is_cut:
-            await anyio.sleep(CONNECT_TIMEOUT_S)
+            await trio.sleep(CONNECT_TIMEOUT_S)
             raise PeerUnreachable(f"{place} did not answer in {CONNECT_TIMEOUT_S:g} s")
-        await anyio.sleep(sum(network.random.uniform(*link.delay_s) for link in (there, back)))
+        await trio.sleep(sum(network.random.uniform(*link.delay_s) for link in (there, back)))
         if expected is not None and expected != target.peer_id:
             raise PeerUnreachable(f"at {place} is {target.peer_id}, not {expected}")
         if network.node(target.peer_id) is not target:
@@ -592,7 +591,7 @@ class MemoryChannel:
     async def aclose(self) -> None:
         self._is_open = False
         self._node.close_channel(self)
-        await anyio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()
 
     def deliver(self, sender: str, frames: list[bytes]) -> None:
         # What was on its way when a link was cut is lost with it.
@@ -648,7 +647,7 @@ class MemoryStream:
 
     async def aclose(self) -> None:
         self.end("the other end closed the stream")
-        await anyio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()
 
     # Called by the network and the other end.
 

@@ -21,7 +21,6 @@ from collections.abc import Awaitable, Callable
 from ipaddress import IPv6Address, ip_address
 from typing import Final
 
-import anyio
 import trio
 
 from tauraft.engine.lane import lane_here
@@ -96,7 +95,7 @@ async def accept_each(listener: socket.socket, take: Callable[[socket.socket], o
             except OSError as error:
                 # Out of descriptors or memory, most likely: the connection stays in the backlog, and trying at once would spin.
                 log.info("a connection could not be taken: %s", error)
-                await anyio.sleep(_TRY_AGAIN_S)
+                await trio.sleep(_TRY_AGAIN_S)
                 continue
             if not is_among_the_last(sock, spare):
                 sock.setblocking(False)
@@ -138,5 +137,5 @@ def close_socket(sock: socket.socket) -> None:
     if sock.fileno() != -1:
         if (lane := lane_here()) is not None:
             lane.closing(sock.fileno())
-        anyio.notify_closing(sock)
+        trio.lowlevel.notify_closing(sock.fileno())
         sock.close()

@@ -104,7 +104,7 @@ def test_a_record_that_somebody_removed_is_written_again(tmp_path: Path) -> None
         with anyio.move_on_after(0.01):
             await anext(own.find())
 
-    anyio.run(story)
+    anyio.run(story, backend="trio")
     assert len(LocalHostDiscoverer(tmp_path / "d").look()) == 1
 
 

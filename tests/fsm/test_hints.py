@@ -14,6 +14,7 @@ from tauraft.machine.registry import load_plugins
 T = TypeVar("T")
 Name = Annotated[str, "a name"]
 Alias = int | None
+Later = tuple["Above", ...]
 
 
 class Above(Generic[T]):
@@ -32,6 +33,10 @@ class Odd(Above[str]):
     text: "str"  # noqa: UP037
     shared: ClassVar[int] = 0
     free: T
+    maybe: Name | None
+    later: Later
+    parts: tuple[int, None]
+    nested: dict[str, tuple[Own, ...]] | None
 
     class Own:
         pass

@@ -85,6 +85,21 @@ def test_a_plugin_author_pays_for_no_network_and_no_database() -> None:
     assert not set(json.loads(in_fresh_process(code))) & HEAVY
 
 
+def test_a_sync_program_with_a_node_imports_nothing_that_it_does_not_use(tmp_path: Path) -> None:
+    code = f"""
+import json, os, sys, tauraft
+os.environ["TAURAFT_STATE_DIR"] = {str(tmp_path)!r}
+with tauraft.Cluster("/raft/imports", preset="local") as cluster:
+    cluster.kv.put("k", b"v")
+    alone = list(sys.modules)
+import tauraft.transport.libp2p.library
+print(json.dumps([alone, list(sys.modules)]))
+"""
+    alone, with_peers = map(set, json.loads(in_fresh_process(code)))
+    assert not alone & {"anyio", "libp2p"}
+    assert not with_peers & {"asyncio", "duckdb", "psutil", "rich", "tomllib"}
+
+
 @pytest.mark.slow  # a fork for each module; `.ci/run` does it
 @pytest.mark.timeout(300)
 def test_every_module_can_be_imported_first() -> None:

@@ -54,8 +54,8 @@ def _postpone(name: str, **names: object) -> ModuleType | None:
 
 # Its warnings would go to standard error where the application has set up no logging.
 logging.getLogger("libp2p").addHandler(logging.NullHandler())  # noqa: TID251
-for _package in ("libp2p", "libp2p.transport", "libp2p.transport.quic", "libp2p.security"):
-    _postpone(_package)
+for _package in ("", ".transport", ".transport.quic", ".security", ".tools.anyio_service", ".utils"):
+    _postpone(f"libp2p{_package}")
 
 
 class _KeyOfOthers:
@@ -80,6 +80,11 @@ _STAND_INS: dict[str, dict[str, object]] = {
     "libp2p.crypto.secp256k1": _keys_of_others("libp2p.crypto.secp256k1", "Secp256k1PrivateKey", "Secp256k1PublicKey"),
 }
 _standing_in = {module: names for module, names in _STAND_INS.items() if _postpone(module, **names) is not None}
+
+# The handshake takes two functions of ``libp2p.utils``, whose other modules would bring psutil.
+_varint = import_module("libp2p.utils.varint")
+for _name in ("decode_uvarint_from_stream", "encode_varint_prefixed"):
+    setattr(sys.modules["libp2p.utils"], _name, getattr(_varint, _name))
 
 from libp2p.crypto.ed25519 import create_new_key_pair as ed25519_key_pair  # noqa: E402
 from libp2p.crypto.x25519 import create_new_key_pair as x25519_key_pair  # noqa: E402
