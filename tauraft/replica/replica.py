@@ -527,7 +527,7 @@ class Replica:
                 if cluster_id == self.cluster_id and all(type(peer_id) is str for peer_id in peer_ids):
                     self.introduce(peer_ids)
         except (wire.WireError, BatchError) as error:
-            self.snapshots.refused_frame(sender, error)
+            _log.warning("a frame from %s was dropped: %s", sender, error)
 
     def _take_message(self, message: RaftMessage) -> None:
         if message.cluster_id != self.cluster_id:
@@ -705,7 +705,7 @@ class Replica:
         if self.leadership is None or self.leadership.term != self.raft.term:
             self.leadership = Leadership(self.raft, self.machine, self.proposer, self._cluster_clock)
             self.leadership.begin()
-            self.snapshots.forget_offers()
+            self.snapshots.offers.clear()
         return self.leadership
 
     def _change_role(self, change: RoleChange) -> None:

@@ -4,12 +4,7 @@
 hashed and written in a worker thread. The digest of what was written must be that of the state. The finished snapshot appears at once as a
 whole (``storage.snapshot_store``), and only then may the log be compacted.
 
-*Fetching*: the core is not told of an ``InstallSnapshot`` until the files are here and verified. The receiver sets the pace: it asks for
-pieces (``PULL``), a few at a time, and asks again for missing ones. The sender only answers, on the bulk stream. A fetch without progress
-for ``PATIENCE_NS`` is dropped; the leader then offers again.
-
-The sender keeps the snapshot that it has offered to a member open until the member has not asked for a while: neither newer snapshots nor
-other members' transfers end one that is under way (SAFETY 47).
+*Fetching*: the core is not told of an ``InstallSnapshot`` until the files are here and verified. ``snapshot_transfer`` brings them.
 
 *Installing*: a worker thread reads the rows into new tables and checks their digest. Only then is the core told, and the machine switches
 to the new tables at once. Old rows are freed in a worker thread, too.
@@ -17,7 +12,7 @@ to the new tables at once. Old rows are freed in a worker thread, too.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 import trio
@@ -25,14 +20,15 @@ import trio
 from tauraft.core.messages import InstallSnapshot, Member, SnapshotMeta
 from tauraft.errors import PluginMissing
 from tauraft.fsm.tables import DIGEST_BITS, row_hash
-from tauraft.limits import SNAPSHOT_PIECE_BYTES, SNAPSHOT_WRITE_BYTES
+from tauraft.limits import SNAPSHOT_WRITE_BYTES
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.image import SESSIONS, PreparedState, read_image
 from tauraft.records import dataclass
 from tauraft.replica import wire
-from tauraft.replica.clock import SECOND_NS, Clock
+from tauraft.replica.clock import Clock
 from tauraft.replica.durations import Durations
+from tauraft.replica.snapshot_transfer import STALLED_NS, Fetch, Offers
 from tauraft.storage.log_store import StorageFull
 from tauraft.storage.parquet import Row, TableWriter, read_tables
 from tauraft.storage.snapshot_store import (
@@ -40,20 +36,10 @@ from tauraft.storage.snapshot_store import (
     SnapshotCorrupt,
     SnapshotNotFound,
     SnapshotReader,
-    SnapshotReceiver,
     SnapshotStore,
     SnapshotWriter,
 )
 
-WINDOW: Final = 128  # pieces on their way: with a round trip of 150 ms, this allows 50 MB a second
-FIRST_WINDOW: Final = 8  # grows with each piece that comes soon, and is halved when some are lost
-# Of a piece that takes longer, most of the time is spent behind others, on a slow connection. More of them would only be sent twice when that
-# stands still for a while.
-SOON_NS: Final = SECOND_NS
-ASK_AGAIN_NS: Final = SECOND_NS // 2  # after silence; doubled each time, because a slow link needs no second copy
-MAX_ASK_AGAIN_NS: Final = 4 * SECOND_NS
-PATIENCE_NS: Final = 10 * SECOND_NS
-MANIFEST: Final = -1  # asked for instead of an offset
 ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
 ROWS_A_WRITE: Final = 2_000
 ROWS_A_FOLD: Final = 400  # about 1 ms of hashing
@@ -65,32 +51,12 @@ _log = get_logger("tauraft.node")
 
 
 @dataclass(slots=True)
-class _Fetch:
-    """A snapshot that is being fetched."""
+class _Wanted:
+    """A snapshot that the leader has offered."""
 
     message: InstallSnapshot
     arrived: Callable[[InstallSnapshot], object]
     machine: Machine
-    receiver: SnapshotReceiver | None
-    asked: dict[int, int]  # the offsets asked for and not received, in the order asked, and when
-    progress_ns: int
-    ask_again_ns: int  # when to ask again if nothing comes
-    silence_ns: int = ASK_AGAIN_NS
-    window: int = FIRST_WINDOW
-
-    def progressed(self, now_ns: int) -> None:
-        self.progress_ns = now_ns
-        self.ask_again_ns = now_ns + self.silence_ns
-
-
-@dataclass(slots=True)
-class _Offer:
-    """What a member was offered. ``active_ns``: when it last asked for a piece, or when the core, which still hears the member, last
-    repeated the offer.
-    """
-
-    reader: SnapshotReader
-    active_ns: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,14 +105,14 @@ class SnapshotMover:
         self._store = store
         self._clock = clock
         self.run_in_worker = run_in_worker
-        self._fetch: _Fetch | None = None
+        self._fetch: tuple[_Wanted, Fetch] | None = None
         self._ready: _Ready | None = None  # read, and not yet installed
         self.missing: PluginMissing | None = None  # for the snapshot that ``restore_newest`` found
         self._ready_ns = 0
         self._arriving: InstallSnapshot | None = None  # received completely, and being read
         # Starts a task while the replica runs. Without it, all work is done at once.
         self.spawn: Callable[[Callable[[], Coroutine[Any, Any, Any]]], object] | None = None
-        self._offers: dict[Member, _Offer] = {}
+        self.offers = Offers(store)
         self.newest_bytes = 0  # the size of the newest snapshot taken here
         self.state_bytes = 0  # the size of the newest one taken or read here
         self.taking = Durations(shortest=23, longest=38)  # 8 ms to 4 minutes
@@ -302,187 +268,114 @@ class SnapshotMover:
         if self._ready is not None and self._ready.meta.id == message.meta.id:
             arrived(message)
             return
-        current = self._fetch
-        if current is not None and current.message.meta.id == message.meta.id:
-            current.message = message
+        if self._fetch is not None and self._fetch[0].message.meta.id == message.meta.id:
+            self._fetch[0].message = message
             return
-        if current is not None:
-            self._drop_fetch()
-        now = self._clock.monotonic_ns()
-        fetch = _Fetch(message, arrived, machine, None, {}, now, now + ASK_AGAIN_NS)
+        self._drop_fetch()
+        wanted = _Wanted(message, arrived, machine)
         try:
             self._store.find(message.meta.id).close()
         except SnapshotNotFound:
-            self._fetch = fetch
-            self._ask()
+            self._fetch = wanted, Fetch(self._store, message.meta.id, self._clock.monotonic_ns())
+            self._ask(*self._fetch)
         else:
-            self._arrive(fetch)
+            self._arrive(wanted, None)
 
-    def _arrive(self, fetch: _Fetch) -> None:
-        """All pieces are here: read the snapshot."""
+    def _arrive(self, wanted: _Wanted, fetch: Fetch | None) -> None:
+        """All pieces are here: read the snapshot. ``fetch`` None: the store had it already."""
         self._fetch = None
-        self._arriving = fetch.message
+        self._arriving = wanted.message
 
-        def read() -> _Ready:
-            if fetch.receiver is not None:
-                fetch.receiver.commit()
-                self._reap()
-            return self._read(self._store.find(fetch.message.meta.id), fetch.machine)
-
-        if self.spawn is None:
-            self._arrived(fetch, _attempt(read))
-            return
+        def read() -> _Ready | Exception:
+            try:
+                if fetch is not None:
+                    fetch.commit()
+                    self._reap()
+                return self._read(self._store.find(wanted.message.meta.id), wanted.machine)
+            except (SnapshotCorrupt, SnapshotNotFound, StorageFull) as error:
+                return error
 
         async def read_apart() -> None:
-            self._arrived(fetch, await self.run_in_worker(lambda: _attempt(read)))
+            self._arrived(wanted, fetch, await self.run_in_worker(read))
 
-        self.spawn(read_apart)
+        if self.spawn is None:
+            self._arrived(wanted, fetch, read())
+        else:
+            self.spawn(read_apart)
 
-    def _arrived(self, fetch: _Fetch, outcome: _Ready | Exception) -> None:
-        message, self._arriving = self._arriving or fetch.message, None
+    def _arrived(self, wanted: _Wanted, fetch: Fetch | None, outcome: _Ready | Exception) -> None:
+        message, self._arriving = self._arriving or wanted.message, None
         if isinstance(outcome, Exception):
             _log.warning("a snapshot from %s was dropped: %s", message.sender.peer_id, outcome)
-            if fetch.receiver is not None:
-                fetch.receiver.cancel()
+            if fetch is not None:
+                fetch.cancel()
             return
         self._ready, self._ready_ns = outcome, self._clock.monotonic_ns()
-        fetch.arrived(message)
+        wanted.arrived(message)
 
     def tick(self) -> None:
         """Ask again for missing pieces; give up fetches and offers without progress."""
-        now = self._clock.monotonic_ns()
-        if self._ready is not None and now - self._ready_ns > PATIENCE_NS:
+        now_ns = self._clock.monotonic_ns()
+        if self._ready is not None and now_ns - self._ready_ns > STALLED_NS:
             self._ready = None  # the core did not need it: the entries came first
-        fetch = self._fetch
-        if fetch is not None:
-            if now - fetch.progress_ns > PATIENCE_NS:
+        if self._fetch is not None:
+            wanted, fetch = self._fetch
+            if fetch.is_stalled(now_ns):
                 self._drop_fetch()
-            elif now >= fetch.ask_again_ns:
-                fetch.silence_ns = min(2 * fetch.silence_ns, MAX_ASK_AGAIN_NS)
-                fetch.ask_again_ns = now + fetch.silence_ns
-                fetch.asked.clear()
-                fetch.window = FIRST_WINDOW
-                self._ask()
-        for member, offer in list(self._offers.items()):
-            if now - offer.active_ns > PATIENCE_NS:
-                self._give_up(member)
+            else:
+                self._ask(wanted, fetch)
+        for member in self.offers.drop_stalled(now_ns):
+            self.on_failed(member)
 
     def offered(self, member: Member, meta: SnapshotMeta) -> None:
         """The core has sent ``member`` an ``InstallSnapshot``."""
-        offer = self._offers.get(member)
-        if offer is not None and offer.reader.meta.id == meta.id:
-            offer.active_ns = self._clock.monotonic_ns()
-            return
         try:
-            reader = self._store.find(meta.id)
+            self.offers.add(member, meta.id, self._clock.monotonic_ns())
         except SnapshotNotFound:
-            self._give_up(member)  # deleted meanwhile: it is offered a newer one
-            return
-        if offer is not None:
-            offer.reader.close()
-        self._offers[member] = _Offer(reader, self._clock.monotonic_ns())
-
-    def forget_offers(self) -> None:
-        for offer in self._offers.values():
-            offer.reader.close()
-        self._offers.clear()
-
-    def _give_up(self, member: Member) -> None:
-        offer = self._offers.pop(member, None)
-        if offer is not None:
-            offer.reader.close()
-        self.on_failed(member)
+            self.on_failed(member)  # deleted meanwhile: it is offered a newer one
 
     def _drop_fetch(self) -> None:
-        if self._fetch is not None and self._fetch.receiver is not None:
-            self._fetch.receiver.cancel()
+        if self._fetch is not None:
+            self._fetch[1].cancel()
         self._fetch = None
 
-    def _ask(self) -> None:
-        """Ask for pieces that are missing and not asked for. One connection carries them, in the order asked."""
-        fetch = self._fetch
-        assert fetch is not None
-        peer_id, identifier = fetch.message.sender.peer_id, fetch.message.meta.id
-        now_ns = self._clock.monotonic_ns()
-        wanted = iter((MANIFEST,)) if fetch.receiver is None else _offsets(fetch.receiver.missing())
-        for offset in wanted:
-            if len(fetch.asked) >= fetch.window:
-                return
-            if offset not in fetch.asked:
-                fetch.asked[offset] = now_ns
-                self.send(peer_id, wire.pack(wire.PULL, [identifier, offset]), False)
+    def _ask(self, wanted: _Wanted, fetch: Fetch) -> None:
+        for frame in fetch.requests(self._clock.monotonic_ns()):
+            self.send(wanted.message.sender.peer_id, frame, False)
 
     def take_frame(self, sender: str, frame: bytes) -> None:
         """Take a PULL or CHUNK frame of a peer. Raises ``WireError``."""
         try:
             if frame[0] == wire.PULL:
                 identifier, offset = wire.unpack(frame)
-                self._serve(sender, identifier, offset)
+                if piece := self.offers.piece(sender, identifier, offset, self._clock.monotonic_ns()):
+                    self.send(sender, piece, True)
             else:
                 identifier, offset, data = wire.unpack(frame)
                 self._take_piece(sender, identifier, offset, data)
         except (ValueError, TypeError) as error:
             raise wire.WireError(f"not a piece of a snapshot: {error}") from error
 
-    def _serve(self, peer_id: str, identifier: bytes, offset: int) -> None:
-        for member, offer in self._offers.items():
-            if member.peer_id == peer_id and offer.reader.meta.id == identifier:
-                offer.active_ns = self._clock.monotonic_ns()
-                if offset < 0:
-                    data = offer.reader.manifest.encoded
-                else:
-                    data = offer.reader.read(offset, SNAPSHOT_PIECE_BYTES)
-                self.send(peer_id, wire.pack(wire.CHUNK, [identifier, offset, data]), True)
-                return
-
     def _take_piece(self, peer_id: str, identifier: bytes, offset: int, data: bytes) -> None:
-        fetch = self._fetch
-        if fetch is None or fetch.message.meta.id != identifier or fetch.message.sender.peer_id != peer_id:
+        if self._fetch is None:
             return
-        now_ns = self._clock.monotonic_ns()
-        fetch.progressed(now_ns)
-        if offset in fetch.asked:
-            is_soon = now_ns - fetch.asked[offset] < SOON_NS
-            fetch.window = min(fetch.window + 1, WINDOW) if is_soon else max(fetch.window - 1, FIRST_WINDOW)
-            # Pieces that were asked for before this one and are not here are lost.
-            if next(iter(fetch.asked)) != offset:
-                fetch.window = max(FIRST_WINDOW, fetch.window // 2)
-            while next(iter(fetch.asked)) != offset:
-                del fetch.asked[next(iter(fetch.asked))]
-            del fetch.asked[offset]
+        wanted, fetch = self._fetch
+        if (wanted.message.meta.id, wanted.message.sender.peer_id) != (identifier, peer_id):
+            return
         try:
-            if fetch.receiver is None:
-                if offset >= 0:
-                    return
-                receiver = self._store.receive(data)
-                if receiver.manifest.meta.id != identifier:
-                    receiver.cancel()
-                    raise wire.WireError("a manifest of another snapshot")
-                fetch.receiver = receiver
-            elif offset >= 0:
-                fetch.receiver.write(offset, data)
-            if not fetch.receiver.missing():
-                self._arrive(fetch)
-                return
+            is_whole = fetch.take(offset, data, self._clock.monotonic_ns())
         except (SnapshotCorrupt, StorageFull) as error:
             _log.warning("a snapshot from %s was dropped: %s", peer_id, error)
             self._drop_fetch()
             return
-        self._ask()
-
-    def refused_frame(self, sender: str, error: Exception) -> None:
-        _log.warning("a frame from %s was dropped: %s", sender, error)
+        if is_whole:
+            self._arrive(wanted, fetch)
+        else:
+            self._ask(wanted, fetch)
 
     def close(self) -> None:
         self._drop_fetch()
-        self.forget_offers()
-
-
-def _attempt(read: Callable[[], _Ready]) -> _Ready | Exception:
-    try:
-        return read()
-    except (SnapshotCorrupt, SnapshotNotFound, StorageFull) as error:
-        return error
+        self.offers.clear()
 
 
 def _take_apart(before: list[Any]) -> None:
@@ -490,12 +383,6 @@ def _take_apart(before: list[Any]) -> None:
     for rows in before:
         while rows:
             rows.popitem()
-
-
-def _offsets(missing: Sequence[tuple[int, int]]) -> Iterator[int]:
-    """The offsets of the pieces in the missing ranges, which start and end at pieces or at the end of the file."""
-    for start, end in missing:
-        yield from range(start, end, SNAPSHOT_PIECE_BYTES)
 
 
 async def run_at_once(work: Callable[[], Any]) -> Any:

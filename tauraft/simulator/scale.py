@@ -15,7 +15,7 @@ from typing import Any, Final
 from tauraft.client import acknowledging
 from tauraft.core import log
 from tauraft.machine import apply
-from tauraft.replica import snapshots
+from tauraft.replica import snapshot_transfer
 
 MAX_OUTSTANDING: Final = 64
 
@@ -27,7 +27,7 @@ def scaled_down(random: Random, *, has_far_member: bool = False) -> Iterator[Non
         apply: {"MAX_OUTSTANDING": MAX_OUTSTANDING},
         acknowledging: {"ACKNOWLEDGE_EVERY": MAX_OUTSTANDING // 16},
         log: {"_CACHED_ENTRIES": 4 if has_far_member else random.choice((4, 64, 512))},
-        snapshots: {
+        snapshot_transfer: {
             "SNAPSHOT_PIECE_BYTES": 2 << 10 if has_far_member else random.choice((2 << 10, 60 << 10)),
             "WINDOW": 1 if has_far_member else random.choice((1, 8)),
         },

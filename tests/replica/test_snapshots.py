@@ -19,7 +19,7 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.image import SESSIONS, read_image
 from tauraft.machine.sessions import FrozenSessions, StoredAnswer
 from tauraft.protocol import AnswerKind
-from tauraft.replica import snapshots
+from tauraft.replica import snapshot_transfer, snapshots
 from tauraft.replica.snapshots import SnapshotMover
 from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.log_store import StorageFull
@@ -211,7 +211,7 @@ def test_a_transfer_goes_on_when_its_snapshot_is_reaped_and_another_member_gets_
 def pieces_sent(mover: SnapshotMover, piece_s: float, way_s: float, most_s: float) -> int:
     """How many it takes to fetch a snapshot of 300, over a line that needs so long for each and stands still for 3 s in 20."""
     replica = Harness(KeyValue, Locks)
-    replica.open().run(Put("large", Random(1).randbytes(300 * snapshots.SNAPSHOT_PIECE_BYTES)))
+    replica.open().run(Put("large", Random(1).randbytes(300 * snapshot_transfer.SNAPSHOT_PIECE_BYTES)))
     meta, here, told = trio.run(mover.take, replica.machine, always), new_mover(), list[InstallSnapshot]()
     member, clock = Member("b", 1), ManualClock()
     mover._clock = here._clock = clock
@@ -255,14 +255,14 @@ def pieces_sent(mover: SnapshotMover, piece_s: float, way_s: float, most_s: floa
 def test_a_slow_connection_that_stands_still_now_and_then_carries_little_of_a_snapshot_twice(
     mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshots, "SNAPSHOT_PIECE_BYTES", 2 << 10)
+    monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_PIECE_BYTES", 2 << 10)
     assert pieces_sent(mover, piece_s=0.25, way_s=0.075, most_s=100) < 1.1 * 300
 
 
 def test_over_a_long_way_many_pieces_of_a_snapshot_are_under_way(
     mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshots, "SNAPSHOT_PIECE_BYTES", 2 << 10)
+    monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_PIECE_BYTES", 2 << 10)
     assert pieces_sent(mover, piece_s=0.0005, way_s=0.075, most_s=1.5) < 1.1 * 300
 
 
