@@ -12,9 +12,9 @@ from tauraft.addresses import is_loopback
 from tauraft.core.messages import Member, Role
 from tauraft.machine import levels
 from tauraft.machine.tables import Trial
+from tauraft.machine.trials import Verdict, judge
 from tauraft.protocol.system import SYSTEM
 from tauraft.replica.leaderless import name_of, unavailable_reason
-from tauraft.replica.trials import Verdict, judge
 
 if TYPE_CHECKING:
     from tauraft.replica.replica import Replica

@@ -49,6 +49,7 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.batch import BatchError, Item, pack_item, unpack_items
 from tauraft.machine.divergence import Verdict
 from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
+from tauraft.machine.trials import Trials
 from tauraft.replica import heartbeats, leaderless, wire
 from tauraft.replica.admission import Admission
 from tauraft.replica.applying import Applying
@@ -69,7 +70,6 @@ from tauraft.replica.rivals import Rivals
 from tauraft.replica.served import LeaderInfo, ReplicaListener, Suspension
 from tauraft.replica.snapshots import SnapshotMover
 from tauraft.replica.stored_log import StoredLog
-from tauraft.replica.trials import Trials
 from tauraft.replica.turn_loop import TurnLoop
 from tauraft.replica.upkeep import Upkeep
 from tauraft.replica.withheld import Withheld

@@ -9,11 +9,11 @@ from typing import Protocol
 
 from tauraft.limits import SQL_MEMORY_BYTES
 from tauraft.machine.registry import Registry
+from tauraft.machine.trials import RunInWorker
 from tauraft.records import dataclass
 from tauraft.replica.authority import Authority
 from tauraft.replica.clock import Clock
 from tauraft.replica.pacer import Timing
-from tauraft.replica.trials import RunInWorker
 from tauraft.replica.upkeep import Whereabouts
 from tauraft.sql.recorder import DEFAULT_HISTORY_BYTES
 

@@ -21,12 +21,12 @@ from tauraft.machine import levels
 from tauraft.machine.apply import Machine
 from tauraft.machine.registry import encode_fields
 from tauraft.machine.tables import ReplicaRow
+from tauraft.machine.trials import Trials, Verdict, judge
 from tauraft.machine.unknown import AWAITED
 from tauraft.protocol.system import SYSTEM, Activate, Announce, Resume, TryVersion
 from tauraft.records import dataclass
 from tauraft.replica.clock import SECOND_NS
 from tauraft.replica.replacement import DeadVoters, Domain, Replacement
-from tauraft.replica.trials import Trials, Verdict, judge
 
 _log = get_logger("tauraft.node")
 REPEAT_TICKS: Final = 10  # a proposal is repeated after so many
