@@ -12,7 +12,7 @@ from tauraft.addresses import is_loopback
 from tauraft.core.messages import Member, Role
 from tauraft.machine import levels
 from tauraft.machine.tables import Trial
-from tauraft.machine.trials import Verdict, judge
+from tauraft.machine.trials import TrialState, judge
 from tauraft.protocol.system import SYSTEM
 from tauraft.replica.leaderless import name_of, unavailable_reason
 
@@ -198,7 +198,7 @@ def _of_trial(replica: Replica, name: str, trial: Trial) -> str:
         why = f"its upgrade fails on {name_of(replica, failed[0])}{others} ({results[failed[0]].error})"
     elif trial.failure:
         why = f"activating it failed on all members alike ({trial.failure})"
-    elif judge(trial, voters) is Verdict.FAILED:
+    elif judge(trial, voters) is TrialState.FAILED:
         why = f"its upgrade makes another state on each of {', '.join(name_of(replica, voter) for voter in voters)}"
     else:
         missing = ", ".join(name_of(replica, voter) for voter in voters if voter not in results)

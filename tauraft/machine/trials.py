@@ -32,19 +32,19 @@ RunInWorker = Callable[[Callable[[], Any]], Coroutine[Any, Any, Any]]
 _log = get_logger("tauraft.node")
 
 
-class Verdict(Enum):
+class TrialState(Enum):
     WAITS = auto()  # some voters have no result yet
     PASSED = auto()
     FAILED = auto()
 
 
-def judge(trial: Trial, voters: Collection[Member]) -> Verdict:
+def judge(trial: Trial, voters: Collection[Member]) -> TrialState:
     """A trial has passed if every voter got the same state from it."""
     results = {Member(result.peer_id, result.incarnation): result for result in trial.results}
     heard = [results[voter] for voter in voters if voter in results]
     if trial.failure or any(result.error for result in heard) or len({result.state for result in heard}) > 1:
-        return Verdict.FAILED
-    return Verdict.PASSED if len(heard) == len(voters) else Verdict.WAITS
+        return TrialState.FAILED
+    return TrialState.PASSED if len(heard) == len(voters) else TrialState.WAITS
 
 
 class Trials:

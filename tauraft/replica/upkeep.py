@@ -21,7 +21,7 @@ from tauraft.machine import levels
 from tauraft.machine.apply import Machine
 from tauraft.machine.registry import encode_fields
 from tauraft.machine.tables import ReplicaRow
-from tauraft.machine.trials import Trials, Verdict, judge
+from tauraft.machine.trials import Trials, TrialState, judge
 from tauraft.machine.unknown import AWAITED
 from tauraft.protocol.system import SYSTEM, Activate, Announce, Resume, TryVersion
 from tauraft.records import dataclass
@@ -170,8 +170,8 @@ class Upkeep:
                 yield result
             elif self._trials.is_under_way(name, trial.number):
                 continue
-            elif (verdict is Verdict.WAITS and not has_said) or (
-                verdict is Verdict.FAILED and trial.number <= self.caught_up_at
+            elif (verdict is TrialState.WAITS and not has_said) or (
+                verdict is TrialState.FAILED and trial.number <= self.caught_up_at
             ):
                 yield TryVersion(name, trial.version, trial.digest)
 
@@ -228,7 +228,7 @@ class Upkeep:
         name, version, digest = activation.fsm_name, activation.version, activation.digest
         trial = self._machine.system.trials.get(name)
         if trial is not None and (trial.version, trial.digest) == (version, digest):
-            return activation if judge(trial, self._voters) is Verdict.PASSED else None
+            return activation if judge(trial, self._voters) is TrialState.PASSED else None
         return TryVersion(name, version, digest) if name in self._machine.system.manifest else activation
 
     def settles(self) -> bool:
