@@ -41,7 +41,7 @@ from tauraft.node import join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import ASKED_OPTIONS, Namespace, only
 from tauraft.replica.clock import Clock
-from tauraft.storage import first_release, machine, presence, replacement
+from tauraft.storage import directory_swap, first_release, machine, presence
 from tauraft.storage.data_dir import (
     DataDirectory,
     NamespacePaths,
@@ -204,14 +204,14 @@ class NodeHost:
         """A namespace's file system, and its directory, which is made."""
         if self._directory is not None:
             disk, paths = RealFileSystem(), self._directory.namespace(namespace)
-            replacement.finish(disk, paths.path)
+            directory_swap.finish(disk, paths.path)
             first_release.refuse(disk, paths.path, namespace, self._directory.path)
             paths.make()
             return disk, paths
         if self._memory_files is None:
             self._memory_files = MemoryFileSystem()
         files, root = self._memory_files, f"/{encode_namespace(namespace)}"
-        replacement.finish(files, root)
+        directory_swap.finish(files, root)
         for path in (root, f"{root}/log", f"{root}/snapshots"):
             files.make_directory(path)
             files.sync_directory(os.path.dirname(path))

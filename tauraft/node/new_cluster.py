@@ -34,7 +34,7 @@ from tauraft.node.records import Records, incarnation_of, open_log
 from tauraft.protocol.system import SYSTEM, Close
 from tauraft.records import dataclass
 from tauraft.replica.snapshots import SnapshotMover, run_at_once
-from tauraft.storage import first_release, replacement
+from tauraft.storage import directory_swap, first_release
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.data_dir import NamespacePaths, encode_namespace
 from tauraft.storage.file_system import RealFileSystem
@@ -81,7 +81,7 @@ async def read_disk(node: NodeHost, options: ClusterOptions, without: Collection
     ``without``: plugins to leave out, with their rows.
     """
     paths = NamespacePaths(_path(node, options))
-    replacement.finish(_files, paths.path)
+    directory_swap.finish(_files, paths.path)
     first_release.refuse(_files, paths.path, options.namespace, node.data_dir)
     file = f"{paths.path}/{MEMBER_FILE}"
     if not _files.exists(file):
@@ -176,7 +176,7 @@ def read_first_release(
     from tauraft.node.first_release import read_state
 
     paths = NamespacePaths(_path(node, options))
-    replacement.finish(_files, paths.path)
+    directory_swap.finish(_files, paths.path)
     if not first_release.has_written(_files, paths.path):
         return None
     snapshots = paths.snapshots
@@ -192,7 +192,7 @@ async def read_backup(
 ) -> OldState:
     """The state in a backup. Raises ``InvalidArgument`` if that is damaged, and ``DataDirectoryError`` if this disk is a member already."""
     path = _path(node, options)
-    replacement.finish(_files, path)
+    directory_swap.finish(_files, path)
     if _files.exists(path):
         raise DataDirectoryError(
             f"{node.data_dir} has a member of {options.namespace} already, and nothing was touched: give another data directory, or set "
@@ -200,7 +200,7 @@ async def read_backup(
             path=path,
         )
     machine = _machine(node, without)
-    with replacement.making(_files, path) as made:
+    with directory_swap.making(_files, path) as made:
         mover = _mover(node, made)
         backup.copy_into(SnapshotStore(made, secret=node.snapshot_secret))
         mover.restore_newest(machine, 0)
@@ -214,7 +214,7 @@ async def begin_cluster(node: NodeHost, options: ClusterOptions, old: OldState) 
     """Write the new cluster to the disk. Returns its id, and where the old folder of the namespace is now ("" if there was none)."""
     path, machine, peer_id = _path(node, options), old.machine, node.identify()
     cluster_id = os.urandom(CLUSTER_ID_BYTES)
-    with replacement.making(_files, path) as made:
+    with directory_swap.making(_files, path) as made:
         paths = NamespacePaths(made)
         paths.make()
         me = Member(peer_id, incarnation_of(_files, paths, node.random))
@@ -230,14 +230,14 @@ async def begin_cluster(node: NodeHost, options: ClusterOptions, old: OldState) 
         genesis = Genesis(cluster_id, options.namespace, (Voter(me.peer_id, me.incarnation),), peer_id)
         Records(_files, paths).save_genesis(genesis)
         save_member(_files, paths.path, MemberRecord(peer_id, me.incarnation, cluster_id, (me,)))
-        return cluster_id.hex(), replacement.put_in_place(_files, path)
+        return cluster_id.hex(), directory_swap.put_in_place(_files, path)
 
 
 def set_aside(node: NodeHost, options: ClusterOptions) -> str:
     """Rename the namespace's folder, so that the next start joins as a new member. Returns where it is; "" if there is none."""
     path = _path(node, options)
-    replacement.finish(_files, path)
-    return replacement.set_aside(_files, path) if _files.exists(path) else ""
+    directory_swap.finish(_files, path)
+    return directory_swap.set_aside(_files, path) if _files.exists(path) else ""
 
 
 def _end_sessions(machine: Machine, proposer: str) -> None:

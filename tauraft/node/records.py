@@ -24,7 +24,7 @@ from tauraft.formation.genesis import (
 )
 from tauraft.hookspecs import LogStoreConfig
 from tauraft.machine.registry import Registry
-from tauraft.storage import replacement
+from tauraft.storage import directory_swap
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.file_system import FileSystem, read_checked, remove_tree, write_checked
 from tauraft.storage.log_store import LogStore
@@ -81,9 +81,9 @@ def leave_cluster(files: FileSystem, paths: NamespacePaths, ended: Dissolved) ->
     A crash leaves the old folder or the new one, and the old one leads here again.
     """
     before = Records(files, paths).load_dissolved()
-    with replacement.making(files, paths.path) as made:
+    with directory_swap.making(files, paths.path) as made:
         Records(files, NamespacePaths(made)).save_dissolved((*before, ended)[-MAX_DISSOLVED:])
-        aside = replacement.put_in_place(files, paths.path)
+        aside = directory_swap.put_in_place(files, paths.path)
     if ended.had_data:
         return aside
     remove_tree(files, aside)

@@ -4,7 +4,7 @@ What an entry of a log does is decided by the code that made it: today revisions
 So the released code itself applies the log. Its sources are in the archive beside this module, and run in a process of their own
 (``replay``). The result is only rows, and those fit today's tables, which have got more fields since, with defaults.
 
-Nothing in the old folder is changed. What is needed meanwhile is in ``<folder>.making`` (``storage.replacement``).
+Nothing in the old folder is changed. What is needed meanwhile is in ``<folder>.making`` (``storage.directory_swap``).
 ``python -m tools.first_release`` makes the archive; docs/internals/new-clusters.md has the reasons.
 """
 
@@ -29,7 +29,7 @@ from tauraft.fsm.tables import load_rows
 from tauraft.machine.apply import Machine
 from tauraft.machine.image import PreparedState, read_header
 from tauraft.machine.registry import Registry
-from tauraft.storage import replacement
+from tauraft.storage import directory_swap
 from tauraft.storage.data_dir import HALTED_FILE
 from tauraft.storage.file_system import FileSystem, read_whole
 from tauraft.storage.member_record import MEMBER_FILE, MemberRecord
@@ -58,7 +58,7 @@ def read_state(
             folder, "it has no data, because its node never became a member: run `tauraft set-aside` instead"
         )
     record = MemberRecord.decode(read_whole(files, path), path)
-    with replacement.making(files, folder) as made:
+    with directory_swap.making(files, folder) as made:
         shutil.copytree(f"{folder}/log", f"{made}/log")
         with tarfile.open(ARCHIVE) as archive:
             archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from tauraft.storage import replacement
+from tauraft.storage import directory_swap
 from tauraft.storage.file_system import MemoryFileSystem, PowerLost, read_whole, write_atomically
 
 PATH = "/data/raft-app"
 
 
 def replace(files: MemoryFileSystem) -> str:
-    with replacement.making(files, PATH) as made:
+    with directory_swap.making(files, PATH) as made:
         write_atomically(files, f"{made}/state", b"new")
-        return replacement.put_in_place(files, PATH)
+        return directory_swap.put_in_place(files, PATH)
 
 
 def with_old_state() -> MemoryFileSystem:
@@ -46,7 +46,7 @@ def test_after_a_power_cut_at_any_moment_one_of_the_two_is_there_and_the_next_at
         except PowerLost:
             pass
         files.reboot()
-        replacement.finish(files, PATH)
+        directory_swap.finish(files, PATH)
         seen.add(read_whole(files, f"{PATH}/state"))
         replace(files)
         assert read_whole(files, f"{PATH}/state") == b"new"
@@ -56,6 +56,6 @@ def test_after_a_power_cut_at_any_moment_one_of_the_two_is_there_and_the_next_at
 
 def test_what_was_not_put_in_place_is_removed() -> None:
     files = with_old_state()
-    with replacement.making(files, PATH) as made:
+    with directory_swap.making(files, PATH) as made:
         write_atomically(files, f"{made}/state", b"new")
     assert files.list_directory("/data") == ["raft-app"]
