@@ -10,6 +10,7 @@ from tauraft.errors import InvalidNamespace
 from tauraft.typed import clean
 
 MAX_NAMESPACE_BYTES: Final = 255
+SYSTEM: Final = "tauraft.system"  # the owner of the tables, timers and commands that are no plugin's
 
 
 def check_namespace(namespace: object) -> str:

@@ -13,7 +13,7 @@ from tauraft.core.messages import Member, Role
 from tauraft.machine import levels
 from tauraft.machine.tables import Trial
 from tauraft.machine.trials import TrialState, judge
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 from tauraft.replica.leaderless import name_of, unavailable_reason
 
 if TYPE_CHECKING:

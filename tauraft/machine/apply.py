@@ -54,10 +54,10 @@ from tauraft.machine.tables import (
 )
 from tauraft.machine.timers import MAX_FIRED_PER_ENTRY, TIMER_TABLES
 from tauraft.machine.unknown import AWAITED, Unknown
+from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.system import (
     MESSAGES,
-    SYSTEM,
     Activate,
     Announce,
     Close,

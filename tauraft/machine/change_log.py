@@ -32,7 +32,7 @@ from tauraft.errors import Compacted, InvalidCommand
 from tauraft.fsm.codec import field_codecs
 from tauraft.fsm.tables import ABSENT, Change, Table, TableSet
 from tauraft.fsm.uncollected import untrack
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 
 MAX_BYTES: Final = 24 << 20
 # Bytes of Python's objects, without the text and bytes in them. Counted as 150 bytes for both, 71,000 puts of 100 bytes took 40 MB.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import FSM, Command, Message, PastTable, Table, Ticket
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 
 if TYPE_CHECKING:
     from tauraft.machine.runner import Runner

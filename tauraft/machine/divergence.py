@@ -28,7 +28,7 @@ from zlib import crc32
 import msgpack
 
 from tauraft.core.messages import Index, Member
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 from tauraft.records import dataclass
 
 # The digest of each plugin's part, and of the system's.

@@ -17,7 +17,7 @@ from tauraft.fsm import FSM, Table
 from tauraft.fsm.tables import MODULUS, LoadedRows, load_rows, row_hash
 from tauraft.machine.sessions import Session
 from tauraft.machine.unknown import Unknown
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 from tauraft.records import dataclass
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import Final
 
 from tauraft.errors import PluginMissing
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 
 OLDEST: Final = 1
 RETIRES_PLUGINS: Final = 2  # the command ``Retire``

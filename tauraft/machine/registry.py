@@ -26,7 +26,7 @@ from tauraft.fsm.payloads import encode_answer, encode_message
 from tauraft.fsm.shapes import shape, view_name
 from tauraft.limits import MAX_ELEMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import levels
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 
 ENTRY_POINT_GROUP = "tauraft"
 # What tauraft's own entry points say, for programs without the metadata of packages: frozen ones, and copied folders.

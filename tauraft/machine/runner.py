@@ -29,8 +29,9 @@ from tauraft.machine.sessions import Sessions
 from tauraft.machine.tables import System
 from tauraft.machine.timers import Timers
 from tauraft.machine.whole_stack import run_with_whole_stack
+from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import SYSTEM, Barrier, Transaction
+from tauraft.protocol.system import Barrier, Transaction
 from tauraft.records import dataclass
 from tauraft.types import Sample
 

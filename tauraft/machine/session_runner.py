@@ -27,8 +27,9 @@ from tauraft.machine.runner import Raised, Runner
 from tauraft.machine.sessions import Outcome, Session, SessionEvent, StoredAnswer, StoredState
 from tauraft.machine.tables import MissedCall
 from tauraft.machine.unknown import Unknown
+from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import SYSTEM, ExpireSession, Open, Withdraw
+from tauraft.protocol.system import ExpireSession, Open, Withdraw
 
 # A session with more waits than this ends in steps: one entry ends so many, which takes 5 ms, and the next follows after twice that time.
 MAX_WAITS_ENDED: Final = 25

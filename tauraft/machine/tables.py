@@ -12,7 +12,8 @@ from typing import Final
 from tauraft.addresses import Contacts
 from tauraft.fsm import FSM, Table
 from tauraft.machine import levels
-from tauraft.protocol.system import SYSTEM, Announce, UseToken, VersionTried
+from tauraft.names import SYSTEM
+from tauraft.protocol.system import Announce, UseToken, VersionTried
 from tauraft.records import dataclass
 
 MAX_WALL_STEPS: Final = 100  # of the wall clock; kept for people to see

@@ -16,7 +16,7 @@ from itertools import islice
 from tauraft.fsm import Table
 from tauraft.machine import levels
 from tauraft.machine.tables import System, TimerPlace, TimerRow
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 
 MAX_FIRED_PER_ENTRY = 500
 AT_ONCE = 50  # takes some milliseconds

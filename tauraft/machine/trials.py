@@ -23,7 +23,8 @@ from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.tables import Trial
 from tauraft.machine.timers import TIMER_TABLES
-from tauraft.protocol.system import SYSTEM, TryVersion, VersionTried
+from tauraft.names import SYSTEM
+from tauraft.protocol.system import TryVersion, VersionTried
 
 ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
 ROWS_A_LOAD: Final = 4_000

@@ -29,9 +29,10 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.registry import load_plugins
 from tauraft.machine.session_runner import BETWEEN_WAITS_NS
+from tauraft.names import SYSTEM
 from tauraft.node.host import NodeHost
 from tauraft.node.records import Records, incarnation_of, open_log
-from tauraft.protocol.system import SYSTEM, Close
+from tauraft.protocol.system import Close
 from tauraft.records import dataclass
 from tauraft.replica.snapshots import SnapshotMover, run_at_once
 from tauraft.storage import directory_swap, first_release

@@ -11,9 +11,8 @@ from typing import ClassVar
 from tauraft.addresses import Contacts
 from tauraft.fsm import Command
 from tauraft.keys import Rank
+from tauraft.names import SYSTEM
 from tauraft.records import dataclass
-
-SYSTEM = "tauraft.system"
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.divergence import Verdict, unpack_parts
 from tauraft.machine.sessions import Outcome, SessionEvent
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 from tauraft.replica.clock import Clock, ClusterClock
 from tauraft.replica.disk_trust import MOVE_AWAY
 from tauraft.replica.proposer import Proposer

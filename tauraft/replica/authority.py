@@ -13,7 +13,7 @@ from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import Message
 from tauraft.keys import Rank
 from tauraft.limits import MAX_PART_DEPTH
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 
 Authority: TypeAlias = Callable[
     [str, Rank, str], Refused | None

@@ -23,7 +23,8 @@ from tauraft.machine.registry import encode_fields
 from tauraft.machine.tables import ReplicaRow
 from tauraft.machine.trials import Trials, TrialState, judge
 from tauraft.machine.unknown import AWAITED
-from tauraft.protocol.system import SYSTEM, Activate, Announce, Resume, TryVersion
+from tauraft.names import SYSTEM
+from tauraft.protocol.system import Activate, Announce, Resume, TryVersion
 from tauraft.records import dataclass
 from tauraft.replica.clock import SECOND_NS
 from tauraft.replica.replacement import DeadVoters, Domain, Replacement

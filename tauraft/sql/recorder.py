@@ -33,7 +33,7 @@ from tauraft.fsm.tables import ABSENT
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.change_log import RevisionChanges, weigh_value
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 from tauraft.records import dataclass
 from tauraft.sql.columns import TableShape, any_to_json, describe_table
 from tauraft.sql.history import HistoryEnd, HistoryFiles

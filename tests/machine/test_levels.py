@@ -10,7 +10,8 @@ from tauraft.errors import InvalidCommand, PluginMissing
 from tauraft.fsm import FSM, Command, Context, Table, Ticket, applies, session_ended
 from tauraft.machine import levels
 from tauraft.machine.registry import Registry
-from tauraft.protocol.system import SYSTEM, Activate, Announce, Resume, Retire
+from tauraft.names import SYSTEM
+from tauraft.protocol.system import Activate, Announce, Resume, Retire
 from tests.primitives.harness import Harness
 
 NAME = "test.turns"

@@ -21,8 +21,9 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Outcome
+from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import SYSTEM, Activate, Close, Open, SetWall, Tick, Withdraw
+from tauraft.protocol.system import Activate, Close, Open, SetWall, Tick, Withdraw
 
 R = TypeVar("R")
 SECOND_NS = 1_000_000_000

@@ -24,7 +24,7 @@ from tauraft.machine.divergence import (
     pack_parts,
     unpack_parts,
 )
-from tauraft.protocol.system import SYSTEM
+from tauraft.names import SYSTEM
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft.storage.member_record import load_member
 from tauraft_primitives.kv.messages import Get, Put

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 import pytest
 
 from tauraft.fsm import FSM, Command, Context, Query, Table, answers, applies
-from tauraft.protocol.system import SYSTEM, Activate, TryVersion, VersionTried
+from tauraft.names import SYSTEM
+from tauraft.protocol.system import Activate, TryVersion, VersionTried
 from tests.primitives.harness import Harness
 
 NAME = "test.tally"
