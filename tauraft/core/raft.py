@@ -109,14 +109,11 @@ class RaftConfig:
     max_inflight_bytes: int = 16 << 20
     max_uncommitted_bytes: int = 64 << 20
     max_committed_bytes_per_ready: int = 16 << 10
-    lease_reads: bool = False
     step_down_on_removal: bool = True
 
     def __post_init__(self) -> None:
         if self.heartbeat_ticks < 1 or self.election_ticks <= self.heartbeat_ticks:
             raise ValueError("election_ticks must be more than heartbeat_ticks, which must be at least 1")
-        if self.lease_reads and not self.check_quorum:
-            raise ValueError("lease_reads need check_quorum: voters must refuse others while their leader is alive")
         if self.max_inflight < 1 or self.max_inflight_bytes < 1:
             raise ValueError("at least one Append must be allowed under way")
 
@@ -189,9 +186,6 @@ class Raft:
         self.prompt_peers: frozenset[str] | None = None  # see ``withhold_from_all_but``
         self._random = random
         self._election_timeout = 0
-        # A lease holds only if voters refuse others for a while after they heard the leader. A restarted voter does not
-        # know when it last heard one, so it refuses at first.
-        self._vote_pause_ticks = 2 * config.election_ticks if config.lease_reads and hard_state.term else 0
         self._may_have_news = True  # in role, term or leader, since the last ``RoleChange``
         self._enter_role(Follower(self))
         self._messages_now: list[Message] = []
@@ -239,23 +233,6 @@ class Raft:
         state = self._state
         return isinstance(state, Leader) and state.pending_config_index > self.log.applied
 
-    def lease_index(self) -> Index | None:
-        """The index at which a lease read may be served. None: use ``read_index``.
-
-        The caller must also check with its clock that the lease has not run out (SAFETY 19).
-        """
-        state = self._state
-        if (
-            not self.config.lease_reads
-            or not isinstance(state, Leader)
-            or state.has_offered_leadership
-            or state.pending_config_index > self.log.applied
-            or self.membership.is_joint
-            or not state.has_own_commit
-        ):
-            return None
-        return self.log.commit
-
     def status(self) -> Status:
         state = self._state
         progress: dict[Member, MemberProgress] = {}
@@ -293,7 +270,6 @@ class Raft:
 
     def tick(self, ticks: int = 1) -> None:
         """``ticks`` have passed since the last call: a driver that had nothing to do may have slept for several."""
-        self._vote_pause_ticks = max(0, self._vote_pause_ticks - ticks)
         self.log.read_again()
         self._state.tick(ticks)
 
@@ -381,13 +357,12 @@ class Raft:
         """At the start of a replica: ask for votes before a time-out has passed, since after a power cut there is no leader. It does not
         depose a leader that can be heard.
         """
-        is_waiting = isinstance(self._state, Follower) and self.leader is None and not self._vote_pause_ticks
-        if is_waiting and self.config.pre_vote:
+        if isinstance(self._state, Follower) and self.leader is None and self.config.pre_vote:
             self.start_campaign(is_transfer=False, patience_ticks=START_PATIENCE_TICKS)
 
     def leader_connection_lost(self) -> None:
-        """The leader's connection closed: it is probably dead, so campaign at once. With lease reads, the time-out still holds."""
-        if self.config.lease_reads or self.leader is None or self.is_leader:
+        """The leader's connection closed: it is probably dead, so campaign at once."""
+        if self.leader is None or self.is_leader:
             return
         self.forget_leader()
         if self.config.pre_vote:
@@ -409,7 +384,7 @@ class Raft:
 
     def forget_leader(self) -> None:
         """Take the leader for dead: other candidates of this term are no longer refused because of it."""
-        if isinstance(self._state, Follower) and not self.config.lease_reads:
+        if isinstance(self._state, Follower):
             self._follow(None)
 
     def report_unreachable(self, member: Member) -> None:
@@ -602,8 +577,6 @@ class Raft:
 
     def _is_leader_alive(self) -> bool:
         """Was the leader heard within the shortest election time-out? Then a candidate was cut off or removed (4.2.3)."""
-        if self._vote_pause_ticks:
-            return True
         return (
             self.config.check_quorum and self.leader is not None and self.election_elapsed < self.config.election_ticks
         )
@@ -619,7 +592,7 @@ class Raft:
             self.send_after_persist(VoteReply(self.me, message.sender, self.term, self.cluster_id, False, True))
 
     def _answer_vote_request(self, request: VoteRequest) -> None:
-        if not self.may_vote or (self._vote_pause_ticks and not request.is_transfer):
+        if not self.may_vote:
             return
         is_free = (
             self.vote == request.sender

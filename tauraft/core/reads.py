@@ -9,7 +9,7 @@ cost one round of heartbeats.
 In:  ``ask`` from whoever wants to read, ``acknowledged(member, round)`` from heartbeat replies.
 Out: ``start_round`` begins a round, for which the leader sends heartbeats; ``confirmed(round)`` gives the reads to
      answer.
-Not here: lease reads, for which the driver uses its own clock (SAFETY 19).
+No read relies on a clock (SAFETY 19).
 """
 
 from __future__ import annotations

@@ -193,7 +193,7 @@ class AsyncCluster(AsyncAdministration):
     The cluster: ``expect``: how many nodes form it; then there is never a second one. ``max_voters``: more members than these (5) do not vote.
     ``forget_after``: seconds after which a member is removed that nobody has heard. ``preset``: ``local``, ``regional`` or ``global``: how soon
     a leader counts as lost. ``max_level``: keeps the way back to an older release open. ``bootstrap_timeout``, ``bootstrap_threshold``,
-    ``force_bootstrap``: how long a new node looks for others before it forms a cluster alone. ``lease_reads``: not built yet.
+    ``force_bootstrap``: how long a new node looks for others before it forms a cluster alone. ``lease_reads``: only False, for programs that pass it.
     """
 
     def __init__(

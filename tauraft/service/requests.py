@@ -96,7 +96,7 @@ class Requests:
         elif not self.when_caught_up(
             end, lambda: self._serve(end, ask), size, lambda error: self.fail(end, ask.request, error)
         ):
-            # "lease" is served as linearizable until the cluster has committed lease reads (SAFETY 19). So is a stale read if its client
+            # "lease" is served as linearizable (SAFETY 19). So is a stale read if its client
             # has seen a later index than this replica has applied.
             self.fail(end, ask.request, too_many(self._shares.of(end), "queries"))
 

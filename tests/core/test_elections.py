@@ -142,15 +142,6 @@ def test_who_noticed_first_and_has_the_longer_log_wins_without_waiting(first: st
     assert sorted(network.leaders()) == ["a", "b"]
 
 
-def test_with_leases_a_closed_connection_means_nothing() -> None:
-    network = Network("abc", lease_reads=True)
-    network.elect("a")
-    network["b"].leader_connection_lost()
-    network["b"].forget_leader()
-    assert network["b"].leader == A
-    assert not network["b"].has_ready()
-
-
 def test_who_forgot_its_leader_grants_a_pre_vote_and_finds_the_leader_again() -> None:
     network = Network("abc")
     network.elect("a")
@@ -365,14 +356,6 @@ def test_a_majority_that_has_just_started_leaves_a_leader_in_office_that_it_did_
     network.tick(50)
     assert network.leaders() == ["a"]
     assert {network[name].term for name in "abc"} == {term}
-
-
-def test_who_votes_by_leases_does_not_ask_before_it_may_vote() -> None:
-    network = Network("abc", lease_reads=True)
-    network.elect("a")
-    network.replicas["b"].crash()
-    network["b"].campaign_at_start()
-    assert network["b"].role is Role.FOLLOWER
 
 
 def test_while_a_large_message_is_on_its_way_nobody_takes_its_leader_for_dead_and_it_goes_on_leading() -> None:

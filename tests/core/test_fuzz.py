@@ -62,8 +62,6 @@ class Chaos:
             "max_uncommitted_bytes": self.random.choice((20, 1 << 20)),
             "max_committed_bytes_per_ready": self.random.choice((1, 1 << 20)),
         }
-        if options["check_quorum"]:
-            options["lease_reads"] = self.random.random() < 0.3
         # Some of those that are there are no members yet, or only listen.
         founders = self.random.choice((self.names, self.names, self.names[:3], self.names[:1]))
         learners = self.random.choice(("", self.names[len(founders) :]))

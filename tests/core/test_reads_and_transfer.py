@@ -143,32 +143,6 @@ def test_without_a_leader_a_read_is_dropped() -> None:
     assert not network["a"].has_ready()
 
 
-def test_a_lease_index_is_given_only_where_leases_are_on_and_nothing_voids_them() -> None:
-    network = Network("abc")
-    assert network.elect("a").lease_index() is None
-    network = Network("abc", lease_reads=True)
-    leader = network.elect("a")
-    assert leader.lease_index() == leader.commit
-    leader.transfer(B)
-    assert leader.lease_index() is None
-    leader.tick()
-    for _ in range(10):
-        leader.tick()
-    assert leader.lease_index() is None, "the TimeoutNow may still be under way"
-
-
-def test_with_leases_a_restarted_voter_grants_no_vote_for_the_longest_time_out() -> None:
-    network = Network("abc", lease_reads=True, pre_vote=False)
-    network.elect("a")
-    network.replicas["b"].crash()
-    raft = network["b"]
-    request = VoteRequest(C, B, 9, CLUSTER, 99, 9)
-    for _ in range(10):
-        raft.tick()
-        raft.step(request)
-        assert raft.vote != C
-
-
 # Transfer.
 
 

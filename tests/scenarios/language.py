@@ -33,7 +33,7 @@ Nodes are letters; ``a2`` is another incarnation of a; ``all`` is everyone. Link
                                                      a message that nobody here sent: `log` is what a vote's sender
                                                      has, or what an Append's entries follow
     lose a hard-state | rollback a INDEX             the disk is not what it was
-    status a|all | log a|all | lease a
+    status a|all | log a|all
 """
 
 from __future__ import annotations
@@ -379,10 +379,6 @@ class Teller:
         for node in self._nodes(who):
             base = f"(snapshot {node.disk.base[0]}@{node.disk.base[1]}) " if node.disk.base[0] else ""
             self.world.say(f"{node.name} {base}{words.entries(node.disk.log)}")
-
-    def _lease(self, who: str) -> None:
-        index = self._node(who).raft.lease_index()
-        self.world.say(f"{who} {'may not read by lease' if index is None else f'may read by lease at {index}'}")
 
 
 def _member(name: str) -> Member:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tauraft.errors import Unavailable
 from tauraft.replica.withheld import WITHHELD_NS
 from tauraft.testing import SimulatedCluster
 from tests.simulator.test_python_calls import ONE_WAY_S, getting, make_links_alike, putting
@@ -53,3 +54,15 @@ def test_all_members_follow_a_busy_writer_closely_and_get_its_last_write():
             assert all(revision <= slowest() for revision, at in written if at < client.now() - 2 * WITHHELD_S)
         cluster.advance(WITHHELD_S + WAYS_S)
         assert slowest() >= written[-1][0]
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "lease"])
+def test_a_leader_that_is_cut_off_answers_no_read(consistency):
+    with SimulatedCluster() as cluster:
+        leader = cluster.leader
+        client = cluster.client(leader)
+        client.kv.put("k", b"v")
+        assert client.kv.get("k", consistency=consistency).value == b"v"
+        cluster.partition({leader}, {0, 1, 2} - {leader})
+        with pytest.raises(Unavailable):
+            client.kv.get("k", consistency=consistency, timeout=0.1)

@@ -48,7 +48,7 @@ class Follower:
                     # (A member that may not vote knows that it lost the end of its log, and is sent it again: SAFETY 23.)
                     raise AcknowledgedEntriesLost(message.commit, raft.log.last_index)
                 raft.log.commit_to(message.commit)
-                # The leader's lease depends on this reply: after a crash, this member must still know the term of it.
+                # The leader counts this reply: after a crash, this member must still know the term of it.
                 send = raft.send_now if raft.is_term_saved else raft.send_after_persist
                 send(
                     HeartbeatReply(

@@ -59,7 +59,6 @@ class Leader:
         "_uncommitted",
         "_uncommitted_bytes",
         "first_own_index",
-        "has_offered_leadership",
         "heartbeat_payload",
         "is_leaving",
         "must_flush",
@@ -78,9 +77,6 @@ class Leader:
         self.reads = PendingReads(raft.me)
         self._is_round_withheld = False  # the newest one is not confirmed, and some member was not asked
         self.transferee: Member | None = None
-        # Stays True for the rest of the term. Voters do not wait out the lease for a candidate that got a TimeoutNow, and
-        # that message may arrive late.
-        self.has_offered_leadership = False
         self.is_leaving = False  # no longer a member: leads until a voter has the whole log
         self._transfer_elapsed = 0
         self._heartbeat_elapsed = 0
@@ -135,7 +131,6 @@ class Leader:
         if to == self.transferee:
             return
         self.transferee = to
-        self.has_offered_leadership = True
         self._transfer_elapsed = 0
         if self._match[to] == self._raft.log.last_index:
             self._send_timeout_now()
