@@ -336,7 +336,7 @@ class Administration:
         from tauraft.sql.database import Question
 
         seconds = float(arguments.get("timeout") or DEFAULT_TIMEOUT_S)
-        with trio.move_on_after(seconds) as patience:
+        with trio.move_on_after(max(0.0, seconds)) as patience:
             if not arguments.get("stale"):
                 await confirm_read(self._replica)
         if patience.cancelled_caught:

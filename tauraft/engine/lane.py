@@ -121,25 +121,26 @@ class Lane(trio.abc.Instrument):
                 ended.set()
 
     def before_io_wait(self, timeout: float) -> None:
-        may_wait, timers = timeout > 0, self._timers
+        may_wait, has_looked, timers = timeout > 0, False, self._timers
         while True:
-            if self._soon:
+            if self._soon and not (has_looked and self._ready):
                 if self._ready and not self._has_passed:
                     self._has_passed = True  # tasks that are ready run first, once
                 else:
                     self._run_soon()
             now = monotonic()
             timeout = self._next_deadline() - self._trio_ahead_s - now if may_wait and not self._ready else 0.0
-            if may_wait and timeout <= 0:
+            is_last_look = timeout <= 0
+            if is_last_look and has_looked:
                 self._wake_trio()
                 return
-            if self._soon:
+            if is_last_look or self._soon:
                 timeout = 0.0
             elif timers:
                 timeout = max(0.0, min(timeout, timers[0][0] - now))
             elif timeout > LONGEST_WAIT_S:
                 timeout = LONGEST_WAIT_S
-            has_trio = False
+            has_trio, has_looked = False, True
             for descriptor, _ in self._epoll.poll(timeout, EVENTS_AT_ONCE):
                 if descriptor == self._trio:
                     has_trio = True

@@ -95,7 +95,8 @@ class Proposer:
         self.no_timer_before_ns = 0
 
     def entries_applied(self) -> None:
-        if self._machine.timers.next_deadlines_ns() != self._deadlines_ns:
+        """The next timer may be another one now, or one that is due need no longer wait."""
+        if self._timers_wait or self._machine.timers.next_deadlines_ns() != self._deadlines_ns:
             self.no_timer_before_ns = 0
 
     def next_deadline_ns(self, now_ns: int) -> int:

@@ -302,3 +302,19 @@ def test_a_replica_takes_its_turn_at_a_near_deadline_also_after_that_was_moved()
             nursery.cancel_scope.cancel()
 
     run(story)
+
+
+def test_a_task_that_the_lane_wakes_again_and_again_keeps_no_socket_waiting() -> None:
+    async def story(lane: Lane) -> None:
+        looks = []
+        with pair() as (near, far):
+            far.send(b"never read")
+            lane.add(near.fileno(), lambda: looks.append(1))
+            for _ in range(20):
+                woken = trio.Event()
+                lane.soon(woken.set)
+                await woken.wait()
+            lane.closing(near.fileno())
+        assert len(looks) >= 20
+
+    run(story)

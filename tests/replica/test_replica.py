@@ -402,3 +402,27 @@ def test_a_leader_that_leads_again_does_not_take_its_older_entries_for_new_ones(
         if leader.is_leader:
             leader.propose_system(Close(2))
     assert leader.proposer.queue._least_delay_ns >= 2 * way_ns
+
+
+def test_a_timer_that_falls_due_behind_an_entry_is_proposed_in_the_turn_that_applies_that(monkeypatch) -> None:
+    cluster = Cluster("abc").start()
+    a, clock = cluster.elect("a"), cluster.clock
+    cluster.tick(10)
+    a.propose_system(Open(b"nonce", bytes(32), 1_000_000, "a", "host", 1, None))
+    cluster.pump()
+    assert len(a.machine.sessions) == 1
+    a.propose_system(Close(0))
+    a.turn()
+    under_way = a.raft.last_index
+    clock.now_ns += 2_000_000
+
+    def moving() -> int:
+        clock.now_ns += 1  # as a real one does within a turn
+        return clock.now_ns
+
+    monkeypatch.setattr(clock, "monotonic_ns", moving)
+    while a.applied_index < under_way:
+        sender, to, frame = cluster.frames.pop(0)
+        cluster[to].frames_received(sender, [frame])
+        cluster[to].turn()
+    assert a.raft.last_index == under_way + 1
