@@ -429,7 +429,8 @@ def _blocks(frames: Sequence[RevisionChanges]) -> Iterator[Sequence[RevisionChan
     """
     start = size = 0
     for end, frame in enumerate(frames, 1):
-        size += sum(weigh_value(old) + weigh_value(new) for _, _, old, new in frame.changes)
+        for _, _, old, new in frame.changes:
+            size += (0 if old is ABSENT else weigh_value(old)) + (0 if new is ABSENT else weigh_value(new))
         if end < len(frames) and frames[end].revision == frame.revision:
             continue
         if end == len(frames) or end - start >= FLUSH_CHANGES or size >= BLOCK_BYTES:
@@ -448,18 +449,21 @@ def change_lines(frames: Iterable[RevisionChanges], shapes: dict[str, TableShape
                 place = (frame.revision, table, key)
                 first = merged.get(place)
                 merged[place] = (frame.wall_ns // 1_000, old if first is None else first[1], new)
+    # The last row of each key, with its text: that is the old one of its next change.
+    written: dict[tuple[str, Any], tuple[Any, bytes]] = {}
     for (revision, table, key), (at, old, new) in merged.items():
         shape = shapes.get(table)
         view = view_name(table) if shape is None else shape.view
         key_to_json, row_to_json = (
             (any_to_json, any_to_json) if shape is None else (shape.key_to_json, shape.row_to_json)
         )
-        lines.append(f"{revision}\t{at}\t{view}\t{_json(key_to_json, key)}\t".encode())
         # Encoded separately: the text of a large value takes megabytes, again for each copy.
-        lines.append(b"" if old is ABSENT else _json(row_to_json, old).encode())
-        lines.append(b"\t")
-        lines.append(b"" if new is ABSENT else _json(row_to_json, new).encode())
-        lines.append(b"\n")
+        last, before = written.get((table, key), (ABSENT, b""))
+        if last is not old:
+            before = b"" if old is ABSENT else _json(row_to_json, old).encode()
+        after = b"" if new is ABSENT else _json(row_to_json, new).encode()
+        written[table, key] = new, after
+        lines += (f"{revision}\t{at}\t{view}\t{_json(key_to_json, key)}\t".encode(), before, b"\t", after, b"\n")
     return b"".join(lines)
 
 
