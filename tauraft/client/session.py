@@ -126,7 +126,7 @@ class Session:
         self._on_leader = on_leader
         self._reschedule = reschedule
         self._unavailable_reason = unavailable_reason  # why nobody answers, if known: part of the errors
-        self._max_outstanding = MAX_UNANSWERED
+        self._max_unanswered = MAX_UNANSWERED
         self._link: Link | None = None
         self._attached = False
         self._next_sequence = 1
@@ -213,9 +213,9 @@ class Session:
             raise errors.InvalidArgument(
                 "this client only reads (stale=True), and this is a command; nothing was sent", option="stale"
             )
-        if len(self._outstanding) + self._unsent_count >= self._max_outstanding and not (is_unwatched or is_upkeep):
+        if len(self._outstanding) + self._unsent_count >= self._max_unanswered and not (is_unwatched or is_upkeep):
             raise errors.Overloaded(
-                f"{self._max_outstanding} commands of this session are unanswered; nothing was sent, try again later",
+                f"{self._max_unanswered} commands of this session are unanswered; nothing was sent, try again later",
                 retry_after=0.1,
             )
         if timeout_ns == 0 and waits is not False:
@@ -622,7 +622,7 @@ class Session:
     ) -> Request:
         now = self._clock()
         self._must_be_usable(now)
-        if len(self._requests) >= self._max_outstanding:
+        if len(self._requests) >= self._max_unanswered:
             raise errors.Overloaded(
                 "too many queries are unanswered; nothing was sent, try again later", retry_after=0.1
             )

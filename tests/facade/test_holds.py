@@ -130,7 +130,7 @@ def test_what_was_given_back_while_there_was_no_room_is_so_once_there_is(
         give_back = cluster.queue("q").claim().ack
     with monkeypatch.context() as crowded:
         if bound == "of the session's own":
-            crowded.setattr(cluster._caller.session, "_max_outstanding", 0)
+            crowded.setattr(cluster._caller.session, "_max_unanswered", 0)
         else:
             crowded.setattr(apply, "MAX_SESSION_BYTES", 0)
         with pytest.raises(errors.Overloaded):

@@ -623,7 +623,7 @@ def test_a_full_session_refuses_before_it_gives_a_sequence() -> None:
     async def story() -> None:
         async with world() as here:
             await attached(here)
-            here.session._max_outstanding = 3
+            here.session._max_unanswered = 3
             here.replica.lose_leader()
             results = [here.begin(Add("a")) for _ in range(3)]
             with pytest.raises(errors.Overloaded) as caught:
