@@ -134,7 +134,7 @@ MAX_SESSIONS: Final = 10_000
 # leaves free: the first half of all, the next half of the rest.
 MAX_PENDING: Final = 65_536
 MAX_PENDING_BYTES: Final = 64 * MIB
-# Unanswered commands of one client, including those that wait. The client holds back what is more, and a replica reads no further while
+# Unanswered commands of one client, including those that wait. The client refuses more and holds back more bytes, and a replica reads no further while
 # there is more. Two commands of the largest size do not fit, but one with many small ones does; with 100 ms for a round trip, this still
 # allows 80 MB a second.
 MAX_UNANSWERED: Final = 10_000
