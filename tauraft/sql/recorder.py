@@ -440,7 +440,7 @@ def _blocks(frames: Sequence[RevisionChanges]) -> Iterator[Sequence[RevisionChan
 
 def change_lines(frames: Iterable[RevisionChanges], shapes: dict[str, TableShape]) -> bytes:
     """The lines of ``history``: one for each changed row of a plugin's table at each revision."""
-    lines = []
+    lines: list[bytes] = []
     merged: dict[tuple[int, str, Any], tuple[int, Any, Any]] = {}
     for frame in frames:
         for table, key, old, new in frame.changes:
