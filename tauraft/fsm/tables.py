@@ -26,11 +26,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, overload
 from weakref import WeakSet
 
-import msgpack
 from sortedcontainers import SortedDict
 
 from tauraft.errors import TooLarge
-from tauraft.fsm.codec import ValueCodec, compile_codec
+from tauraft.fsm.codec import ValueCodec, compile_codec, pack_bytes
 from tauraft.fsm.uncollected import untrack, untrack_row
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tauraft.records import dataclass
@@ -42,7 +41,6 @@ D = TypeVar("D")
 DIGEST_BITS: Final = 128
 MODULUS = 1 << DIGEST_BITS
 _HASHER: Final = blake2b(digest_size=DIGEST_BITS // 8)  # a copy is made more quickly than a new one
-_PACKER: Final = msgpack.Packer()  # making one for each row costs twice as much
 
 _replace: Final = dict.__setitem__  # for a key that a SortedDict has: the order stays
 
@@ -151,9 +149,9 @@ class Table(MutableMapping[K, V], Generic[K, V]):
                 f"a row of {self.name} would change whenever it is read: a __post_init__ must keep what it has made before"
             )
         old = self.rows.get(key, ABSENT)
-        if old is ABSENT and len(_PACKER.pack(packed_key)) > MAX_KEY_BYTES:
+        if old is ABSENT and len(pack_bytes(packed_key)) > MAX_KEY_BYTES:
             raise self._too_large("key", packed_key, MAX_KEY_BYTES)
-        if row is not None and len(_PACKER.pack(packed_row)) > MAX_ROW_BYTES:
+        if row is not None and len(pack_bytes(packed_row)) > MAX_ROW_BYTES:
             raise self._too_large("row", packed_row, MAX_ROW_BYTES)
         if is_tracked(row):
             untrack_row(row)
@@ -224,7 +222,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             view.preserve(self, key, old)
 
     def _too_large(self, what: str, packed: Any, limit: int) -> TooLarge:
-        size = len(_PACKER.pack(packed))
+        size = len(pack_bytes(packed))
         return TooLarge(f"a {what} of {self.name} would have {size} bytes: the limit is {limit}; nothing changed")
 
     def _remove(self, key: Any) -> None:

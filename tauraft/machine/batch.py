@@ -47,13 +47,16 @@ class Batch:
     proposer: str
     items: Sequence[Sequence[Any]]
 
+    def encode(self) -> bytes:
+        return pack_bytes([FORMAT, self.now_ns, self.wall_ns, self.proposer, self.items])
+
 
 def pack_item(item: Item) -> list[Any]:
     return [item.session, item.sequence, item.acked_below, item.wait_ns, item.payload, *item.kept]
 
 
 def encode_batch(now_ns: int, wall_ns: int, proposer: str, items: Sequence[Item]) -> bytes:
-    return pack_bytes([FORMAT, now_ns, wall_ns, proposer, list(map(pack_item, items))])
+    return Batch(now_ns, wall_ns, proposer, list(map(pack_item, items))).encode()
 
 
 def decode_batch(data: bytes) -> Batch:

@@ -22,7 +22,7 @@ from tauraft import hookspecs
 from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing
 from tauraft.fsm import FSM, Command, Message, answer_hint, why_not_both
 from tauraft.fsm.codec import CodecError, ValueCodec, limit_elements, message_codec, optional_fields, unpack_bytes
-from tauraft.fsm.payloads import encode_answer, encode_message
+from tauraft.fsm.payloads import encode_message
 from tauraft.fsm.shapes import shape, view_name
 from tauraft.limits import MAX_ELEMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import levels
@@ -291,10 +291,6 @@ class Registry:
         except BaseException as error:  # ``__post_init__`` is code of the plugin
             raise InvalidCommand(f"{fsm}/{tag} does not take its fields: {type(error).__name__}") from error
         return message
-
-    def encode_answer(self, message: Message[Any], value: Any) -> bytes:
-        """Raises ``TypeError`` if ``value`` is not of the message's answer type, and ``TooLarge``."""
-        return encode_answer(message, value)
 
 
 def encode_fields(fields: Iterable[bytes]) -> bytes:

@@ -257,7 +257,7 @@ class Runner:
             raise inactive
         message = self.registry.decode(payload)
         if isinstance(message, Query):
-            return self._counted(self.registry.encode_answer(message, self.answer(message)))
+            return self._counted(encode_answer(message, self.answer(message)))
         if self._withdraw_handler(message) is not None:
             # Refused even if it would be granted at once: if the caller never learns of the grant, nothing could take it back.
             raise InvalidCommand(f"{message.tag} may wait: that is not possible in a transaction; nothing changed")
@@ -270,7 +270,7 @@ class Runner:
                 raise InvalidCommand(
                     f"{message.tag} would wait: that is not possible in a transaction; nothing changed"
                 )
-            answer = self._counted(self.registry.encode_answer(message, value))
+            answer = self._counted(encode_answer(message, value))
         except BaseException:
             self._undo(mark)
             raise
@@ -328,7 +328,7 @@ class Runner:
         if isinstance(value, Refused):
             self._effects.append((ticket, message, AnswerKind.ERROR, errors.encode(value)))
         else:
-            self._effects.append((ticket, message, AnswerKind.VALUE, self.registry.encode_answer(message, value)))
+            self._effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
 
     def _finish_scope(self, first: int = 0, session: int | None = None) -> None:
         """Keep the changes of a scope. ``first``: its first revision, if it has several."""

@@ -13,7 +13,7 @@ field has a type and a bound, and anything else raises ``MalformedFrame``, after
 and services need not check messages again.
 
 Not here: what the payloads mean (``fsm.payloads``), when a message is sent (``client.session``,
-``replica.command_service``), and how frames are transported (``transport``).
+``service.command_service``), and how frames are transported (``transport``).
 """
 
 from __future__ import annotations
@@ -526,32 +526,20 @@ _TO_CLIENT: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
 }
 
 
-def _writer(kind: type[Any], tag: int) -> Callable[[Any], list[Any]]:
+def _fields_of(kind: type[Any]) -> Callable[[Any], Sequence[Any]]:
     if kind is Welcome:
-        return lambda m: [
-            tag,
-            m.version,
-            m.peer_id,
-            m.cluster_id,
-            m.leader,
-            list(map(attrgetter("peer_id", "addresses"), m.members)),
-        ]
+        return lambda m: [m.version, m.peer_id, m.cluster_id, m.leader, list(map(_fields_of(MemberAddress), m.members))]
     names = tuple(kind.__dataclass_fields__)
-    if not names:
-        return lambda message: [tag]
-    if len(names) == 1:
-        single = attrgetter(names[0])
-        return lambda message: [tag, single(message)]
-    several = attrgetter(*names)
-    return lambda message: [tag, *several(message)]
+    return attrgetter(*names) if len(names) > 1 else lambda message: [getattr(message, name) for name in names]
 
 
-_WRITERS: Final = {kind: _writer(kind, tag) for table in (_TO_REPLICA, _TO_CLIENT) for tag, (kind, _) in table.items()}
+_FORMS: Final = {kind: (tag, _fields_of(kind)) for tag, (kind, _) in (_TO_REPLICA | _TO_CLIENT).items()}
 
 
 def encode(message: ToReplica | ToClient) -> bytes:
     """The frame of ``message``."""
-    return pack_bytes(_WRITERS[type(message)](message))
+    tag, fields_of = _FORMS[type(message)]
+    return pack_bytes([tag, *fields_of(message)])
 
 
 def decode_to_replica(frame: bytes) -> ToReplica:

@@ -11,6 +11,7 @@ Not here: which commands are accepted (``admission``), in which order they leave
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 from tauraft.core.messages import Entry, EntryKind
@@ -18,7 +19,7 @@ from tauraft.core.raft import ProposalDropped, Raft
 from tauraft.fsm import Message
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Batch, Item, decode_batch, encode_batch, pack_item
+from tauraft.machine.batch import Batch, Item, decode_batch, pack_item
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.protocol.system import Activate, Announce, Resume, SetWall, Suspend
 from tauraft.records import dataclass
@@ -35,6 +36,7 @@ MAX_BACKLOG_NS: Final = 5 * SECOND_NS
 TIMER_NS: Final = 100_000  # that a timer takes, or a little more
 MOST_AT_ONCE: Final = MAX_FIRED_PER_ENTRY - AT_ONCE
 _log = get_logger("tauraft.plugins")
+_message_of = attrgetter("message")
 
 
 @dataclass(slots=True)
@@ -144,7 +146,8 @@ class Proposer:
             if not items and not (must_tick and self._tick_is_wanted()):
                 self._timers_wait = must_tick
                 return
-            data = encode_batch(now_ns, wall_ns, self._peer_id, items)
+            batch = Batch(now_ns, wall_ns, self._peer_id, list(map(pack_item, items)))
+            data = batch.encode()
             try:
                 index, term = self._raft.propose(data)
             except ProposalDropped:
@@ -152,8 +155,8 @@ class Proposer:
                 queue.not_proposed(items)
                 self._timers_wait = must_tick
                 return
-            self._machine.keep_batch(data, Batch(now_ns, wall_ns, self._peer_id, list(map(pack_item, items))))
-            self._decoded[index] = (term, [item.message for item in items])
+            self._machine.keep_batch(data, batch)
+            self._decoded[index] = (term, list(map(_message_of, items)))
             if not queue.count:
                 self._timers_wait = must_tick  # this entry fires the timers
                 return

@@ -43,12 +43,12 @@ from tauraft.core.messages import (
 )
 from tauraft.core.raft import MembershipChangeRefused, Raft
 from tauraft.errors import NoLeader, PluginMissing, TauraftError
-from tauraft.fsm import Message, Query
+from tauraft.fsm import Message
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import BatchError, Item, pack_item, unpack_items
 from tauraft.machine.divergence import Verdict
-from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
+from tauraft.machine.sessions import Outcome, SessionEvent
 from tauraft.machine.trials import Trials
 from tauraft.replica import heartbeats, leaderless, wire
 from tauraft.replica.admission import Admission
@@ -138,6 +138,9 @@ class Replica:
         self.refusals = Refusals(clock.monotonic_ns)
         self.rivals = Rivals(cluster_id, clock.monotonic_ns)
         self._member_filter = MemberFilter(me.peer_id, raft.membership)
+        # Methods of ``ServedReplica`` that are those of a part.
+        self.stored, self.answer, self.decode = machine.stored, machine.answer, parts.registry.decode
+        self.when_applied = self.applying.when_applied
 
         self.leadership: Leadership | None = None  # for the last term in which this replica led
         self._withheld = Withheld(raft, self.applying)
@@ -242,9 +245,6 @@ class Replica:
 
     # Reading the state for clients.
 
-    def stored(self, session: int, sequence: int) -> Outcome | StoredState:
-        return self.machine.stored(session, sequence)
-
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
         return self.machine.sessions.may_attach(session, secret, peer_id)
 
@@ -255,19 +255,10 @@ class Replica:
         now_ns = self._cluster_clock.time_of_read_ns(seen_now_ns, is_leading=self._leads() is not None)
         return self.machine.now_of_reads_ns(now_ns)
 
-    def answer(self, query: Query[Any], now_ns: int) -> Any:
-        return self.machine.answer(query, now_ns)
-
-    def decode(self, payload: bytes) -> Message[Any]:
-        return self.registry.decode(payload)
-
-    def encode_answer(self, message: Message[Any], value: Any) -> bytes:
-        return self.registry.encode_answer(message, value)
-
     # Commands and reads.
 
     def propose(self, items: Sequence[Item]) -> None:
-        admitted = [self.admission.admit(item) for item in items]
+        admitted = list(map(self.admission.admit, items))
         suspension = self.suspension
         if suspension is not None:
             self.proposer.queue.lost += len(items)
@@ -294,9 +285,6 @@ class Replica:
             return
         self._reads.add(done)
         self._turn_now()
-
-    def when_applied(self, index: int, done: Callable[[], object]) -> None:
-        self.applying.when_applied(index, done)
 
     def propose_change(self, change: MembershipChange) -> Index:
         """Propose a membership change, as the leader. Returns its entry's index. Raises ``MembershipChangeRefused``."""

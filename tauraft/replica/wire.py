@@ -37,6 +37,7 @@ from tauraft.core.messages import (
     VoteReply,
     VoteRequest,
 )
+from tauraft.fsm.codec import pack_bytes
 from tauraft.storage.state_codec import snapshot_meta_from_plain, snapshot_meta_to_plain
 
 FORMAT = 1
@@ -163,16 +164,14 @@ _UNPACKERS: dict[int, _Unpacker] = {number: unpacker for number, _, unpacker in 
 
 
 _RAFT = bytes((RAFT,))
-_pack_plain = msgpack.Packer().pack  # ``packb`` makes a packer for each call
 _new_tuple = tuple.__new__  # makes a named tuple without a Python call
 
 
 def encode_message(message: Message) -> bytes:
     number, pack, _ = _FORMS[type(message)]
-    packed: bytes = _pack_plain(
+    return _RAFT + pack_bytes(
         [number, message.sender.incarnation, message.to.incarnation, message.term, message.cluster_id, pack(message)]
     )
-    return _RAFT + packed
 
 
 def decode_message(frame: bytes, sender_peer_id: str, own_peer_id: str) -> Message:
@@ -213,5 +212,4 @@ def fields(frame: bytes, *types: type) -> list[Any]:
 
 
 def pack(kind: int, value: Any) -> bytes:
-    packed: bytes = msgpack.packb(value)
-    return bytes((kind,)) + packed
+    return bytes((kind,)) + pack_bytes(value)

@@ -11,7 +11,7 @@ are gathered for 50 ms into one command, and queries that no leader could confir
 nothing is accepted and then dropped.
 
 When the link of a client on this host closes and its process is proven to have ended, its sessions are closed at once
-(``replica.departed``).
+(``dead_processes``).
 """
 
 from __future__ import annotations

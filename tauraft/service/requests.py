@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, is_dataclass
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import msgpack
@@ -16,6 +17,7 @@ import msgpack
 from tauraft import errors
 from tauraft.administration.forwarding import ASKED_BY, FORWARDED
 from tauraft.fsm import Query
+from tauraft.fsm.payloads import encode_answer
 from tauraft.keys import Rank
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_PENDING, MAX_PENDING_BYTES
 from tauraft.machine.plugin_errors import PluginErrors
@@ -86,24 +88,19 @@ class Requests:
         if suspension is not None and not (suspension.serves_stale and ask.consistency == "stale"):
             self.fail(end, ask.request, suspension.error())
             return
-        forbidden = self._refusal(end, ask)
-        if forbidden is not None:
-            self.fail(end, ask.request, forbidden)
-            return
-        size = len(ask.payload)
+        if self._authority is not None:
+            forbidden = refusal(self._authority, self._replica.decode, end.peer_id, end.rank, "query", ask.payload)
+            if forbidden is not None:
+                self.fail(end, ask.request, forbidden)
+                return
         if ask.consistency == "stale" and ask.seen_index <= self._replica.applied_index:
             self._serve(end, ask)
         elif not self.when_caught_up(
-            end, lambda: self._serve(end, ask), size, lambda error: self.fail(end, ask.request, error)
+            end, partial(self._serve, end, ask), len(ask.payload), partial(self.fail, end, ask.request)
         ):
             # "lease" is served as linearizable (SAFETY 19). So is a stale read if its client
             # has seen a later index than this replica has applied.
             self.fail(end, ask.request, too_many(self._shares.of(end), "queries"))
-
-    def _refusal(self, end: ClientEnd, ask: Ask) -> errors.Refused | None:
-        if self._authority is None:
-            return None
-        return refusal(self._authority, self._replica.decode, end.peer_id, end.rank, "query", ask.payload)
 
     def when_caught_up(
         self,
@@ -124,7 +121,7 @@ class Requests:
         """Ask for one confirmation for all that wait."""
         if self._waiting:
             asked, self._waiting = self._waiting, []
-            self._replica.read_index(lambda index: self._confirmed(asked, index))
+            self._replica.read_index(partial(self._confirmed, asked))
 
     def _confirmed(self, asked: list[_Waiting], index: int | None) -> None:
         suspension = self._replica.suspension if index is None else None
@@ -143,17 +140,18 @@ class Requests:
 
     def _serve(self, end: ClientEnd, ask: Ask) -> None:
         """Run the query when there is room for its answer: a client may ask for more at once than fits its connection."""
-        if not end.postpone(lambda: self._serve_now(end, ask), len(ask.payload) + 100):
+        if not end.postpone(partial(self._serve_now, end, ask), len(ask.payload) + 100):
             self.fail(
                 end, ask.request, errors.Overloaded("too many answers wait to be read by this client", retry_after=0.5)
             )
 
     def _serve_now(self, end: ClientEnd, ask: Ask) -> None:
         replica = self._replica
-        if ask.seen_index > replica.applied_index:
+        index = replica.applied_index
+        if ask.seen_index > index:
             # By now, all that was ever committed is applied here.
             future = errors.InvalidArgument(
-                f"index {ask.seen_index} was never reached by this cluster, which is at {replica.applied_index}: it was restored "
+                f"index {ask.seen_index} was never reached by this cluster, which is at {index}: it was restored "
                 "from an older copy, or is another one; nothing was read, make a new client",
                 option="seen_index",
             )
@@ -167,14 +165,14 @@ class Requests:
             if refused is not None:
                 raise refused
             now_ns = replica.now_of_reads_ns(ask.seen_now_ns)
-            data = replica.encode_answer(query, replica.answer(query, now_ns))
+            data = encode_answer(query, replica.answer(query, now_ns))
         except errors.TauraftError as error:
             self.fail(end, ask.request, error)
         except Exception as error:  # a plugin's error must not stop the service
             self._plugin_errors.tell(error, "a query failed")
             self.fail(end, ask.request, errors.CommandFailed(f"the query's handler raised {type(error).__name__}"))
         else:
-            end.deliver(Response(ask.request, replica.applied_index, data, now_ns))
+            end.deliver(Response(ask.request, index, data, now_ns))
 
     def fail(self, end: ClientEnd, request: int, error: errors.TauraftError) -> None:
         end.deliver(Failed(request, 0, 0, errors.encode(error)))

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 import trio
+import trio.testing
 
 from tauraft.engine import lane as lanes
 from tauraft.engine.engine import SystemClock
@@ -293,7 +294,7 @@ def test_a_replica_takes_its_turn_at_a_near_deadline_also_after_that_was_moved()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(loop.run)
             for moves_ms in ([2], [1, 4], [4, 1], [1, 20], [0]):
-                await trio.sleep(0.001)
+                await trio.testing.wait_all_tasks_blocked()
                 for ms in moves_ms:
                     reached, deadline_ns = trio.Event(), time.monotonic_ns() + ms * 10**6
                     loop.turn_now()

@@ -121,9 +121,6 @@ class MachineReplica:
     def decode(self, payload: bytes) -> Message[Any]:
         return self.registry.decode(payload)
 
-    def encode_answer(self, message: Message[Any], value: Any) -> bytes:
-        return self.registry.encode_answer(message, value)
-
     def add_listener(self, listener: ReplicaListener) -> None:
         self._listeners.append(listener)
 

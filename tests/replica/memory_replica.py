@@ -258,10 +258,6 @@ class MemoryReplica:
         message: Message[Any] = message_codec(KINDS[fsm, tag]).unpack(fields)
         return message
 
-    def encode_answer(self, message: Message[Any], value: Any) -> bytes:
-        packed: bytes = msgpack.packb(value)
-        return packed
-
     def add_listener(self, listener: ReplicaListener) -> None:
         self._listeners.append(listener)
 

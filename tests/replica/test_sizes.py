@@ -11,7 +11,7 @@ from tauraft import errors
 from tauraft.client.watch import watch_request
 from tauraft.errors import InvalidCommand, Refused, TooLarge
 from tauraft.fsm import FSM, Command, Context, Query, Table, TableName, answers, applies
-from tauraft.fsm.payloads import encode_message
+from tauraft.fsm.payloads import encode_answer, encode_message
 from tauraft.limits import (
     MAX_ANSWER_BYTES,
     MAX_COMMAND_BYTES,
@@ -124,7 +124,7 @@ def test_a_query_is_refused_an_answer_that_fits_no_message() -> None:
     replica = Harness(Shelf)
     fill(replica)
     with pytest.raises(TooLarge):
-        replica.registry.encode_answer(Look(2), replica.query(Look(2)))
+        encode_answer(Look(2), replica.query(Look(2)))
 
 
 def test_the_parts_of_a_transaction_answer_with_no_more_than_fits_one_message() -> None:

@@ -37,7 +37,7 @@ from tauraft.protocol import (
 from tauraft.service import command_service
 from tauraft.transport.transport import StreamClosed
 from tests.primitives.harness import SECOND_NS, Harness
-from tests.replica.memory_replica import Add, Count, Give, MemoryReplica, Take
+from tests.replica.memory_replica import Add, Count, Give, Take
 from tests.replica.test_session_over_service import attached, run, world
 
 
@@ -190,7 +190,7 @@ def test_others_have_their_turn_while_one_is_given_large_answers(
     reads_at_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Eight clients that asked for 200 MiB each made a leader lose its leadership."""
-    monkeypatch.setattr(MemoryReplica, "encode_answer", lambda *arguments: bytes(1 << 20))
+    monkeypatch.setattr("tauraft.service.requests.encode_answer", lambda *arguments: bytes(1 << 20))
 
     async def story() -> None:
         async with world() as here, trio.open_nursery() as nursery:
