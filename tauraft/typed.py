@@ -14,7 +14,6 @@ import json
 import math
 import re
 from collections.abc import Iterable
-from difflib import get_close_matches
 from typing import Final
 
 # Not seen, and never meant: the marks of byte order and of the direction of text, and blanks without width.
@@ -125,6 +124,8 @@ def listed(text: str) -> tuple[str, ...]:
 
 def meant(word: str, known: Iterable[str]) -> str:
     """A clause that names the known word which was probably meant; empty if none is near."""
+    from difflib import get_close_matches
+
     names = {re.sub(r"[^a-z0-9]", "", name.lower()): name for name in known}
     near = get_close_matches(re.sub(r"[^a-z0-9]", "", word.lower()), names, 1, 0.75)
     return f"; did you mean {names[near[0]]}?" if near else ""

@@ -21,12 +21,12 @@ from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.machine.image import read_header
 from tauraft.replica.reads import confirm_read
 from tauraft.replica.served import LeaderInfo
-from tauraft.storage.backup_file import BackupSource
 from tauraft.storage.file_system import FileSystem
 from tauraft.storage.snapshot_store import SnapshotNotFound, SnapshotReader
 
 if TYPE_CHECKING:
     from tauraft.replica.replica import Replica
+    from tauraft.storage.backup_file import BackupSource
 
 IDLE_NS: Final = 60_000_000_000
 MAX_AT_ONCE: Final = 4  # each may keep a snapshot on the disk that would be removed otherwise
@@ -129,6 +129,8 @@ class Backups:
         return found[0]
 
     def _source(self, reader: SnapshotReader) -> BackupSource:
+        from tauraft.storage.backup_file import BackupSource
+
         return BackupSource(reader, self._about(reader), read_header(reader.manifest.extra).wall_ns // 1_000_000_000)
 
     def _about(self, reader: SnapshotReader) -> dict[str, Any]:

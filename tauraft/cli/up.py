@@ -87,6 +87,7 @@ def up(
             # Modules stay loaded: the garbage collector need not look at them in each of its passes, which stop all threads.
             gc.freeze()
             gc.set_threshold(COLLECT_AFTER)
+            give_back_what_the_start_freed()
             with supervised(cluster.check_thread):
                 cluster.wait_until_stopped()
 
@@ -111,6 +112,13 @@ def give_back_freed_memory() -> None:
         libc.mallopt(_M_TRIM_THRESHOLD, MIB)
         libc.mallopt(_M_MMAP_THRESHOLD, MIB)
         libc.mallopt(_M_ARENA_MAX, 1)  # threads take turns here anyway, and one can use what another has freed
+
+
+def give_back_what_the_start_freed() -> None:
+    """Also pages that lie between blocks in use, which glibc never returns by itself."""
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "malloc_trim"):
+        libc.malloc_trim(0)
 
 
 def say_what_is_logged(as_json: bool) -> None:

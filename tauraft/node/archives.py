@@ -14,7 +14,6 @@ from tauraft.engine.engine import Engine
 from tauraft.machine.apply import Machine
 from tauraft.machine.registry import load_plugins
 from tauraft.replica.snapshots import SnapshotMover, run_at_once
-from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.data_dir import encode_namespace
 from tauraft.storage.snapshot_store import SnapshotStore
 
@@ -35,6 +34,8 @@ def newest_archive(data_dir: str, namespace: str) -> str | None:
 
 def read_archive(path: str) -> Machine:
     """The state in a backup, for queries. Raises ``InvalidArgument`` if it is damaged, and ``PluginMissing``."""
+    from tauraft.storage.backup_file import BackupFile
+
     machine = Machine(load_plugins())
     with tempfile.TemporaryDirectory() as directory:
         store = SnapshotStore(directory)

@@ -6,7 +6,6 @@ import os
 import platform
 import resource
 import shutil
-import statistics
 import tempfile
 from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
@@ -69,4 +68,4 @@ def sync_ms(directory: str, clock: Clock) -> float:
             os.pwrite(file.fileno(), bytes(4_096), 0)
             os.fsync(file.fileno())
             taken.append((clock.monotonic_ns() - began_ns) / 1e6)
-    return statistics.median(taken)
+    return sorted(taken)[WRITES // 2]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
-from decimal import Decimal
+from functools import cache
 from typing import Any, Final
 
 import msgpack
@@ -35,7 +35,7 @@ def to_wire(value: Any) -> Any:
         return {"timedelta": value // _MICROSECOND}
     if isinstance(value, Mapping):
         return {"map": [[to_wire(key), to_wire(item)] for key, item in value.items()]}
-    for name, (type_, _) in _AS_TEXT.items():
+    for name, (type_, _) in _as_text().items():
         if isinstance(value, type_):
             return {name: str(value)}
     raise TypeError(f"{kind.__name__} is no value that SQL knows")
@@ -56,15 +56,19 @@ def from_wire(value: Any) -> Any:
             return {from_wire(key): from_wire(item) for key, item in told}
         case "int":
             return int(told)
-    return _AS_TEXT[kind][1](told)
+    return _as_text()[kind][1](told)
 
 
-_AS_TEXT: Final[Mapping[str, tuple[type, Callable[[str], Any]]]] = {
-    "date": (date, date.fromisoformat),
-    "time": (time, time.fromisoformat),
-    "decimal": (Decimal, Decimal),
-    "uuid": (uuid.UUID, uuid.UUID),
-}
+@cache
+def _as_text() -> Mapping[str, tuple[type, Callable[[str], Any]]]:
+    from decimal import Decimal  # half a megabyte, in each process that never asks in SQL
+
+    return {
+        "date": (date, date.fromisoformat),
+        "time": (time, time.fromisoformat),
+        "decimal": (Decimal, Decimal),
+        "uuid": (uuid.UUID, uuid.UUID),
+    }
 
 
 def pack_rows(rows: Sequence[Sequence[Any]]) -> bytes:

@@ -97,7 +97,7 @@ print(json.dumps([alone, list(sys.modules)]))
 """
     alone, with_peers = map(set, json.loads(in_fresh_process(code)))
     assert not alone & {"anyio", "libp2p"}
-    assert not with_peers & {"asyncio", "duckdb", "psutil", "rich", "tomllib"}
+    assert not with_peers & {"asyncio", "decimal", "difflib", "duckdb", "psutil", "rich", "tarfile", "tomllib"}
 
 
 @pytest.mark.slow  # a fork for each module; `.ci/run` does it
