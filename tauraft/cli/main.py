@@ -241,10 +241,10 @@ class LazyGroup(click.Group):
 
     def _of_plugins(self) -> dict[str, click.Command]:
         from tauraft.errors import InvalidOption
-        from tauraft.machine.registry import load_plugins
+        from tauraft.plugin_finder import find_plugins
 
         theirs = click.Group()
-        load_plugins(with_own=False).hooks.tauraft_cli(group=theirs)
+        find_plugins(with_own=False).hooks.tauraft_cli(group=theirs)
         taken = sorted(COMMANDS.keys() & theirs.commands.keys())
         if taken:
             raise InvalidOption(

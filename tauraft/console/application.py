@@ -29,7 +29,7 @@ from tauraft.console.numbers import Numbers
 from tauraft.console.own_pages import OVERVIEW, SQL, TABLES
 from tauraft.console.page import Answers, Change, ConsolePage, Reach, View
 from tauraft.errors import InvalidOption, TauraftError
-from tauraft.machine.registry import load_plugins
+from tauraft.plugin_finder import find_plugins
 from tauraft.types import Status
 from tauraft_primitives.console.messages import Enter, IsAdmitted, Leave, Visitor, WhoVisits, hash_of
 
@@ -52,7 +52,7 @@ HEADERS: Final = {
 def pages_of(plugins: Sequence[object]) -> dict[str, ConsolePage]:
     """All pages by name, in the order in which they are listed. Raises ``InvalidOption`` for two of one name."""
     theirs: list[ConsolePage] = []
-    for found in load_plugins(plugins).hooks.tauraft_console_pages():
+    for found in find_plugins(plugins).hooks.tauraft_console_pages():
         for page in found:
             if not isinstance(page, ConsolePage):
                 raise InvalidOption(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tauraft.machine import registry
+from tauraft import plugin_finder
 from tauraft.machine.registry import load_plugins
 
 
@@ -20,13 +20,13 @@ def without_ours(*, group: str) -> metadata.EntryPoints:
 def test_a_frozen_program_has_what_tauraft_brings_though_it_has_no_metadata(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call on such a cluster was an unknown command."""
     whole = load_plugins()
-    monkeypatch.setattr(registry.metadata, "entry_points", without_ours)
+    monkeypatch.setattr(plugin_finder.metadata, "entry_points", without_ours)
     frozen = load_plugins()
     assert frozen.supported() == whole.supported()
     assert frozen.packages == whole.packages
-    assert not load_plugins(with_own=False).packages
+    assert not plugin_finder.find_plugins(with_own=False).packages
 
 
 def test_what_a_frozen_program_loads_is_what_the_entry_points_say() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
-    assert project["entry-points"]["tauraft"] == registry.OWN_PLUGINS
+    assert project["entry-points"]["tauraft"] == plugin_finder.OWN_PLUGINS
