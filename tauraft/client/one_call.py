@@ -15,8 +15,8 @@ from typing import Any, Final
 import msgpack
 
 from tauraft.protocol import PROTOCOLS, Call, Failed, Hello, Response, Welcome, decode_to_client, encode
-from tauraft.storage.socket_file import SERVED, peer_credentials, short_path
 from tauraft.transport.frames import FrameSplitter, Kind, MalformedStream, packed
+from tauraft.transport.socket_file import SERVED, peer_credentials, short_path
 
 TIMEOUT_S: Final = 1.0
 

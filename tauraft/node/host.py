@@ -37,11 +37,11 @@ from tauraft.keys import Key, Rank
 from tauraft.logs import get_logger
 from tauraft.machine.registry import Registry, load_plugins
 from tauraft.names import is_a_plugins
-from tauraft.node import join_tokens, needed, reach
+from tauraft.node import directory_swap, join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import ASKED_OPTIONS, Namespace, only
 from tauraft.replica.clock import Clock
-from tauraft.storage import directory_swap, first_release, machine, presence
+from tauraft.storage import first_release, machine, presence
 from tauraft.storage.data_dir import (
     DataDirectory,
     NamespacePaths,

@@ -30,12 +30,13 @@ from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.registry import load_plugins
 from tauraft.machine.session_runner import BETWEEN_WAITS_NS
 from tauraft.names import SYSTEM
+from tauraft.node import directory_swap
 from tauraft.node.host import NodeHost
 from tauraft.node.records import Records, incarnation_of, open_log
 from tauraft.protocol.system import Close
 from tauraft.records import dataclass
 from tauraft.replica.snapshots import SnapshotMover, run_at_once
-from tauraft.storage import directory_swap, first_release
+from tauraft.storage import first_release
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.data_dir import NamespacePaths, encode_namespace
 from tauraft.storage.file_system import RealFileSystem

@@ -24,7 +24,7 @@ from tauraft.formation.genesis import (
 )
 from tauraft.hookspecs import LogStoreConfig
 from tauraft.machine.registry import Registry
-from tauraft.storage import directory_swap
+from tauraft.node import directory_swap
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.file_system import FileSystem, read_checked, remove_tree, write_checked
 from tauraft.storage.log_store import LogStore

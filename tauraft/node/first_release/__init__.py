@@ -4,7 +4,7 @@ What an entry of a log does is decided by the code that made it: today revisions
 So the released code itself applies the log. Its sources are in the archive beside this module, and run in a process of their own
 (``replay``). The result is only rows, and those fit today's tables, which have got more fields since, with defaults.
 
-Nothing in the old folder is changed. What is needed meanwhile is in ``<folder>.making`` (``storage.directory_swap``).
+Nothing in the old folder is changed. What is needed meanwhile is in ``<folder>.making`` (``node.directory_swap``).
 ``python -m tools.first_release`` makes the archive; docs/internals/new-clusters.md has the reasons.
 """
 
@@ -29,7 +29,7 @@ from tauraft.fsm.tables import load_rows
 from tauraft.machine.apply import Machine
 from tauraft.machine.image import PreparedState, read_header
 from tauraft.machine.registry import Registry
-from tauraft.storage import directory_swap
+from tauraft.node import directory_swap
 from tauraft.storage.data_dir import HALTED_FILE
 from tauraft.storage.file_system import FileSystem, read_whole
 from tauraft.storage.member_record import MEMBER_FILE, MemberRecord

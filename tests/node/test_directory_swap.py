@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tauraft.storage import directory_swap
+from tauraft.node import directory_swap
 from tauraft.storage.file_system import MemoryFileSystem, PowerLost, read_whole, write_atomically
 
 PATH = "/data/raft-app"
