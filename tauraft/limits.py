@@ -6,6 +6,7 @@ from typing import Final
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
+SECOND_NS: Final = 1_000_000_000
 
 # More than all that is ever wrapped around one thing: msgpack's lengths and tags, stamps, ids of peers and clusters.
 WRAPPING_BYTES: Final = 4 * KIB
@@ -114,6 +115,9 @@ ACKNOWLEDGE_BYTES: Final = 16 * MIB
 # cluster.
 KEPT_LOG_BYTES: Final = 256 * MIB
 
+# History on disk, unless `history_bytes` says otherwise. Sealed files have about an eighth of the size of their lines.
+HISTORY_BYTES: Final = 256 * MIB
+
 # ---- what a client may ask for ----
 
 # Values in one message of a client, at all depths together. Building 7 MiB of empty maps takes 500 MB and a second; this many take about 20
@@ -144,6 +148,8 @@ MAX_HELD_BYTES: Final = 32 * MIB
 MAX_BROWSED_ROWS: Final = 1_000  # in one answer of `cluster.browse`
 # SQL queries that one replica runs at once. Each needs a thread and may take long; further ones wait.
 MAX_SQL_QUERIES: Final = 8
+# Of an SQL query that names no time-out: that of any other call.
+SQL_TIMEOUT_S: Final = 10.0
 # Watches of all clients of one replica: 1 KB each.
 MAX_WATCHES: Final = 20_000
 # The messages of one client's connection are handled in slices of this size, between which others and heartbeats get

@@ -17,7 +17,6 @@ from tauraft.administration import report
 from tauraft.administration.backups import Backups
 from tauraft.administration.browsing import browse, described
 from tauraft.administration.examination import Examination
-from tauraft.administration.forwarding import FORWARDED
 from tauraft.administration.healing import Healing
 from tauraft.administration.surroundings import Surroundings
 from tauraft.core.log import Compacted
@@ -25,11 +24,13 @@ from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.core.messages import EntryKind, Member
 from tauraft.core.raft import MembershipChangeRefused, ProposalDropped
 from tauraft.errors import InvalidCommand, NoLeader, NotLeader, Refused, TauraftError, Unavailable
+from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.machine import levels
+from tauraft.protocol import FORWARDED
 from tauraft.protocol.system import Resume, Retire, UseToken
 from tauraft.replica.reads import confirm_read
 from tauraft.replica.served import LeaderInfo
-from tauraft.sql.recorder import DEFAULT_TIMEOUT_S, as_of_from_wire
+from tauraft.sql.recorder import as_of_from_wire
 from tauraft.sql.values import from_wire
 
 if TYPE_CHECKING:
@@ -335,7 +336,7 @@ class Administration:
         """Linearizable: it sees all that was acknowledged before the call. ``stale``: this replica's state as it is."""
         from tauraft.sql.database import Question
 
-        seconds = float(arguments.get("timeout") or DEFAULT_TIMEOUT_S)
+        seconds = float(arguments.get("timeout") or SQL_TIMEOUT_S)
         with trio.move_on_after(max(0.0, seconds)) as patience:
             if not arguments.get("stale"):
                 await confirm_read(self._replica)

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from tauraft.administration.forwarding import FORWARDED
 from tauraft.administration.surroundings import Surroundings
 from tauraft.errors import InvalidArgument, Overloaded, Refused, Suspended
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.machine.image import read_header
+from tauraft.protocol import FORWARDED
 from tauraft.replica.reads import confirm_read
 from tauraft.replica.served import LeaderInfo
 from tauraft.storage.file_system import FileSystem

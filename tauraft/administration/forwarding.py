@@ -18,6 +18,7 @@ import trio
 
 from tauraft import errors
 from tauraft.protocol import (
+    FORWARDED,
     Call,
     Failed,
     Hello,
@@ -29,8 +30,6 @@ from tauraft.protocol import (
 from tauraft.replica.served import LeaderInfo
 from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed, Transport, protocol_of
 
-FORWARDED: Final = "forwarded"
-ASKED_BY: Final = "asked_by"  # the peer id and the rank of the client
 PATIENCE_S: Final = 15.0
 
 

@@ -5,11 +5,8 @@ Times are CLOCK_BOOTTIME in ns. A renewal counts from its sending, because the c
 
 from __future__ import annotations
 
-from typing import Final
-
 from tauraft.client.waiters import NEVER
-
-SECOND_NS: Final = 1_000_000_000
+from tauraft.limits import SECOND_NS
 
 
 def margin_ns(ttl_ns: int) -> int:

@@ -33,7 +33,7 @@ from typing import Any, Final
 from tauraft import errors
 from tauraft.client.acknowledging import Acknowledging
 from tauraft.client.declared import Declared, unanswered
-from tauraft.client.renewals import SECOND_NS, Renewals
+from tauraft.client.renewals import Renewals
 from tauraft.client.requests import IDEMPOTENT_CALLS, Requests
 from tauraft.client.waiters import (
     NEVER,
@@ -49,7 +49,7 @@ from tauraft.client.waiters import (
     wait_timeout,
 )
 from tauraft.client.watch import Subscription, Subscriptions
-from tauraft.limits import MAX_UNANSWERED, MAX_UNANSWERED_BYTES
+from tauraft.limits import MAX_UNANSWERED, MAX_UNANSWERED_BYTES, SECOND_NS
 from tauraft.protocol import (
     TRY_NS,
     Alive,

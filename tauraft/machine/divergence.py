@@ -28,6 +28,7 @@ from zlib import crc32
 import msgpack
 
 from tauraft.core.messages import Index, Member
+from tauraft.limits import SECOND_NS
 from tauraft.names import SYSTEM
 from tauraft.records import dataclass
 
@@ -39,7 +40,6 @@ PATIENCE_NS: Final = 3_000_000_000  # how long to wait for voters whose answers 
 AGAIN_NS: Final = 3_600_000_000_000
 MAX_CHECKPOINTS = 256  # the last seconds of a busy replica; a follower further behind is compared when it has caught up
 ROWS_BETWEEN = 1_000
-SECOND_NS = 1_000_000_000
 
 
 class Checkpoints:

@@ -45,6 +45,9 @@ MAX_MEMBERS: Final = 256
 MAX_ARGUMENT_DEPTH: Final = 8
 # as ``Submit.wait_ns``: do not wait; if the command would have to, the entry that finds this withdraws it
 TRY_NS: Final = 1
+# Among the arguments of a ``Call`` that one member passes on to another: that it does, and the peer id and the rank of its client.
+FORWARDED: Final = "forwarded"
+ASKED_BY: Final = "asked_by"
 _INT64: Final = 1 << 63
 
 

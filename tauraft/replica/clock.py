@@ -24,7 +24,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-SECOND_NS = 1_000_000_000
+from tauraft.limits import SECOND_NS
+
 WALL_BOUND_NS = 2 * SECOND_NS
 SET_BACK_NS = 30 * SECOND_NS  # smaller differences between leaders' clocks must not set it back and forth
 MAX_LEAD_NS = (

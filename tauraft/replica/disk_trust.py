@@ -23,9 +23,9 @@ from enum import Enum, auto
 from typing import Final
 
 from tauraft.core.messages import Heartbeat, Index, Member, Membership, Message, Term, VoteRequest
+from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.records import dataclass
-from tauraft.replica.clock import SECOND_NS
 from tauraft.replica.heartbeats import REMEMBERED_ROUNDS, MemberSays
 
 # Only the folder of the namespace, not the whole data directory: that has the peer's identity, by which the new member

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from tauraft.replica.clock import SECOND_NS, Clock
+from tauraft.limits import SECOND_NS
+from tauraft.replica.clock import Clock
 from tauraft.types import Sample
 
 TIMED: Final = 8

@@ -12,13 +12,14 @@ from typing import Final
 from tauraft.core.messages import Member
 from tauraft.core.raft import Raft
 from tauraft.errors import InvalidCommand, Overloaded, Refused
+from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item
 from tauraft.machine.divergence import Jury, Verdict
 from tauraft.protocol.system import UNATTENDED, Suspend
 from tauraft.replica.admission import Admission
-from tauraft.replica.clock import SECOND_NS, ClusterClock
+from tauraft.replica.clock import ClusterClock
 from tauraft.replica.disk_trust import Finding, Watch
 from tauraft.replica.heartbeats import LeaderSays, MemberSays, Rounds
 from tauraft.replica.proposer import Proposer

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from tauraft.limits import SECOND_NS
 from tauraft.records import dataclass
-from tauraft.replica.clock import SECOND_NS
 
 IDLE_PACE: Final = 2  # ticks that an idle leader takes at once
 

@@ -17,13 +17,14 @@ from typing import Any, Final
 from tauraft.core.messages import Entry, EntryKind
 from tauraft.core.raft import ProposalDropped, Raft
 from tauraft.fsm import Message
+from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Batch, Item, decode_batch, pack_item
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.protocol.system import Activate, Announce, Resume, SetWall, Suspend
 from tauraft.records import dataclass
-from tauraft.replica.clock import SECOND_NS, Clock, ClusterClock
+from tauraft.replica.clock import Clock, ClusterClock
 from tauraft.replica.pacer import Pacer, Timing
 from tauraft.replica.proposals import ProposalQueue
 from tauraft.storage.log_store import LogStore

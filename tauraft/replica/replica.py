@@ -44,6 +44,7 @@ from tauraft.core.messages import (
 from tauraft.core.raft import MembershipChangeRefused, Raft
 from tauraft.errors import NoLeader, PluginMissing, TauraftError
 from tauraft.fsm import Message
+from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import BatchError, Item, pack_item, unpack_items
@@ -53,7 +54,7 @@ from tauraft.machine.trials import Trials
 from tauraft.replica import heartbeats, leaderless, wire
 from tauraft.replica.admission import Admission
 from tauraft.replica.applying import Applying
-from tauraft.replica.clock import SECOND_NS, ClusterClock
+from tauraft.replica.clock import ClusterClock
 from tauraft.replica.compaction import Compaction
 from tauraft.replica.disk_trust import MOVE_AWAY, DiskTrust, Finding
 from tauraft.replica.durations import Durations

@@ -7,7 +7,7 @@ from dataclasses import field
 from random import Random
 from typing import Protocol
 
-from tauraft.limits import SQL_MEMORY_BYTES
+from tauraft.limits import HISTORY_BYTES, SQL_MEMORY_BYTES
 from tauraft.machine.registry import Registry
 from tauraft.machine.trials import RunInWorker
 from tauraft.records import dataclass
@@ -15,7 +15,6 @@ from tauraft.replica.authority import Authority
 from tauraft.replica.clock import Clock
 from tauraft.replica.pacer import Timing
 from tauraft.replica.upkeep import Whereabouts
-from tauraft.sql.recorder import DEFAULT_HISTORY_BYTES
 
 
 class EngineTurns(Protocol):
@@ -58,7 +57,7 @@ class ReplicaConfig:
     max_level: int | None = None
     snapshot_commands: int = 10_000  # see ``Compaction``; applying so many takes 0.2 s
     history_directory: str | None = None  # for SQL history; None: in memory, from the first SQL query on
-    history_bytes: int = DEFAULT_HISTORY_BYTES
+    history_bytes: int = HISTORY_BYTES
     sql_memory_bytes: int = SQL_MEMORY_BYTES
     authority: Authority | None = None  # asks plugins whether a command is allowed
     engine: EngineTurns = field(default_factory=NoEngine)

@@ -17,9 +17,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from tauraft.core.messages import Member
-from tauraft.limits import SNAPSHOT_PIECE_BYTES
+from tauraft.limits import SECOND_NS, SNAPSHOT_PIECE_BYTES
 from tauraft.replica import wire
-from tauraft.replica.clock import SECOND_NS
 from tauraft.storage.snapshot_store import SnapshotReader, SnapshotReceiver, SnapshotStore
 
 WINDOW: Final = 128  # pieces on their way: with a round trip of 150 ms, this allows 50 MB a second

@@ -18,7 +18,8 @@ from typing import Final
 import trio
 
 from tauraft.engine.lane import Lane, lane_here
-from tauraft.replica.clock import SECOND_NS, Clock
+from tauraft.limits import SECOND_NS
+from tauraft.replica.clock import Clock
 
 WORTH_MOVING_NS: Final = 10_000_000  # move the wake-up time only if the deadline is at least so much later
 SOON_NS: Final = 5_000_000  # a deadline so near changes with every write: waking for nothing is cheaper than moving it

@@ -16,6 +16,7 @@ from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.core.messages import Member, Membership
 from tauraft.core.raft import Raft
 from tauraft.fsm import Message
+from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import levels
 from tauraft.machine.apply import Machine
@@ -26,7 +27,6 @@ from tauraft.machine.unknown import AWAITED
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, Announce, Resume, TryVersion
 from tauraft.records import dataclass
-from tauraft.replica.clock import SECOND_NS
 from tauraft.replica.replacement import DeadVoters, Domain, Replacement
 
 _log = get_logger("tauraft.node")

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final
 
+from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.replica.clock import SECOND_NS
 from tauraft.replica.served import LeaderInfo, ServedReplica
 from tauraft.service.client_ends import ClientEnd, not_served
 

@@ -15,13 +15,12 @@ from typing import Any, Final, TypeAlias
 import msgpack
 
 from tauraft import errors
-from tauraft.administration.forwarding import ASKED_BY, FORWARDED
 from tauraft.fsm import Query
 from tauraft.fsm.payloads import encode_answer
 from tauraft.keys import Rank
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_PENDING, MAX_PENDING_BYTES
 from tauraft.machine.plugin_errors import PluginErrors
-from tauraft.protocol import Ask, Call, Failed, Response
+from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, Failed, Response
 from tauraft.records import transient
 from tauraft.replica.authority import Authority, refusal, refused_to
 from tauraft.replica.served import ServedReplica

@@ -12,9 +12,8 @@ from typing import Any
 import trio
 
 from tauraft.errors import Overloaded
-from tauraft.limits import MAX_SQL_QUERIES
+from tauraft.limits import MAX_SQL_QUERIES, SQL_TIMEOUT_S
 from tauraft.service.shares import Shares
-from tauraft.sql.recorder import DEFAULT_TIMEOUT_S
 
 
 class SqlTurns:
@@ -48,7 +47,7 @@ class SqlTurns:
             scope.cancel()
 
     async def _wait_for_turn(self, client: object, timeout: object) -> None:
-        patience_s = timeout if isinstance(timeout, int | float) and timeout > 0 else DEFAULT_TIMEOUT_S
+        patience_s = timeout if isinstance(timeout, int | float) and timeout > 0 else SQL_TIMEOUT_S
         with trio.move_on_after(patience_s):
             while not self._places.take(client):
                 await self._one_ended.wait()

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from tauraft.replica.clock import SECOND_NS
+from tauraft.limits import SECOND_NS
 from tauraft.transport.memory import Alarm
 
 EPOCH_NS = 1_700_000_000 * SECOND_NS

@@ -53,8 +53,6 @@ MAX_CHANGES: Final = 100_000
 MAX_BYTES: Final = 64 << 20
 ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
 ROWS_A_LOAD: Final = 4_000
-DEFAULT_TIMEOUT_S: Final = 10.0
-DEFAULT_HISTORY_BYTES: Final = 256 << 20  # on disk; sealed files have about an eighth of the size of their lines
 MAX_MEMORY_BYTES: Final = 64 << 20  # for a history in memory
 MANIFEST: Final = f"{SYSTEM}/manifest"
 

@@ -32,6 +32,7 @@ from typing import Any, Literal, Union
 from tauraft.core.messages import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm import FSM, Command, Message, Ticket
 from tauraft.fsm.codec import field_codecs
+from tauraft.limits import SECOND_NS
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.registry import Registry
@@ -41,7 +42,6 @@ from tauraft.records import dataclass
 
 MAX_COMMANDS = 12
 SESSIONS = 3
-SECOND_NS = 1_000_000_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 WALL_START_NS = 1_700_000_000 * SECOND_NS
 

@@ -18,8 +18,8 @@ import trio.testing
 
 from tauraft.engine.bridge import Call, Completions, Reply, Waiter
 from tauraft.engine.engine import Engine
+from tauraft.limits import SECOND_NS
 
-SECOND_NS: Final = 1_000_000_000
 START_S: Final = 1_000.0  # no clock starts at zero
 EPOCH_NS: Final = 1_700_000_000 * SECOND_NS
 LONGEST_CALL_S: Final = 120.0

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from tauraft.core.messages import Member
-from tauraft.replica.clock import SECOND_NS, SET_BACK_NS, WALL_BOUND_NS, ClusterClock, median
+from tauraft.limits import SECOND_NS
+from tauraft.replica.clock import SET_BACK_NS, WALL_BOUND_NS, ClusterClock, median
 from tauraft.replica.heartbeats import CLOCK_ROUNDS, MemberSays, Rounds
 
 ELECTION_NS = SECOND_NS

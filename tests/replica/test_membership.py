@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from tauraft.administration.administration import Administration
-from tauraft.administration.forwarding import FORWARDED
 from tauraft.administration.surroundings import Surroundings
 from tauraft.errors import NotLeader, Refused
+from tauraft.protocol import FORWARDED
 from tauraft.replica.served import LeaderInfo
 from tauraft.simulator.world import World, run_world
 from tauraft_primitives.kv.messages import Put
