@@ -39,9 +39,6 @@ from tauraft.types import Consistency, Owner
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from tauraft.facade._blocking.caller import Caller
-    from tauraft.facade.caller import AsyncCaller
-
 __all__ = [
     "AsyncCalls", "AsyncHere", "AsyncHolder", "AsyncLossGuard", "AsyncReturned", "AsyncSignal", "AsyncSubmitter",
     "AsyncTasks", "AsyncWatch", "AsyncWith", "Calls", "Frame", "Here", "Holder", "LossGuard", "RaftStanding", "Recall", "Returned", "RowChange",
@@ -406,6 +403,23 @@ class Open:
         return opened
 
 
+class _Watcher(Protocol):
+    """What a watch needs of the cluster object that made it."""
+
+    @property
+    def is_forked(self) -> bool: ...
+    def now(self) -> float: ...
+    def close_watch(self, subscription: Subscription) -> None: ...
+
+
+class _AsyncWatchOpener(_Watcher, Protocol):
+    async def open_watch(self, request: WatchRequest) -> Subscription: ...
+
+
+class _WatchOpener(_Watcher, Protocol):
+    def open_watch(self, request: WatchRequest) -> Subscription: ...
+
+
 class _Watch(Generic[R]):
     """What both kinds of watch share. ``translate`` makes any number of events of a frame or state."""
 
@@ -455,7 +469,7 @@ class AsyncWatch(AsyncWith, _Watch[R]):
     Several tasks may iterate over it; each event goes to one of them. Made by ``AsyncSubmitter.watch``.
     """
 
-    _caller: AsyncCaller
+    _caller: _AsyncWatchOpener
 
     def map(self, translate: Callable[[R], Iterable[S]]) -> AsyncWatch[S]:
         """A new watch, not entered yet, of the events that ``translate`` makes of each item: any number."""
@@ -501,7 +515,7 @@ class AsyncWatch(AsyncWith, _Watch[R]):
 class Watch(With, _Watch[R]):
     """The blocking twin: ``with cluster.kv.watch("k") as watch: for event in watch``. Threads may share it."""
 
-    _caller: Caller
+    _caller: _WatchOpener
 
     def map(self, translate: Callable[[R], Iterable[S]]) -> Watch[S]:
         """A new watch, not entered yet, of the events that ``translate`` makes of each item: any number."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
-from grimp import ImportGraph
+from grimp import ImportGraph, build_graph
 
 from tools.import_contracts import NeverContract, OnlyContract
 
@@ -59,6 +60,19 @@ def test_never_follows_a_chain_of_imports() -> None:
     graph = graph_of(("us.client", "us.session"), ("us.session", "us.types"), ("us.types", "us.node.driver"))
     assert not never(graph, ["us.client"], ["us.node"])
     assert never(graph, ["us.client"], ["us.storage"])
+
+
+def test_not_even_types_tie_packages_into_a_circle() -> None:
+    """The contracts leave out what only a type checker imports. Here that counts, too."""
+    graph = build_graph("tauraft", cache_dir=None)
+    # The package itself names all that is public, and the hooks name what plugins may bring: both for type checkers alone.
+    modules = graph.modules - {"tauraft", "tauraft.hookspecs"}
+    packages = TopologicalSorter[str]()
+    for module in modules:
+        imported = {other.split(".")[1] for other in graph.find_modules_directly_imported_by(module) & modules}
+        packages.add(module.split(".")[1], *imported - {module.split(".")[1]})
+    order = list(packages.static_order())  # raises CycleError, which names the circle
+    assert order.index("core") < order.index("replica") < order.index("node")
 
 
 @pytest.mark.middle
