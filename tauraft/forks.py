@@ -9,7 +9,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+from weakref import WeakSet
 
+S = TypeVar("S")  # a socket of the standard library or of trio: what can be detached from its descriptor
+
+_sockets: WeakSet[Any] = WeakSet()
 _calls: list[Callable[[], object]] = []
 _process = os.getpid()
 
@@ -25,6 +31,26 @@ def notice() -> None:
         _begin_child()
 
 
+def keep_from_children(sock: S) -> S:
+    """Have each child close its copy of this socket. Call it where the socket is made.
+
+    A copy holds the connection open when this process dies: the peer then sees no end, a killed client's locks wait for their session to run
+    out, a dead leader for an election time-out, and its port stays taken.
+    """
+    _sockets.add(sock)
+    return sock
+
+
+def _close_sockets() -> None:
+    for sock in list(_sockets):
+        # Detached, so that the object, which is the child's copy, closes nothing else by that number later.
+        with suppress(OSError):
+            descriptor = sock.detach()
+            if descriptor >= 0:
+                os.close(descriptor)
+    _sockets.clear()
+
+
 def _begin_child() -> None:
     global _process
     _process = os.getpid()  # first, since the calls may come here again
@@ -32,4 +58,5 @@ def _begin_child() -> None:
         call()
 
 
+in_child(_close_sockets)
 os.register_at_fork(after_in_child=_begin_child)

@@ -24,9 +24,9 @@ from typing import Final
 import trio
 
 from tauraft.engine.lane import lane_here
+from tauraft.forks import keep_from_children
 from tauraft.limits import KEPT_DESCRIPTORS, MAX_STRANGERS
 from tauraft.logs import get_logger
-from tauraft.transport.forking import keep_from_children
 from tauraft.transport.peer_log import PeerLog
 
 log = get_logger("tauraft.transport")

@@ -16,8 +16,8 @@ import pytest
 
 from tauraft import errors, forks
 from tauraft.facade._blocking.cluster import Cluster
+from tauraft.forks import keep_from_children
 from tauraft.storage import presence
-from tauraft.transport.forking import keep_from_children
 from tests.storage.test_data_dir import prepare
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the C library is found by another name")
