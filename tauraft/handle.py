@@ -490,11 +490,11 @@ class AsyncWatch(AsyncWith, _Watch[R]):
         """The next event. Raises ``WaitTimeout`` if none comes in time; the watch goes on."""
         import anyio.lowlevel
 
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         subscription = self._entered()
         if not self._events:
             await anyio.lowlevel.checkpoint()  # lets other tasks run, even if events come faster than they are used
-        give_up = None if patience is None else self._caller.now() + patience
+        give_up = None if wait_timeout is None else self._caller.now() + wait_timeout
         while True:
             found = self._take(subscription)
             if found is not _NOTHING:
@@ -534,9 +534,9 @@ class Watch(With, _Watch[R]):
 
     def next(self, timeout: float | None = None) -> R:
         """The next event. Raises ``WaitTimeout`` if none comes in time; the watch goes on."""
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         subscription = self._entered()
-        give_up = None if patience is None else self._caller.now() + patience
+        give_up = None if wait_timeout is None else self._caller.now() + wait_timeout
         while True:
             found = self._take(subscription)
             if found is not _NOTHING:

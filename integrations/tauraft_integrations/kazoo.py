@@ -224,22 +224,22 @@ class _Connection(ConnectionHandler):
 
     def _connected(self) -> AnyCluster:
         client = self.client
-        patience = client._session_timeout / 1000
+        timeout_s = client._session_timeout / 1000
         try:
-            return self._connect_to(client._address, patience)
+            return self._connect_to(client._address, timeout_s)
         except tauraft.TauraftError as error:
             self.problem = error
             raise
 
-    def _connect_to(self, address: Address, patience: float) -> AnyCluster:
+    def _connect_to(self, address: Address, timeout_s: float) -> AnyCluster:
         if self._cluster is None:
             # As a ZooKeeper server, a cluster has a least time-out for sessions.
-            made = address.make(label="kazoo", session_ttl=max(patience, MIN_SESSION_S))
-            self._cluster = made.start(max(patience, MIN_START_S))
+            made = address.make(label="kazoo", session_ttl=max(timeout_s, MIN_SESSION_S))
+            self._cluster = made.start(max(timeout_s, MIN_START_S))
             self._session = made.session
             self.client._session_id = self._session.id
         else:
-            self._cluster.barrier(min(patience, 30))
+            self._cluster.barrier(min(timeout_s, 30))
         return self._cluster
 
     def _end_session(self) -> None:
@@ -272,14 +272,14 @@ class _Connection(ConnectionHandler):
         """A client that asks for nothing asks whether the cluster serves, as kazoo's pings do: so it is told before its locks go to others."""
         queue, session = self.client._queue, self._session
         assert session is not None
-        heard_s, patience_s = time.monotonic(), session.ttl / 3
+        heard_s, timeout_s = time.monotonic(), session.ttl / 3
         while True:
             readable = self.handler.select([self._read_sock], [], [], POLL_S)[0]
             if session.lost.is_set():  # another one has followed it, but here it ends with the connection
                 raise exceptions.SessionExpiredError("the cluster has ended it")
             if not readable:
-                if time.monotonic() - heard_s > patience_s:
-                    cluster.query(Look("/"), timeout=patience_s)
+                if time.monotonic() - heard_s > timeout_s:
+                    cluster.query(Look("/"), timeout=timeout_s)
                     heard_s = time.monotonic()
                 continue
             heard_s = time.monotonic()

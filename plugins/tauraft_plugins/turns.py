@@ -86,10 +86,10 @@ class GivenInTurn(Generic[A, H]):
             self._free(name, self.holds[name, token], context)
         return has_more
 
-    def _ask(self, name: str, asked: A, patience: float | None, context: Context) -> Grant | Ticket[Grant]:
+    def _ask(self, name: str, asked: A, wait_timeout: float | None, context: Context) -> Grant | Ticket[Grant]:
         if self._first(name) is None and self._has_room(name, asked):
             return self._grant(name, asked, context)
-        if patience == 0:
+        if wait_timeout == 0:
             raise WouldWait("would-wait", f"{self.not_free}; nothing is held, nobody waits")
         self.waiters[name, context.revision] = asked
         return asked.ticket

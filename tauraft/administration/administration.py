@@ -337,10 +337,10 @@ class Administration:
         from tauraft.sql.database import Question
 
         seconds = float(arguments.get("timeout") or SQL_TIMEOUT_S)
-        with trio.move_on_after(max(0.0, seconds)) as patience:
+        with trio.move_on_after(max(0.0, seconds)) as waited:
             if not arguments.get("stale"):
                 await confirm_read(self._replica)
-        if patience.cancelled_caught:
+        if waited.cancelled_caught:
             raise NoLeader(f"no leader confirmed the read within {seconds:g} s; nothing was run")
         try:
             parameters, as_of = from_wire(arguments["parameters"]), as_of_from_wire(arguments.get("as_of"))

@@ -21,7 +21,7 @@ from tauraft.transport.transport import TransportError
 if TYPE_CHECKING:
     from tauraft.replica.replica import Replica
 
-PATIENCE_S: Final = 5.0
+TIMEOUT_S: Final = 5.0
 
 Facts: TypeAlias = dict[str, Any]
 
@@ -70,14 +70,14 @@ class Examination:
             if member == self._replica.me:
                 told |= await self.examine({})
             elif self._around.ask is not None:
-                with trio.fail_after(PATIENCE_S):
+                with trio.fail_after(TIMEOUT_S):
                     answer = await self._around.ask(LeaderInfo(member.peer_id, tuple(told["addresses"])), "examine", {})
                 if answer.get("cluster_id", self._replica.cluster_id.hex()) == self._replica.cluster_id.hex():
                     told |= answer
                 else:  # restored or recovered there: whom it is connected to says nothing about this cluster
                     told["error"] = f"it runs in another cluster of this name now, {answer['cluster_id']}"
         except (trio.TooSlowError, TimeoutError):
-            told["error"] = f"no answer within {PATIENCE_S:g} s"
+            told["error"] = f"no answer within {TIMEOUT_S:g} s"
         except (TauraftError, TransportError, MalformedFrame) as error:
             told["error"] = str(error)
         told["answered_ns"] = self._clock.wall_ns()

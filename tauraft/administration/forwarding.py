@@ -30,7 +30,7 @@ from tauraft.protocol import (
 from tauraft.replica.served import LeaderInfo
 from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed, Transport, protocol_of
 
-PATIENCE_S: Final = 15.0
+TIMEOUT_S: Final = 15.0
 
 
 async def forward_call(
@@ -38,7 +38,7 @@ async def forward_call(
 ) -> Any:
     """Returns what the leader answers. Raises what it raises; ``NoLeader`` if it cannot be reached; ``Unavailable``."""
     try:
-        with trio.fail_after(PATIENCE_S):
+        with trio.fail_after(TIMEOUT_S):
             return await ask_member(transport, namespace, leader, method, {**arguments, FORWARDED: True})
     except PeerUnreachable as error:
         raise errors.NoLeader(f"the member {leader.peer_id} cannot be reached ({error}); nothing was done") from error

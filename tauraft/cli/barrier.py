@@ -42,7 +42,7 @@ def close(client: Client, name: str) -> Output:
 def wait(target: Target, name: str) -> None:
     """Wait until the gate NAME is open; exits with 124 when --timeout runs out first."""
     with target.client(waits=True) as client:
-        client.gate(name).wait(target.patience)
+        client.gate(name).wait(target.wait_timeout)
     target.show({"name": name, "is_open": True}, f"{name} is open")
 
 

@@ -42,7 +42,7 @@ def run(
     say_what_is_waited_for()
     with target.client(waits=True) as client:
         standing = client.election(name, min_tenure=min_tenure)
-        term = standing.campaign(value, priority=priority, timeout=target.patience)
+        term = standing.campaign(value, priority=priority, timeout=target.wait_timeout)
         under_term = CommandUnderLock(command, term.token, grace)
         return run_while_held(under_term, term, command, f"the leadership of {name!r}")
 

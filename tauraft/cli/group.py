@@ -40,7 +40,7 @@ def join(target: Target, name: str, command: tuple[str, ...], id_: str | None, m
     """
     say_what_is_waited_for()
     with target.client(waits=True) as client:
-        member = client.group(name).join(metadata, id=id_, timeout=target.patience)
+        member = client.group(name).join(metadata, id=id_, timeout=target.wait_timeout)
         return run_while_held(
             CommandUnderLock(command, member.token, grace), member, command, f"the membership of {name!r}"
         )

@@ -40,7 +40,7 @@ def run(target: Target, name: str, command: tuple[str, ...], reason: str | None,
     """
     say_what_is_waited_for()
     with target.client(waits=True) as client:
-        hold = client.lock(name, reason=reason).acquire(timeout=target.patience)
+        hold = client.lock(name, reason=reason).acquire(timeout=target.wait_timeout)
         under_lock = CommandUnderLock(command, hold.token, grace)
         return run_while_held(under_lock, hold, command, f"the lock {name!r}")
 
@@ -113,7 +113,7 @@ def break_(target: Target, name: str, reason: str) -> int:
             logging.getLogger("tauraft.locks").warning("%s", waits)
             broken = lock.info().last_break  # to break it once more could take it from the next holder
             if broken is not None:
-                client.submit(AwaitEnd(name, broken.token), timeout=target.patience)
+                client.submit(AwaitEnd(name, broken.token), timeout=target.wait_timeout)
             was_held = True
     target.show({"name": name, "broken": was_held}, f"{name} is broken" if was_held else f"{name} is not held")
     return 0 if was_held else 1

@@ -91,14 +91,14 @@ class Target:
     data_dir: str | None = None
     addresses: tuple[str, ...] = ()
     key_file: str | None = None
-    patience: float | None = None  # how long to wait for a lock and the like; None: for ever
+    wait_timeout: float | None = None  # how long to wait for a lock and the like; None: for ever
     as_json: bool = False
     stale: bool = False
 
     @property
     def timeout(self) -> float:
         """How long anything else may take."""
-        return self.patience or DEFAULT_TIMEOUT_S
+        return self.wait_timeout or DEFAULT_TIMEOUT_S
 
     def required_namespace(self) -> str:
         if not self.namespace:
@@ -158,7 +158,7 @@ def shared_options(function: Any, *, of_root: bool = False) -> Any:
         click.option(
             "--stale", is_flag=True, default=None, help="Read what the node has, also while there is no leader."
         ),
-        click.option("--timeout", "patience", type=Seconds(0, min_open=True), help="Seconds; 10 by default."),
+        click.option("--timeout", "wait_timeout", type=Seconds(0, min_open=True), help="Seconds; 10 by default."),
         click.option("--key-file", help="File with the shared key (`tauraft key new`)."),
         click.option("--address", "addresses", multiple=True, help="A node's HOST:PORT; may be repeated."),
         click.option(

@@ -357,12 +357,12 @@ class Connector:
     async def _until_next(self, attempt: _Attempt, nursery: trio.Nursery) -> _Attempt | None:
         """Wait until this link ends (None), or a better one is ready."""
         while True:
-            patience = float("inf")
+            timeout_s = float("inf")
             if self.dialer.has_choice and not self._is_settled():
-                patience = ATTACH_TIMEOUT_S
+                timeout_s = ATTACH_TIMEOUT_S
             elif self.dialer.has_choice and attempt.is_leaderless:
-                patience = LEADERLESS_TIMEOUT_S * (0.75 + self._random.random() / 2)
-            with trio.move_on_after(patience) as waited:
+                timeout_s = LEADERLESS_TIMEOUT_S * (0.75 + self._random.random() / 2)
+            with trio.move_on_after(timeout_s) as waited:
                 await attempt.changed.wait()
             if attempt.is_closed or (waited.cancelled_caught and not self._is_settled()):
                 self._leave(attempt)

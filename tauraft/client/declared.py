@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from tauraft.client.waiters import NEVER, Step, Submission, wait_timeout
+from tauraft.client.waiters import NEVER, Step, Submission, timed_out
 from tauraft.logs import get_logger
 
 _log = get_logger("tauraft.client")
@@ -46,7 +46,7 @@ def unanswered(outstanding: Iterable[Submission]) -> list[Submission]:
             submission.step, submission.times_sent = Step.UNSENT, 0
             again.append(submission)
         elif submission.step is Step.WITHDRAWING:
-            submission.finish(None, wait_timeout())
+            submission.finish(None, timed_out())
         else:
             submission.step = Step.DONE
     return again

@@ -46,7 +46,7 @@ from tauraft.client.waiters import (
     Submission,
     Waiter,
     error_of,
-    wait_timeout,
+    timed_out,
 )
 from tauraft.client.watch import Subscription, Subscriptions
 from tauraft.limits import MAX_UNANSWERED, MAX_UNANSWERED_BYTES, SECOND_NS
@@ -497,7 +497,7 @@ class Session:
         match submission.step:
             case Step.UNSENT:
                 self._unsent_count -= 1
-                submission.finish(None, wait_timeout() if submission.waits else self._unavailable("not-applied"))
+                submission.finish(None, timed_out() if submission.waits else self._unavailable("not-applied"))
             case Step.SENT if submission.waits is False:
                 self._done_with(submission)
                 submission.finish(None, self._unavailable("unknown"))
@@ -555,7 +555,7 @@ class Session:
         elif answer.kind is AnswerKind.STANDS:
             submission.finish(answer.data, None)
         else:
-            submission.finish(None, wait_timeout())
+            submission.finish(None, timed_out())
 
     def _waiting(self, waiting: Waiting) -> None:
         self.seen_index = max(self.seen_index, waiting.index)

@@ -69,7 +69,7 @@ def error_of(data: bytes) -> TauraftError:
         return Unavailable("the replica's error could not be read; the command may have taken effect, once")
 
 
-def wait_timeout() -> WaitTimeout:
+def timed_out() -> WaitTimeout:
     return WaitTimeout("the wait ran out and was withdrawn; nothing is held")
 
 

@@ -63,7 +63,7 @@ _ANSWERS = (AppendReply, HeartbeatReply, VoteReply, ReadIndexRequest)
 _FROM_LEADER = (Append, Heartbeat, InstallSnapshot)
 _MAX_FORWARDED_READS = 4096
 _kind_of = attrgetter("kind")
-START_PATIENCE_TICKS = 3  # an idle leader sends a heartbeat only every second tick
+UNANIMOUS_TICKS = 3  # an idle leader sends a heartbeat only every second tick
 
 
 class ProposalDropped(Exception):
@@ -358,7 +358,7 @@ class Raft:
         depose a leader that can be heard.
         """
         if isinstance(self._state, Follower) and self.leader is None and self.config.pre_vote:
-            self.start_campaign(is_transfer=False, patience_ticks=START_PATIENCE_TICKS)
+            self.start_campaign(is_transfer=False, unanimous_ticks=UNANIMOUS_TICKS)
 
     def leader_connection_lost(self) -> None:
         """The leader's connection closed: it is probably dead, so campaign at once."""
@@ -662,7 +662,7 @@ class Raft:
                 self.election_elapsed = 0
                 self.start_campaign(is_transfer=False)
 
-    def start_campaign(self, is_transfer: bool, patience_ticks: int = 0) -> None:
+    def start_campaign(self, is_transfer: bool, unanimous_ticks: int = 0) -> None:
         if self.is_leader or not self.is_promotable:
             return
         # A committed membership change decides whose votes count: apply it first (SAFETY 25).
@@ -670,15 +670,15 @@ class Raft:
             self._delayed_campaign = self.term if is_transfer else None
             return
         if self.config.pre_vote and not is_transfer:
-            self._ask_pre_votes(patience_ticks)
+            self._ask_pre_votes(unanimous_ticks)
         else:
             self.campaign_for_real(is_transfer)
 
-    def _ask_pre_votes(self, patience_ticks: int) -> None:
+    def _ask_pre_votes(self, unanimous_ticks: int) -> None:
         self._follow(None)
         self.election_elapsed = 0
         self._draw_election_timeout()
-        candidate = Candidate(self, is_pre_vote=True, patience_ticks=patience_ticks)
+        candidate = Candidate(self, is_pre_vote=True, unanimous_ticks=unanimous_ticks)
         self._enter_role(candidate)
         self._ask_for_votes(self.term + 1, is_pre_vote=True, is_transfer=False)
         # A pre-vote for itself counts at once: nothing has to be written.

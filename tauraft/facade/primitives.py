@@ -180,19 +180,21 @@ class AsyncPrimitives(AsyncWith):
         leadership, a partition or a lock. They have ``timeout`` for it, by default 5 s. What has not ended then is told by ``lost``, and others
         get it.
         """
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         cron, has_ended = self._cron, False
         if cron is not None:
             cron.take_no_more()
         try:
-            has_ended = await self._caller.rest(patience)
+            has_ended = await self._caller.rest(wait_timeout)
             await self._leave()
         finally:  # also if this task is cancelled
             if cron is not None:
                 cron.stop()
-            await self._caller.close(patience if has_ended or patience is None else min(patience, CUT_OFF_S))
+            await self._caller.close(
+                wait_timeout if has_ended or wait_timeout is None else min(wait_timeout, CUT_OFF_S)
+            )
         if cron is not None:
-            await cron.ended(CUT_OFF_S if patience is None else min(patience, CUT_OFF_S))
+            await cron.ended(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
     async def _leave(self) -> None:
         """Called before the session ends, when no work is left."""

@@ -55,7 +55,7 @@ TELL_FOUNDERS_S = 0.25
 STRANGERS_AT_ONCE = 4
 LONGEST_PAUSE_S = 5.0
 LOWER_CALLS_AFTER_S = 0.5
-RUNNING_PATIENCE_S = 60.0  # for a peer whose process a discoverer sees running: it is too busy to answer, or stopped
+RUNNING_TIMEOUT_S = 60.0  # for a peer whose process a discoverer sees running: it is too busy to answer, or stopped
 LOOK_AT_LAG_S = 0.1
 MAX_REFERRALS = 3  # how many times to follow the name of another leader
 
@@ -749,7 +749,7 @@ class Formation:
             if peer.report is None or given_s - peer.answered_at_s > silent_after_s
         }
         running: set[str | None] = set()
-        if silent and given_s < RUNNING_PATIENCE_S:
+        if silent and given_s < RUNNING_TIMEOUT_S:
             running = {found.peer_id for one in self._discoverers for found in one.look() if found.is_running}
         return steps.Situation(
             self._transport.peer_id,

@@ -36,7 +36,7 @@ from tauraft.machine.change_log import RevisionChanges
 from tauraft.machine.divergence import Parts, digest_of, pack_parts
 from tauraft.machine.image import MachineView, PreparedState, read_image
 from tauraft.machine.registry import Registry
-from tauraft.machine.session_runner import NO_SESSION, SessionRunner, patience_key
+from tauraft.machine.session_runner import NO_SESSION, SessionRunner, wait_timer_key
 from tauraft.machine.sessions import (
     OpenTicket,
     Outcome,
@@ -283,7 +283,7 @@ class Machine(SessionRunner):
             elif wait_ns:
                 self._in_own_scope(
                     lambda: self.timers.schedule(
-                        SYSTEM, patience_key(session_id, sequence), min(self.now_ns + wait_ns, INT_MAX),
+                        SYSTEM, wait_timer_key(session_id, sequence), min(self.now_ns + wait_ns, INT_MAX),
                         self.registry.encode(withdraw), False,
                     )
                 )  # fmt: skip

@@ -35,7 +35,7 @@ from tauraft.records import dataclass
 # The digest of each plugin's part, and of the system's.
 Parts: TypeAlias = Mapping[str, bytes]
 DIGEST_BYTES: Final = 16
-PATIENCE_NS: Final = 3_000_000_000  # how long to wait for voters whose answers could decide
+JURY_TIMEOUT_NS: Final = 3_000_000_000  # how long to wait for voters whose answers could decide
 # If a plugin's rows differ a second time within an hour, its code is the cause, not an accident.
 AGAIN_NS: Final = 3_600_000_000_000
 MAX_CHECKPOINTS = 256  # the last seconds of a busy replica; a follower further behind is compared when it has caught up
@@ -169,7 +169,7 @@ class Jury:
         counts, contested = dict[str, bytes](), set[str]()
         for name in names:
             digest, count = Counter(parts.get(name, b"") for parts in said).most_common(1)[0]
-            is_open = count + len(voters) - len(said) > len(voters) // 2 and now_ns - self._asked_ns < PATIENCE_NS
+            is_open = count + len(voters) - len(said) > len(voters) // 2 and now_ns - self._asked_ns < JURY_TIMEOUT_NS
             if count > len(voters) // 2:
                 counts[name] = digest
             elif all(parts.get(name, b"") == digest for parts in said) or (is_open and name != SYSTEM):

@@ -82,7 +82,7 @@ class SessionRunner(Runner):
                 continue  # one command answered it twice: the first answer counts
             message = answered if self._why_inactive(opened.payload, answered) is None else None
             self._in_own_scope(
-                lambda at=ticket: self.timers.cancel(SYSTEM, patience_key(at.session, at.sequence))  # type: ignore[misc]
+                lambda at=ticket: self.timers.cancel(SYSTEM, wait_timer_key(at.session, at.sequence))  # type: ignore[misc]
             )
             undo = message is not None and self._withdraw_handler(message) is not None
             owner = SYSTEM if message is None else message.fsm
@@ -126,7 +126,7 @@ class SessionRunner(Runner):
         for sequence in sorted(session.tickets, reverse=True)[:MAX_WAITS_ENDED]:
             ticket = session.end_wait(sequence)
             assert ticket is not None
-            self._in_own_scope(partial(self.timers.cancel, SYSTEM, patience_key(session.id, sequence)))
+            self._in_own_scope(partial(self.timers.cancel, SYSTEM, wait_timer_key(session.id, sequence)))
             self._undo_grant(session.id, sequence, ticket.payload, ticket.revision, has_ended=True)
         self._go_on_later(session)
 
@@ -159,9 +159,9 @@ class SessionRunner(Runner):
         waits = sorted([(s, t.payload, t.revision) for s, t in session.tickets.items()], reverse=True)
         for wait in waits + unlearned:
             pending.setdefault(names_of(wait[1])[0], []).append(wait)
-        patience = [patience_key(session_id, sequence) for sequence in session.tickets]
+        wait_timers = [wait_timer_key(session_id, sequence) for sequence in session.tickets]
         self.sessions.remove(session_id)
-        self._in_own_scope(lambda: [self.timers.cancel(SYSTEM, key) for key in [f"session/{session_id}", *patience]])
+        self._in_own_scope(lambda: [self.timers.cancel(SYSTEM, key) for key in [f"session/{session_id}", *wait_timers]])
         has_more = False
         for name in sorted(self._fsms, key=lambda name: (self._fsms[name].teardown, name)):
             fsm = self._fsms[name]
@@ -252,7 +252,7 @@ class SessionRunner(Runner):
             return
         self.revision += 1
         if ticket is not None:
-            self._in_own_scope(lambda: self.timers.cancel(SYSTEM, patience_key(session.id, sequence)))
+            self._in_own_scope(lambda: self.timers.cancel(SYSTEM, wait_timer_key(session.id, sequence)))
             self._undo_grant(session.id, sequence, ticket.payload, ticket.revision)
         elif stored is not None:
             if stored.undo is None:
@@ -314,7 +314,7 @@ def _is_ending(session: Session) -> bool:
     return session.acknowledged.floor == INT_MAX
 
 
-def patience_key(session: int, sequence: int) -> str:
+def wait_timer_key(session: int, sequence: int) -> str:
     return f"patience/{session}/{sequence}"
 
 

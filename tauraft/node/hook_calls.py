@@ -91,12 +91,12 @@ class HookCalls:
             calls.append(self._samples_told(host))
         if self.is_implemented("tauraft_node_stopping"):
             calls.append(lambda: self._hooks.tauraft_node_stopping(node=node))
-        with trio.move_on_after(STOPPING_TIMEOUT_S) as patience:
+        with trio.move_on_after(STOPPING_TIMEOUT_S) as waited:
             async with self._turn:
                 for call in [*self._news.values(), *calls]:
                     await self._call_apart(call)
                 self._news.clear()
-        if patience.cancelled_caught:
+        if waited.cancelled_caught:
             _log.warning("a plugin's tauraft_node_stopping took longer than %g s; the node closes", STOPPING_TIMEOUT_S)
 
     def leadership_listener(self, replica: Replica) -> _Leadership | None:

@@ -81,7 +81,7 @@ R = TypeVar("R")
 JOIN_TIMEOUT_S = 5.0
 CONFIRM_S = 1.0  # less than a greeting may take
 FAREWELL_HEARTBEATS = 3
-DIAL_PATIENCE_S = 4.0  # less than the time within which a link must get its Welcome
+DIAL_TIMEOUT_S = 4.0  # less than the time within which a link must get its Welcome
 LOOK_AGAIN_S = 0.1
 # The options of a standby that count if the holder has to open the namespace for it.
 ASKED_OPTIONS = ("expect", "max_voters", "bootstrap_timeout", "bootstrap_threshold", "force_bootstrap")
@@ -481,7 +481,7 @@ class HostDialer:
 
     async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
         namespace, node = self._namespace, self._namespace.node
-        with trio.move_on_after(DIAL_PATIENCE_S):
+        with trio.move_on_after(DIAL_TIMEOUT_S):
             while namespace.fatal_error is None:
                 changed = namespace.changed
                 if namespace.service is not None:

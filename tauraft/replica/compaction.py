@@ -121,11 +121,11 @@ class Compaction:
                 self.cut(meta, (begun.index - before.index) // 4)
             return meta.index
 
-    async def snapshot_from(self, index: Index, patience_s: float) -> SnapshotReader:
+    async def snapshot_from(self, index: Index, timeout_s: float) -> SnapshotReader:
         """The newest snapshot, open, which has at least the entry ``index``. Raises ``SnapshotNotFound`` if there is none within
-        ``patience_s``: it is being taken then.
+        ``timeout_s``: it is being taken then.
         """
-        with trio.move_on_after(patience_s):
+        with trio.move_on_after(timeout_s):
             while self._log.snapshot.index < index:
                 tried = self._tried
                 self._wanted.set()

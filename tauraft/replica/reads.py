@@ -22,9 +22,9 @@ LEADER_PAUSE_S: Final = 0.05
 class Reads:
     """The reads that wait, and the requests to the core that are under way, each with its ``context``."""
 
-    def __init__(self, raft: Raft, clock: Clock, first_context: int, patience_ns: int) -> None:
-        """``patience_ns``: after this time a request counts as lost."""
-        self._raft, self._clock, self._patience_ns = raft, clock, patience_ns
+    def __init__(self, raft: Raft, clock: Clock, first_context: int, timeout_ns: int) -> None:
+        """``timeout_ns``: after this time a request counts as lost."""
+        self._raft, self._clock, self._timeout_ns = raft, clock, timeout_ns
         self._context = first_context
         self.waiting: list[Done] = []
         self.asked: dict[int, tuple[int, list[Done]]] = {}  # context -> when, for whom
@@ -54,7 +54,7 @@ class Reads:
 
     def tick(self) -> None:
         """Repeat lost requests. Without a leader, the reads end with None."""
-        lost_before_ns = self._clock.monotonic_ns() - self._patience_ns
+        lost_before_ns = self._clock.monotonic_ns() - self._timeout_ns
         for context, (asked_ns, waiting) in list(self.asked.items()):
             if asked_ns < lost_before_ns:
                 del self.asked[context]

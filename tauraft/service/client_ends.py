@@ -21,7 +21,7 @@ from tauraft.protocol import PROTOCOLS, Failed, Hello, LinkUser, ToClient, ToRep
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.transport import MessageStream, StreamClosed, StreamOverloaded
 
-READING_PATIENCE_S: Final = 10.0
+READING_TIMEOUT_S: Final = 10.0
 HELD_PAUSE_S: Final = 0.02
 
 
@@ -124,7 +124,7 @@ class StreamEnd:
     """The service's end of a link over a stream.
 
     The stream's queue is bounded, and a client may ask for more at once than fits. The rest is held, and sent as the client reads on. A
-    client that reads nothing for ``READING_PATIENCE_S`` is disconnected.
+    client that reads nothing for ``READING_TIMEOUT_S`` is disconnected.
     """
 
     def __init__(
@@ -204,24 +204,24 @@ class StreamEnd:
             self._start(self._send_held)
 
     async def _send_held(self) -> None:
-        patience_s, waiting_bytes = READING_PATIENCE_S, self._stream.waiting_bytes
+        timeout_s, waiting_bytes = READING_TIMEOUT_S, self._stream.waiting_bytes
         while (self._held or self._postponed) and not self.is_closed:
-            if patience_s <= 0:
+            if timeout_s <= 0:
                 self.fail("it does not read its answers")
                 return
             if self._held or not self._stream.has_room:
                 await trio.sleep(HELD_PAUSE_S)
                 before_bytes, waiting_bytes = waiting_bytes, self._stream.waiting_bytes
-                patience_s = READING_PATIENCE_S if waiting_bytes < before_bytes else patience_s - HELD_PAUSE_S
+                timeout_s = READING_TIMEOUT_S if waiting_bytes < before_bytes else timeout_s - HELD_PAUSE_S
             else:  # only others had to have their turn
                 await trio.lowlevel.checkpoint()
                 self.slice_begins()
             while self._held and not self.is_closed and self._has_sent(self._held[0]):
                 self._held.popleft()
-                patience_s = READING_PATIENCE_S
+                timeout_s = READING_TIMEOUT_S
                 await self._end_full_slice()
             while self._postponed and not self._held and self._stream.has_room and not self.is_closed:
-                patience_s = READING_PATIENCE_S
+                timeout_s = READING_TIMEOUT_S
                 serve, size = self._postponed.popleft()
                 self._postponed_bytes -= size
                 serve()  # if there is no room for its answer, that is held and sent by this loop

@@ -47,13 +47,13 @@ class SqlTurns:
             scope.cancel()
 
     async def _wait_for_turn(self, client: object, timeout: object) -> None:
-        patience_s = timeout if isinstance(timeout, int | float) and timeout > 0 else SQL_TIMEOUT_S
-        with trio.move_on_after(patience_s):
+        timeout_s = timeout if isinstance(timeout, int | float) and timeout > 0 else SQL_TIMEOUT_S
+        with trio.move_on_after(timeout_s):
             while not self._places.take(client):
                 await self._one_ended.wait()
             return
         raise Overloaded(
-            f"other queries take all the places for SQL on this replica, and none ended within {patience_s:g} s; nothing was "
+            f"other queries take all the places for SQL on this replica, and none ended within {timeout_s:g} s; nothing was "
             "run: try again later, or at another member",
             retry_after=1.0,
         )

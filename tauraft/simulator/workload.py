@@ -128,12 +128,12 @@ class Workload:
         """Read, add one, write, under one lock: any overlap of two holders shows as a lost increment."""
         while not self.is_over and not client.is_lost:
             try:
-                with trio.move_on_after(random.choice((0.3, 3, 30, 30))) as patience:
+                with trio.move_on_after(random.choice((0.3, 3, 30, 30))) as waited:
                     grant = await client.submit(Acquire("lock"), timeout_s=random.uniform(0.5, 20), waits=True)
             except TauraftError:
                 await trio.sleep(random.uniform(0.05, 0.2))
                 continue
-            if patience.cancelled_caught or client.is_past_deadline:
+            if waited.cancelled_caught or client.is_past_deadline:
                 continue  # gave up, or the session was lost while the grant was on its way: it does not count as held
             token = grant.token
             self.exclusion.acquired("lock", client.name, token)

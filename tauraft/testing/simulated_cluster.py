@@ -25,7 +25,7 @@ from tauraft.simulator.world import SimulatedNode, World, deterministic_scheduli
 from tauraft.testing.stepped_engine import SteppedEngine
 from tauraft.transport.transport import MessageStream, PeerUnreachable
 
-PATIENCE_S = 60.0  # of cluster time: how long a leader may take to be there
+TIMEOUT_S = 60.0  # of cluster time: how long a leader may take to be there
 
 
 class SimulatedCluster:
@@ -63,7 +63,7 @@ class SimulatedCluster:
         self._engine = SteppedEngine(passes_in_calls=True, entropy=self._random.randbytes)
         self._engine.start()
         self._engine.do(self._begin)
-        self._engine.do(lambda: self._world.wait_for_leader(PATIENCE_S), passes=True)
+        self._engine.do(lambda: self._world.wait_for_leader(TIMEOUT_S), passes=True)
         return self
 
     def __exit__(

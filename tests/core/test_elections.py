@@ -16,7 +16,7 @@ from tauraft.core.messages import (
     VoteReply,
     VoteRequest,
 )
-from tauraft.core.raft import START_PATIENCE_TICKS
+from tauraft.core.raft import UNANIMOUS_TICKS
 from tests.core.network import CLUSTER, Disk, Network, Replica, member, members, voters
 
 A, B, C = members("abc")
@@ -341,7 +341,7 @@ def test_who_has_just_started_is_elected_at_once_by_everyone_and_soon_by_a_major
     network["a"].campaign_at_start()
     network.settle()
     assert network.leaders() == []
-    network.tick(START_PATIENCE_TICKS)
+    network.tick(UNANIMOUS_TICKS)
     assert network.leaders() == ["a"]
 
 

@@ -11,7 +11,7 @@ import trio.testing
 
 from tauraft.keys import Rank
 from tauraft.protocol import Response, decode_to_client
-from tauraft.service.client_ends import READING_PATIENCE_S, StreamEnd
+from tauraft.service.client_ends import READING_TIMEOUT_S, StreamEnd
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.transport import StreamOverloaded
 
@@ -61,7 +61,7 @@ def test_what_finds_no_room_is_sent_in_its_order_as_the_client_reads_on() -> Non
         while len(found) < 5:
             assert not served or len(found) + len(stream.sent) == 5, "its answer is made when there is room for it"
             found.append(decode_to_client(stream.sent.popleft()))
-            await trio.sleep(READING_PATIENCE_S / 2)
+            await trio.sleep(READING_TIMEOUT_S / 2)
         assert found == [Response(number, 0, b"", 0) for number in range(5)]
         assert served == ["query"] and not end.is_closed
 
@@ -77,14 +77,14 @@ def test_while_a_full_connection_is_not_read_no_answer_is_made_for_it() -> None:
         served = list[int]()
         for number in range(3):
             assert end.postpone(lambda number=number: served.append(number), 10)
-        await trio.sleep(READING_PATIENCE_S / 2)
+        await trio.sleep(READING_TIMEOUT_S / 2)
         assert served == []
         stream.room = 1
         await trio.sleep(1)
         assert served == [0, 1, 2]
         stream.room = 0
         assert end.postpone(lambda: served.append(3), 10)
-        await trio.sleep(READING_PATIENCE_S + 1)
+        await trio.sleep(READING_TIMEOUT_S + 1)
         assert end.is_closed and len(served) == 3
 
     run(story)
@@ -95,7 +95,7 @@ class Slow(Narrow):
 
     @property
     def waiting_bytes(self) -> int:
-        return max(0, int(3 * READING_PATIENCE_S - trio.current_time()) * 100_000)
+        return max(0, int(3 * READING_TIMEOUT_S - trio.current_time()) * 100_000)
 
     def send(self, frame: bytes) -> None:
         if self.waiting_bytes:
@@ -108,7 +108,7 @@ def test_who_reads_slowly_is_not_cut_off() -> None:
         stream: Any = Slow(1)
         end = StreamEnd(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
         end.deliver(Response(1, 0, b"", 0))
-        await trio.sleep(3 * READING_PATIENCE_S + 1)
+        await trio.sleep(3 * READING_TIMEOUT_S + 1)
         assert len(stream.sent) == 1 and not end.is_closed
 
     run(story)
@@ -120,7 +120,7 @@ def test_who_reads_nothing_is_cut_off() -> None:
         end = StreamEnd(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
         for number in range(3):
             end.deliver(Response(number, 0, b"", 0))
-        await trio.sleep(READING_PATIENCE_S - 1)
+        await trio.sleep(READING_TIMEOUT_S - 1)
         assert not end.is_closed
         await trio.sleep(2)
         assert end.is_closed

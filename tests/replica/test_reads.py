@@ -28,7 +28,7 @@ class Core:
 class Callers:
     def __init__(self) -> None:
         self.core, self.clock = Core(), ManualClock()
-        self.reads = Reads(cast(Raft, self.core), self.clock, 100, patience_ns=10)
+        self.reads = Reads(cast(Raft, self.core), self.clock, 100, timeout_ns=10)
         self.told: list[tuple[str, int | None]] = []
 
     def read(self, *names: str) -> None:

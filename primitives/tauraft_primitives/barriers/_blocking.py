@@ -70,8 +70,8 @@ class Gate:
 
     def wait(self, timeout: float | None = None) -> None:
         """Wait until it is open. Raises ``WaitTimeout``."""
-        patience = check_patience(timeout)
-        wait_for(self._holder, PassGate(self.name, self._holder.whoami(), patience), patience)
+        wait_timeout = check_patience(timeout)
+        wait_for(self._holder, PassGate(self.name, self._holder.whoami(), wait_timeout), wait_timeout)
 
     def info(self) -> GateInfo:
         """Whether it is open, and who waits."""
@@ -95,8 +95,10 @@ class Latch:
 
     def wait(self, timeout: float | None = None) -> None:
         """Wait until nothing is left to count. Raises ``WaitTimeout``, ``Mismatch``, and ``BrokenBarrier`` when it is reset."""
-        patience = check_patience(timeout)
-        wait_for(self._holder, AwaitLatch(self.name, self._count, self._holder.whoami(), patience), patience)
+        wait_timeout = check_patience(timeout)
+        wait_for(
+            self._holder, AwaitLatch(self.name, self._count, self._holder.whoami(), wait_timeout), wait_timeout
+        )
 
     def reset(self) -> bool:
         """Start anew. Those who wait get ``BrokenBarrier``. Returns False if nobody had counted or waited."""
@@ -124,15 +126,15 @@ class DoubleBarrier:
 
     def enter(self, timeout: float | None = None) -> None:
         """Wait until all parties have entered. Raises ``WaitTimeout``: not entered; ``BrokenBarrier``; ``Mismatch``."""
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         attempt = next_attempt()
         scope = Here.scope()
-        command = Enter(self.name, self._parties, self._on_loss, self._holder.whoami(), patience, attempt)
+        command = Enter(self.name, self._parties, self._on_loss, self._holder.whoami(), wait_timeout, attempt)
 
         def entered(found: Entered) -> None:
             self._places.append((scope, found.place))
 
-        wait_for(self._holder, command, patience, GiveBackPlace(self.name, attempt), entered)
+        wait_for(self._holder, command, wait_timeout, GiveBackPlace(self.name, attempt), entered)
 
     def leave(self, timeout: float | None = None) -> None:
         """Wait until all who are in leave. Raises ``BrokenBarrier`` when one of them was lost, ``WaitTimeout``, ``NotHolder``.
@@ -141,12 +143,12 @@ class DoubleBarrier:
         """
         self._leave(self._mine(), check_patience(timeout))
 
-    def _leave(self, place: int | None, patience: float | None) -> None:
+    def _leave(self, place: int | None, wait_timeout: float | None) -> None:
         if place is None:
             self._holder.now()  # raises ``ForkedProcess`` in a forked child
             raise errors.NotHolder(f"double barrier {self.name!r} was not entered here; nothing changed")
         try:
-            wait_for(self._holder, Leave(self.name, place, patience), patience)
+            wait_for(self._holder, Leave(self.name, place, wait_timeout), wait_timeout)
         except BaseException as error:
             if not isinstance(error, errors.Refused | errors.WaitTimeout):
                 self._holder.submit_soon(Depart(self.name, place))
@@ -230,14 +232,20 @@ class CyclicBarrier:
         Raises ``BrokenBarrier``, whose ``who`` is the party that was lost or gave up, and ``Mismatch``. A timeout
         (``WaitTimeout``) or a cancellation breaks the barrier for all. ``timeout=0`` does not: then this party has not arrived.
         """
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         attempt = next_attempt()
         command = Arrive(
-            self.name, self._parties, self._on_loss, self._action is not None, self._holder.whoami(), patience, attempt
+            self.name,
+            self._parties,
+            self._on_loss,
+            self._action is not None,
+            self._holder.whoami(),
+            wait_timeout,
+            attempt,
         )
         give_up = GiveUp(self.name, attempt)
         try:
-            arrived = wait_for(self._holder, command, patience, give_up)
+            arrived = wait_for(self._holder, command, wait_timeout, give_up)
             if arrived.act:
                 self._act(arrived, give_up)
             return arrived.index

@@ -265,10 +265,10 @@ class Cron:
             except errors.Shutdown:
                 pass  # closed already, or in a forked child
 
-    def ended(self, patience: float) -> None:
+    def ended(self, wait_timeout: float) -> None:
         """The facade has closed: wait for what still runs."""
-        self._runs.wait(patience)
-        self._tasks.wait(patience)
+        self._runs.wait(wait_timeout)
+        self._tasks.wait(wait_timeout)
 
     def _join(self) -> None:
         """Declare what was not yet, and say what this process runs from now on."""

@@ -264,10 +264,10 @@ class AsyncCron:
             except errors.Shutdown:
                 pass  # closed already, or in a forked child
 
-    async def ended(self, patience: float) -> None:
+    async def ended(self, wait_timeout: float) -> None:
         """The facade has closed: wait for what still runs."""
-        await self._runs.wait(patience)
-        await self._tasks.wait(patience)
+        await self._runs.wait(wait_timeout)
+        await self._tasks.wait(wait_timeout)
 
     async def _join(self) -> None:
         """Declare what was not yet, and say what this process runs from now on."""

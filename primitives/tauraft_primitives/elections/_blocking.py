@@ -196,10 +196,10 @@ class Election:
         check_count(priority, "priority", MAX_PRIORITY, -MAX_PRIORITY)
         return self._stand(as_bytes(value), priority, check_patience(timeout), None)
 
-    def _stand(self, data: bytes, priority: int, patience: float | None, body: object) -> Term:
+    def _stand(self, data: bytes, priority: int, wait_timeout: float | None, body: object) -> Term:
         """``body``: the task or thread whose ``with`` block it will belong to."""
         attempt = next_attempt()
-        command = Campaign(self.name, data, priority, self._min_tenure, self._holder.whoami(), patience, attempt)
+        command = Campaign(self.name, data, priority, self._min_tenure, self._holder.whoami(), wait_timeout, attempt)
 
         def build(grant: Grant, started: float) -> Term:
             term = Term(
@@ -227,7 +227,7 @@ class Election:
             command,
             GiveBackTerm(self.name, attempt),
             build,
-            patience=patience,
+            wait_timeout=wait_timeout,
             what=f"the leadership of {self.name!r}",
             ask=lambda session: CampaignStanding(self.name, session, attempt),
         )
@@ -241,8 +241,8 @@ class Election:
         data = as_bytes(value)
         check_value(data)
         check_count(priority, "priority", MAX_PRIORITY, -MAX_PRIORITY)
-        patience = check_patience(timeout)
-        return Leading(lambda: self._stand(data, priority, patience, Here.scope()))
+        wait_timeout = check_patience(timeout)
+        return Leading(lambda: self._stand(data, priority, wait_timeout, Here.scope()))
 
     def run(self, main: Callable[[Term], Returned[R]], value: Bytes = b"", *, priority: int = 0) -> R:
         """Call ``main(term)`` once elected, resign when it has ended, and return what it returned. ``value``, ``priority``: as for ``campaign``.

@@ -195,10 +195,10 @@ class AsyncElection:
         check_count(priority, "priority", MAX_PRIORITY, -MAX_PRIORITY)
         return await self._stand(as_bytes(value), priority, check_patience(timeout), None)
 
-    async def _stand(self, data: bytes, priority: int, patience: float | None, body: object) -> AsyncTerm:
+    async def _stand(self, data: bytes, priority: int, wait_timeout: float | None, body: object) -> AsyncTerm:
         """``body``: the task or thread whose ``with`` block it will belong to."""
         attempt = next_attempt()
-        command = Campaign(self.name, data, priority, self._min_tenure, self._holder.whoami(), patience, attempt)
+        command = Campaign(self.name, data, priority, self._min_tenure, self._holder.whoami(), wait_timeout, attempt)
 
         def build(grant: Grant, started: float) -> AsyncTerm:
             term = AsyncTerm(
@@ -226,7 +226,7 @@ class AsyncElection:
             command,
             GiveBackTerm(self.name, attempt),
             build,
-            patience=patience,
+            wait_timeout=wait_timeout,
             what=f"the leadership of {self.name!r}",
             ask=lambda session: CampaignStanding(self.name, session, attempt),
         )
@@ -240,8 +240,8 @@ class AsyncElection:
         data = as_bytes(value)
         check_value(data)
         check_count(priority, "priority", MAX_PRIORITY, -MAX_PRIORITY)
-        patience = check_patience(timeout)
-        return AsyncLeading(lambda: self._stand(data, priority, patience, AsyncHere.scope()))
+        wait_timeout = check_patience(timeout)
+        return AsyncLeading(lambda: self._stand(data, priority, wait_timeout, AsyncHere.scope()))
 
     async def run(self, main: Callable[[AsyncTerm], AsyncReturned[R]], value: Bytes = b"", *, priority: int = 0) -> R:
         """Call ``main(term)`` once elected, resign when it has ended, and return what it returned. ``value``, ``priority``: as for ``campaign``.

@@ -110,13 +110,13 @@ class Group:
 
         While a leader is being elected it takes up to 3 s longer, then it raises ``Unavailable``.
         """
-        data, patience = (
+        data, wait_timeout = (
             check_value(as_bytes(metadata, "metadata"), "metadata", MAX_METADATA_BYTES),
             check_patience(timeout),
         )
         if id is not None:
             id = check_name(id, "id")
-        return Open.of(self._join(data, id, patience))
+        return Open.of(self._join(data, id, wait_timeout))
 
     def members(self) -> tuple[GroupMember, ...]:
         """All members, in the order of their ids."""
@@ -138,8 +138,8 @@ class Group:
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)
 
-    def _join(self, data: bytes, id_: str | None, patience: float | None = None) -> Membership:
-        give_up = None if patience is None else self._holder.now() + patience
+    def _join(self, data: bytes, id_: str | None, wait_timeout: float | None = None) -> Membership:
+        give_up = None if wait_timeout is None else self._holder.now() + wait_timeout
         while True:
             try:
                 left = (
@@ -147,7 +147,7 @@ class Group:
                 )
                 return self._join_now(data, id_, left)
             except errors.MemberExists:
-                if patience == 0 or id_ is None or not self._is_free(id_, give_up):
+                if wait_timeout == 0 or id_ is None or not self._is_free(id_, give_up):
                     raise
 
     def _join_now(self, data: bytes, id_: str | None, timeout: float | None) -> Membership:

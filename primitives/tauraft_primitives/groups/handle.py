@@ -109,13 +109,13 @@ class AsyncGroup:
 
         While a leader is being elected it takes up to 3 s longer, then it raises ``Unavailable``.
         """
-        data, patience = (
+        data, wait_timeout = (
             check_value(as_bytes(metadata, "metadata"), "metadata", MAX_METADATA_BYTES),
             check_patience(timeout),
         )
         if id is not None:
             id = check_name(id, "id")
-        return AsyncOpen.of(self._join(data, id, patience))
+        return AsyncOpen.of(self._join(data, id, wait_timeout))
 
     async def members(self) -> tuple[GroupMember, ...]:
         """All members, in the order of their ids."""
@@ -137,8 +137,8 @@ class AsyncGroup:
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)
 
-    async def _join(self, data: bytes, id_: str | None, patience: float | None = None) -> AsyncMembership:
-        give_up = None if patience is None else self._holder.now() + patience
+    async def _join(self, data: bytes, id_: str | None, wait_timeout: float | None = None) -> AsyncMembership:
+        give_up = None if wait_timeout is None else self._holder.now() + wait_timeout
         while True:
             try:
                 left = (
@@ -146,7 +146,7 @@ class AsyncGroup:
                 )
                 return await self._join_now(data, id_, left)
             except errors.MemberExists:
-                if patience == 0 or id_ is None or not await self._is_free(id_, give_up):
+                if wait_timeout == 0 or id_ is None or not await self._is_free(id_, give_up):
                     raise
 
     async def _join_now(self, data: bytes, id_: str | None, timeout: float | None) -> AsyncMembership:

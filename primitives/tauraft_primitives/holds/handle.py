@@ -66,7 +66,7 @@ async def take(
     give_back: Command[Any],
     build: Callable[[Grant, float], H],
     *,
-    patience: float | None,
+    wait_timeout: float | None,
     what: str,
     ask: Callable[[int], Query[QueuePosition | None]],
     ttl: float | None = None,
@@ -83,7 +83,7 @@ async def take(
     is_granted = has_asked = False
     try:
         while True:
-            left = patience if not patience else max(0.001, patience - (holder.now() - began))
+            left = wait_timeout if not wait_timeout else max(0.001, wait_timeout - (holder.now() - began))
             started = holder.now()
             try:
                 with tracing.waiting(command):
@@ -96,7 +96,7 @@ async def take(
                 await holder.query(ask(0))
                 continue
             except errors.SessionLost:
-                if patience is not None and holder.now() - began >= patience:
+                if wait_timeout is not None and holder.now() - began >= wait_timeout:
                     raise
                 continue
             is_granted = True
@@ -127,20 +127,20 @@ def _is_certain(error: BaseException) -> bool:
 
 @overload
 async def wait_for(
-    holder: AsyncHolder, command: Command[A], patience: float | None, undo: Command[Any] | None = None
+    holder: AsyncHolder, command: Command[A], wait_timeout: float | None, undo: Command[Any] | None = None
 ) -> A: ...
 @overload
 async def wait_for(
     holder: AsyncHolder,
     command: Command[A],
-    patience: float | None,
+    wait_timeout: float | None,
     undo: Command[Any] | None,
     build: Callable[[A], H],
 ) -> H: ...
 async def wait_for(
     holder: AsyncHolder,
     command: Command[Any],
-    patience: float | None,
+    wait_timeout: float | None,
     undo: Command[Any] | None = None,
     build: Callable[[Any], Any] = lambda answer: answer,
 ) -> Any:
@@ -151,7 +151,7 @@ async def wait_for(
     is_answered = False
     try:
         with tracing.waiting(command):
-            answer = await holder.submit(command, timeout=patience)
+            answer = await holder.submit(command, timeout=wait_timeout)
         is_answered = True
         return build(answer)
     except WouldWait as error:
@@ -479,6 +479,6 @@ class AsyncByName(AsyncOneHeld[H], Generic[H]):
     async def _take(self) -> H:
         return await self.acquire()
 
-    def _patience(self, timeout: float | None) -> float | None:
-        patience = check_patience(timeout)
-        return self._timeout if patience is None else patience
+    def _wait_timeout(self, timeout: float | None) -> float | None:
+        wait_timeout = check_patience(timeout)
+        return self._timeout if wait_timeout is None else wait_timeout

@@ -103,14 +103,14 @@ class AsyncKV:
         ``attach``: the key is deleted when that lease, or this session, ends; raises ``NotHolder`` or ``LockLost`` if it has ended already.
         Writing the key again without ``attach`` detaches it. With ``return_previous`` the answer is a ``PutResult``, with what was there.
         """
-        patience = check_timeout(timeout)
+        timeout_s = check_timeout(timeout)
         data = as_bytes(value)
         if if_revision is None and attach is None and not if_absent and not return_previous:
-            return await self._cluster.submit(Put(key, data, ttl), timeout=patience)
+            return await self._cluster.submit(Put(key, data, ttl), timeout=timeout_s)
         _check_revision(if_revision, "if_revision")
         command = PutIf(key, data, ttl, if_revision, bool(if_absent), _attached_to(attach))
         try:
-            result = await self._cluster.submit(command, timeout=patience)
+            result = await self._cluster.submit(command, timeout=timeout_s)
         except errors.CompareFailed as error:
             if isinstance(error.entry, dict):  # errors arrive with plain values
                 error.entry = Entry(**error.entry)
@@ -145,20 +145,20 @@ class AsyncKV:
         They go in one step, for which others wait; more than 50,000 are ``TooLarge``. With ``in_parts`` they go a thousand at a time,
         however many they are, and others have their turn in between. ``timeout`` is that of one part then.
         """
-        patience = check_timeout(timeout)
+        timeout_s = check_timeout(timeout)
         if [key, prefix, range].count(None) != 2:
             raise errors.InvalidArgument("give one of key, prefix and range; nothing was sent", option="key")
         if key is not None:
-            return await self._cluster.submit(Delete(key), timeout=patience)
+            return await self._cluster.submit(Delete(key), timeout=timeout_s)
         if prefix is not None:
             low, high = _check_prefix(prefix), after_prefix(prefix)
         else:
             low, high = _check_range(range)
         if not in_parts:
-            return await self._cluster.submit(DeleteRange(low, high), timeout=patience)
+            return await self._cluster.submit(DeleteRange(low, high), timeout=timeout_s)
         count = 0
         while True:
-            deleted = await self._cluster.submit(DeleteRange(low, high, PART), timeout=patience)
+            deleted = await self._cluster.submit(DeleteRange(low, high, PART), timeout=timeout_s)
             count += deleted
             if deleted < PART:
                 return count
@@ -186,10 +186,10 @@ class AsyncKV:
         cursor: str | None,
         timeout: float | None,
     ) -> Page[R]:
-        patience, prefix = check_timeout(timeout), _check_prefix(prefix)
+        wait_timeout, prefix = check_timeout(timeout), _check_prefix(prefix)
         left, page = _check_limit(limit), Page[R]((), 0, _check_cursor(cursor))
         while True:
-            part = await self._cluster.query(kind(prefix, left, page.cursor), timeout=patience)
+            part = await self._cluster.query(kind(prefix, left, page.cursor), timeout=wait_timeout)
             page = Page(page.items + part.items, part.revision, part.cursor)
             left = None if left is None else left - len(part.items)
             if page.cursor is None or left == 0:
@@ -219,9 +219,9 @@ class AsyncKV:
         Commands and queries of any plugin (``tauraft.commands``), also another ``Transaction``. One that is refused undoes
         and refuses all; one that may wait is ``InvalidCommand``.
         """
-        patience = check_timeout(timeout)
+        timeout_s = check_timeout(timeout)
         whole = Transaction(when, then, otherwise)
-        return whole.result_of(await self._cluster.submit(whole.command, timeout=patience))
+        return whole.result_of(await self._cluster.submit(whole.command, timeout=timeout_s))
 
     def watch(
         self, key: str | None = None, *, prefix: str | None = None, since_revision: Revision | None = None

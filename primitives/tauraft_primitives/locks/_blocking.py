@@ -89,8 +89,8 @@ class Lock(ByName[Hold]):
 
         ``timeout`` None: the handle's own, which defaults to for ever. ``blocking=False`` is ``timeout=0``.
         """
-        patience = self._patience(timeout)
-        return self._enter_again() or self._enter_anew(patience if blocking else 0.0)
+        wait_timeout = self._wait_timeout(timeout)
+        return self._enter_again() or self._enter_anew(wait_timeout if blocking else 0.0)
 
     def release(self) -> None:
         """Give back the hold that this handle took last, in this task or thread. Raises ``NotHolder``."""
@@ -118,12 +118,12 @@ class Lock(ByName[Hold]):
         Returns when the next in the queue can have the lock: its holder was told and has given it back (``lost`` is set there), or its ttl
         or session has ended. After ``timeout`` it raises ``WaitTimeout``; the lock stays broken.
         """
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         token = self._holder.submit(Break(self.name, reason, self._holder.whoami()))
         if token is None:
             return False
         try:
-            self._holder.submit(AwaitEnd(self.name, token), timeout=patience)
+            self._holder.submit(AwaitEnd(self.name, token), timeout=wait_timeout)
         except errors.WaitTimeout:
             raise errors.WaitTimeout(
                 f"the lock {self.name!r} is broken, but its holder has not answered yet: the next has it when that was told, "
@@ -142,9 +142,9 @@ class Lock(ByName[Hold]):
 
         return cast(F, call)
 
-    def _enter_anew(self, patience: float | None) -> Hold:
+    def _enter_anew(self, wait_timeout: float | None) -> Hold:
         attempt, here = next_attempt(), Here.scope()
-        command = replace(self._command, who=self._holder.whoami(), patience=patience, party=here, attempt=attempt)
+        command = replace(self._command, who=self._holder.whoami(), patience=wait_timeout, party=here, attempt=attempt)
 
         def build(grant: Grant, started: float) -> Hold:
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, self._forget)
@@ -158,7 +158,7 @@ class Lock(ByName[Hold]):
             command,
             GiveBack((self.name,), attempt),
             build,
-            patience=patience,
+            wait_timeout=wait_timeout,
             what=f"lock {self.name!r}",
             ask=lambda session: AskStanding(self.name, session, attempt),
             ttl=command.ttl,
@@ -202,12 +202,12 @@ class LockAll(HeldBlock[Mapping[str, Hold]]):
 
     def acquire(self, timeout: float | None = None) -> Mapping[str, Hold]:
         """Wait until all of them are free together, and hold none until then. Raises ``WaitTimeout``, ``Deadlock``."""
-        patience = check_patience(timeout)
-        if patience is None:
-            patience = self._timeout
+        wait_timeout = check_patience(timeout)
+        if wait_timeout is None:
+            wait_timeout = self._timeout
         attempt = next_attempt()
         command = replace(
-            self._command, who=self._holder.whoami(), patience=patience, party=Here.scope(), attempt=attempt
+            self._command, who=self._holder.whoami(), patience=wait_timeout, party=Here.scope(), attempt=attempt
         )
 
         def build(grant: Grant, started: float) -> Mapping[str, Hold]:
@@ -225,7 +225,7 @@ class LockAll(HeldBlock[Mapping[str, Hold]]):
             command,
             GiveBack(self.names, attempt),
             build,
-            patience=patience,
+            wait_timeout=wait_timeout,
             what=what,
             ask=lambda session: AskStanding(self.names[0], session, attempt),
             ttl=command.ttl,

@@ -88,8 +88,8 @@ class AsyncLock(AsyncByName[AsyncHold]):
 
         ``timeout`` None: the handle's own, which defaults to for ever. ``blocking=False`` is ``timeout=0``.
         """
-        patience = self._patience(timeout)
-        return self._enter_again() or await self._enter_anew(patience if blocking else 0.0)
+        wait_timeout = self._wait_timeout(timeout)
+        return self._enter_again() or await self._enter_anew(wait_timeout if blocking else 0.0)
 
     async def release(self) -> None:
         """Give back the hold that this handle took last, in this task or thread. Raises ``NotHolder``."""
@@ -117,12 +117,12 @@ class AsyncLock(AsyncByName[AsyncHold]):
         Returns when the next in the queue can have the lock: its holder was told and has given it back (``lost`` is set there), or its ttl
         or session has ended. After ``timeout`` it raises ``WaitTimeout``; the lock stays broken.
         """
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         token = await self._holder.submit(Break(self.name, reason, self._holder.whoami()))
         if token is None:
             return False
         try:
-            await self._holder.submit(AwaitEnd(self.name, token), timeout=patience)
+            await self._holder.submit(AwaitEnd(self.name, token), timeout=wait_timeout)
         except errors.WaitTimeout:
             raise errors.WaitTimeout(
                 f"the lock {self.name!r} is broken, but its holder has not answered yet: the next has it when that was told, "
@@ -141,9 +141,9 @@ class AsyncLock(AsyncByName[AsyncHold]):
 
         return cast(F, call)
 
-    async def _enter_anew(self, patience: float | None) -> AsyncHold:
+    async def _enter_anew(self, wait_timeout: float | None) -> AsyncHold:
         attempt, here = next_attempt(), AsyncHere.scope()
-        command = replace(self._command, who=self._holder.whoami(), patience=patience, party=here, attempt=attempt)
+        command = replace(self._command, who=self._holder.whoami(), patience=wait_timeout, party=here, attempt=attempt)
 
         def build(grant: Grant, started: float) -> AsyncHold:
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, self._forget)
@@ -157,7 +157,7 @@ class AsyncLock(AsyncByName[AsyncHold]):
             command,
             GiveBack((self.name,), attempt),
             build,
-            patience=patience,
+            wait_timeout=wait_timeout,
             what=f"lock {self.name!r}",
             ask=lambda session: AskStanding(self.name, session, attempt),
             ttl=command.ttl,
@@ -201,12 +201,12 @@ class AsyncLockAll(AsyncHeldBlock[Mapping[str, AsyncHold]]):
 
     async def acquire(self, timeout: float | None = None) -> Mapping[str, AsyncHold]:
         """Wait until all of them are free together, and hold none until then. Raises ``WaitTimeout``, ``Deadlock``."""
-        patience = check_patience(timeout)
-        if patience is None:
-            patience = self._timeout
+        wait_timeout = check_patience(timeout)
+        if wait_timeout is None:
+            wait_timeout = self._timeout
         attempt = next_attempt()
         command = replace(
-            self._command, who=self._holder.whoami(), patience=patience, party=AsyncHere.scope(), attempt=attempt
+            self._command, who=self._holder.whoami(), patience=wait_timeout, party=AsyncHere.scope(), attempt=attempt
         )
 
         def build(grant: Grant, started: float) -> Mapping[str, AsyncHold]:
@@ -224,7 +224,7 @@ class AsyncLockAll(AsyncHeldBlock[Mapping[str, AsyncHold]]):
             command,
             GiveBack(self.names, attempt),
             build,
-            patience=patience,
+            wait_timeout=wait_timeout,
             what=what,
             ask=lambda session: AskStanding(self.names[0], session, attempt),
             ttl=command.ttl,

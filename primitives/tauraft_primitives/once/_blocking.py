@@ -68,8 +68,8 @@ class Once:
         raised.
         """
         Calls.check(work, "work", ["turn"])
-        patience = check_patience(timeout)
-        with _AsyncOneTurn(self._holder, self.name, patience) as turn:
+        wait_timeout = check_patience(timeout)
+        with _AsyncOneTurn(self._holder, self.name, wait_timeout) as turn:
             if turn.result is None:
                 found = Calls.of(work, turn)
                 turn._finish(check_value(b"" if found is None else as_bytes(found, "result"), "result"))
@@ -90,11 +90,11 @@ class Once:
 
 
 class _AsyncOneTurn(OneHeld[Turn]):
-    def __init__(self, holder: Holder, name: str, patience: float | None) -> None:
+    def __init__(self, holder: Holder, name: str, wait_timeout: float | None) -> None:
         super().__init__()
         self._holder = holder
         self._name = name
-        self._patience = patience
+        self._wait_timeout = wait_timeout
 
     def _take(self) -> Turn:
         holder, name, attempt = self._holder, self._name, next_attempt()
@@ -115,5 +115,5 @@ class _AsyncOneTurn(OneHeld[Turn]):
                 turn._end()
             return turn
 
-        command = Begin(name, holder.whoami(), self._patience, attempt)
-        return wait_for(holder, command, self._patience, GiveBackTurn(name, attempt), build)
+        command = Begin(name, holder.whoami(), self._wait_timeout, attempt)
+        return wait_for(holder, command, self._wait_timeout, GiveBackTurn(name, attempt), build)

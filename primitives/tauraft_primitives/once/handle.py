@@ -67,8 +67,8 @@ class AsyncOnce:
         raised.
         """
         AsyncCalls.check(work, "work", ["turn"])
-        patience = check_patience(timeout)
-        async with _AsyncOneTurn(self._holder, self.name, patience) as turn:
+        wait_timeout = check_patience(timeout)
+        async with _AsyncOneTurn(self._holder, self.name, wait_timeout) as turn:
             if turn.result is None:
                 found = await AsyncCalls.of(work, turn)
                 await turn._finish(check_value(b"" if found is None else as_bytes(found, "result"), "result"))
@@ -89,11 +89,11 @@ class AsyncOnce:
 
 
 class _AsyncOneTurn(AsyncOneHeld[AsyncTurn]):
-    def __init__(self, holder: AsyncHolder, name: str, patience: float | None) -> None:
+    def __init__(self, holder: AsyncHolder, name: str, wait_timeout: float | None) -> None:
         super().__init__()
         self._holder = holder
         self._name = name
-        self._patience = patience
+        self._wait_timeout = wait_timeout
 
     async def _take(self) -> AsyncTurn:
         holder, name, attempt = self._holder, self._name, next_attempt()
@@ -114,5 +114,5 @@ class _AsyncOneTurn(AsyncOneHeld[AsyncTurn]):
                 turn._end()
             return turn
 
-        command = Begin(name, holder.whoami(), self._patience, attempt)
-        return await wait_for(holder, command, self._patience, GiveBackTurn(name, attempt), build)
+        command = Begin(name, holder.whoami(), self._wait_timeout, attempt)
+        return await wait_for(holder, command, self._wait_timeout, GiveBackTurn(name, attempt), build)

@@ -188,7 +188,7 @@ class Partitioner:
 
         If the session was lost, it joins the workers again first. Without a ``timeout`` it waits for that as long as it takes.
         """
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         if not self._worker:
             raise errors.InvalidArgument("use `with` (`with`) to join the workers first", option="partitioner")
         while True:
@@ -197,16 +197,16 @@ class Partitioner:
                 if self._is_lost():
                     self._join()
                     worker = self._worker
-                return self._take(worker, patience)
+                return self._take(worker, wait_timeout)
             except (errors.SessionLost, errors.NoLeader):
-                if patience is not None:
+                if wait_timeout is not None:
                     raise
             except errors.NotHolder:
                 # If the session was lost just before this was sent, the cluster does not know the worker any more.
                 if not self._worker or (worker == self._worker and not self._is_lost()):
                     raise
 
-    def _take(self, worker: int, patience: float | None) -> Partition:
+    def _take(self, worker: int, wait_timeout: float | None) -> Partition:
         holder, name, attempt = self._holder, self.name, next_attempt()
         started = holder.now()
 
@@ -226,8 +226,8 @@ class Partitioner:
             self._held.append(partition)
             return partition
 
-        command = TakePartition(name, worker, patience, attempt)
-        return wait_for(holder, command, patience, GiveBackPartition(name, attempt), build)
+        command = TakePartition(name, worker, wait_timeout, attempt)
+        return wait_for(holder, command, wait_timeout, GiveBackPartition(name, attempt), build)
 
     def __iter__(self) -> Self:
         return self

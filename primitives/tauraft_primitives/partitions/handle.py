@@ -187,7 +187,7 @@ class AsyncPartitioner:
 
         If the session was lost, it joins the workers again first. Without a ``timeout`` it waits for that as long as it takes.
         """
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         if not self._worker:
             raise errors.InvalidArgument("use `with` (`async with`) to join the workers first", option="partitioner")
         while True:
@@ -196,16 +196,16 @@ class AsyncPartitioner:
                 if self._is_lost():
                     await self._join()
                     worker = self._worker
-                return await self._take(worker, patience)
+                return await self._take(worker, wait_timeout)
             except (errors.SessionLost, errors.NoLeader):
-                if patience is not None:
+                if wait_timeout is not None:
                     raise
             except errors.NotHolder:
                 # If the session was lost just before this was sent, the cluster does not know the worker any more.
                 if not self._worker or (worker == self._worker and not self._is_lost()):
                     raise
 
-    async def _take(self, worker: int, patience: float | None) -> AsyncPartition:
+    async def _take(self, worker: int, wait_timeout: float | None) -> AsyncPartition:
         holder, name, attempt = self._holder, self.name, next_attempt()
         started = holder.now()
 
@@ -225,8 +225,8 @@ class AsyncPartitioner:
             self._held.append(partition)
             return partition
 
-        command = TakePartition(name, worker, patience, attempt)
-        return await wait_for(holder, command, patience, GiveBackPartition(name, attempt), build)
+        command = TakePartition(name, worker, wait_timeout, attempt)
+        return await wait_for(holder, command, wait_timeout, GiveBackPartition(name, attempt), build)
 
     def __aiter__(self) -> Self:
         return self

@@ -226,15 +226,15 @@ class Queue:
         Higher ``priority`` is claimed first. Within a ``group`` items are claimed one at a time, in put order.
         It is there after ``delay`` seconds; after ``ttl`` seconds it is gone, if nobody has claimed it. ``headers``: texts for the worker.
         """
-        patience = check_timeout(timeout)
+        timeout_s = check_timeout(timeout)
         command = Enqueue(self.name, as_bytes(body, "body"), id, delay, priority, group, dedupe_for, ttl, headers)
         with tracing.putting(self.name):
             self._declare()
-            return self._holder.submit(_traced(command), timeout=patience)
+            return self._holder.submit(_traced(command), timeout=timeout_s)
 
     def put_many(self, bodies: Sequence[Bytes], *, timeout: float | None = None) -> list[Enqueued]:
         """All of them or none, in one command."""
-        patience = check_timeout(timeout)
+        timeout_s = check_timeout(timeout)
         if isinstance(bodies, bytes | str) or not isinstance(bodies, Sequence):
             raise TypeError(f"bodies is a sequence of bytes or str, not {type(bodies).__name__}")
         commands = [Enqueue(self.name, as_bytes(body, "bodies")) for body in bodies]
@@ -242,7 +242,7 @@ class Queue:
             return []
         with tracing.putting(self.name):
             self._declare()
-            return list(self._holder.transaction(*map(_traced, commands), timeout=patience))
+            return list(self._holder.transaction(*map(_traced, commands), timeout=timeout_s))
 
     def claim(
         self, *, visibility: float = 30, timeout: float | None = 0, groups: Sequence[str] | None = None
@@ -252,14 +252,14 @@ class Queue:
         While a leader is being elected it takes up to 3 s longer, then it raises ``Unavailable``.
         ``groups``: of these groups only.
         """
-        patience = check_patience(timeout)
-        command = self._take(visibility, 1, groups, patience)
-        return Open.of(self._claim_one(command, patience))
+        wait_timeout = check_patience(timeout)
+        command = self._take(visibility, 1, groups, wait_timeout)
+        return Open.of(self._claim_one(command, wait_timeout))
 
     def claim_many(self, n: int, *, visibility: float = 30, timeout: float | None = 0) -> list[Claim]:
         """Up to ``n`` items, fewer where bodies are large, each for ``visibility`` seconds. Waits for the first. Raises ``QueueEmpty``."""
-        patience = check_patience(timeout)
-        return self._claim(self._take(visibility, n, None, patience), patience)
+        wait_timeout = check_patience(timeout)
+        return self._claim(self._take(visibility, n, None, wait_timeout), wait_timeout)
 
     def stats(self) -> QueueStats:
         """How many items are ready, delayed, claimed and dead, and the age of the oldest that waits."""
@@ -338,27 +338,29 @@ class Queue:
 
     # ---- ----
 
-    def _take(self, visibility: float, n: int, groups: Sequence[str] | None, patience: float | None) -> TakeItems:
+    def _take(self, visibility: float, n: int, groups: Sequence[str] | None, wait_timeout: float | None) -> TakeItems:
         if isinstance(groups, str):
             raise TypeError("groups is a sequence of str, not str")
         wanted = None if groups is None else tuple(groups)
-        return TakeItems(self.name, visibility, n, wanted, wait=patience != 0)
+        return TakeItems(self.name, visibility, n, wanted, wait=wait_timeout != 0)
 
-    def _claim_one(self, command: TakeItems, patience: float | None) -> Claim:
-        return (self._claim(command, patience))[0]
+    def _claim_one(self, command: TakeItems, wait_timeout: float | None) -> Claim:
+        return (self._claim(command, wait_timeout))[0]
 
-    def _claim(self, command: TakeItems, patience: float | None) -> list[Claim]:
+    def _claim(self, command: TakeItems, wait_timeout: float | None) -> list[Claim]:
         self._declare()
         holder = self._holder
-        give_up = None if patience is None else holder.now() + patience
+        give_up = None if wait_timeout is None else holder.now() + wait_timeout
         while True:
             started = holder.now()
             left = None if give_up is None else give_up - started
             if command.wait and left is not None and left <= 0:
                 command = replace(command, wait=False)
             try:
-                # Without a ``patience`` it is an ordinary command, with the timeout of the cluster object.
-                taken = holder.submit(command, timeout=left if command.wait else ELECTION_S if patience else None)
+                # Without a ``wait_timeout`` it is an ordinary command, with the timeout of the cluster object.
+                taken = holder.submit(
+                    command, timeout=left if command.wait else ELECTION_S if wait_timeout else None
+                )
                 if not taken:
                     raise self._empty()
                 claims = self._confirmed(taken, command.visibility, started)

@@ -33,10 +33,10 @@ class AsyncRateLimit:
     async def acquire(self, n: int = 1, *, timeout: float | None = None) -> None:
         """Take ``n`` tokens, waiting for them: first come, first served. Raises ``WaitTimeout`` with nothing taken, and
         ``Mismatch`` where the limit is in use with another rate or burst."""
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         check_count(n, "n", self._burst)
         who = self._holder.whoami()
-        await wait_for(self._holder, TakeTokens(self.name, self._rate, self._burst, n, who, patience), patience)
+        await wait_for(self._holder, TakeTokens(self.name, self._rate, self._burst, n, who, wait_timeout), wait_timeout)
 
     async def try_acquire(self, n: int = 1) -> bool:
         """Take ``n`` tokens if they are there, at once. False: nothing was taken."""

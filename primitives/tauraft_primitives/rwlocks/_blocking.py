@@ -41,9 +41,9 @@ class RwMode(ByName[RwHold]):
     def acquire(self, timeout: float | None = None) -> RwHold:
         """Wait, first come first served. Raises ``WaitTimeout`` with nothing held, and ``UpgradeRefused`` for writing where
         this task or thread reads already: it would wait for itself."""
-        patience = self._patience(timeout)
+        wait_timeout = self._wait_timeout(timeout)
         attempt = next_attempt()
-        command = AcquireRw(self.name, self._mode, self._holder.whoami(), patience, Here.scope(), attempt)
+        command = AcquireRw(self.name, self._mode, self._holder.whoami(), wait_timeout, Here.scope(), attempt)
 
         def build(grant: Grant, started: float) -> RwHold:
             return RwHold(
@@ -61,7 +61,7 @@ class RwMode(ByName[RwHold]):
             command,
             GiveBackRw(self.name, attempt),
             build,
-            patience=patience,
+            wait_timeout=wait_timeout,
             what=f"{self._mode} lock {self.name!r}",
             ask=lambda session: RwStanding(self.name, session, attempt),
         )

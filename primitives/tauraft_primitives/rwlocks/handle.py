@@ -40,9 +40,9 @@ class AsyncRwMode(AsyncByName[AsyncRwHold]):
     async def acquire(self, timeout: float | None = None) -> AsyncRwHold:
         """Wait, first come first served. Raises ``WaitTimeout`` with nothing held, and ``UpgradeRefused`` for writing where
         this task or thread reads already: it would wait for itself."""
-        patience = self._patience(timeout)
+        wait_timeout = self._wait_timeout(timeout)
         attempt = next_attempt()
-        command = AcquireRw(self.name, self._mode, self._holder.whoami(), patience, AsyncHere.scope(), attempt)
+        command = AcquireRw(self.name, self._mode, self._holder.whoami(), wait_timeout, AsyncHere.scope(), attempt)
 
         def build(grant: Grant, started: float) -> AsyncRwHold:
             return AsyncRwHold(
@@ -60,7 +60,7 @@ class AsyncRwMode(AsyncByName[AsyncRwHold]):
             command,
             GiveBackRw(self.name, attempt),
             build,
-            patience=patience,
+            wait_timeout=wait_timeout,
             what=f"{self._mode} lock {self.name!r}",
             ask=lambda session: RwStanding(self.name, session, attempt),
         )

@@ -36,10 +36,10 @@ class Semaphore(ByName[Hold]):
     def acquire(self, timeout: float | None = None, *, count: int = 1) -> Hold:
         """Wait for ``count`` permits together, first come first served. Raises ``WaitTimeout`` with nothing held, and
         ``Mismatch`` where the semaphore was made with, and has, another number of permits."""
-        patience = self._patience(timeout)
+        wait_timeout = self._wait_timeout(timeout)
         check_count(count, "count", self._permits)
         attempt = next_attempt()
-        command = AcquirePermits(self.name, self._permits, count, self._holder.whoami(), patience, attempt)
+        command = AcquirePermits(self.name, self._permits, count, self._holder.whoami(), wait_timeout, attempt)
 
         def build(grant: Grant, started: float) -> Hold:
             return Hold(
@@ -57,7 +57,7 @@ class Semaphore(ByName[Hold]):
             command,
             GiveBackPermits(self.name, attempt),
             build,
-            patience=patience,
+            wait_timeout=wait_timeout,
             what=f"a permit of {self.name!r}",
             ask=lambda session: PermitsStanding(self.name, session, attempt),
         )

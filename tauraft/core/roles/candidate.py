@@ -5,7 +5,7 @@ off does not depose the leader when it comes back. A candidate's vote for itself
 ``Raft.persisted`` reports that.
 
 A member that has just started asks at once. It may not have heard from the leader yet, and neither may others that started with it. So for
-``patience_ticks`` it needs the vote of every member: a leader does not give its vote, and is heard within that time.
+``unanimous_ticks`` it needs the vote of every member: a leader does not give its vote, and is heard within that time.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ if TYPE_CHECKING:
 
 
 class Candidate:
-    __slots__ = ("_patience_ticks", "_raft", "is_pre_vote", "own_vote_ready", "role", "votes")
+    __slots__ = ("_raft", "_unanimous_ticks", "is_pre_vote", "own_vote_ready", "role", "votes")
 
-    def __init__(self, raft: Raft, is_pre_vote: bool, patience_ticks: int = 0) -> None:
+    def __init__(self, raft: Raft, is_pre_vote: bool, unanimous_ticks: int = 0) -> None:
         self._raft = raft
         self.is_pre_vote = is_pre_vote
         self.role = Role.PRE_CANDIDATE if is_pre_vote else Role.CANDIDATE
         self.votes: dict[Member, bool] = {}
-        self._patience_ticks = patience_ticks
+        self._unanimous_ticks = unanimous_ticks
         self.own_vote_ready = 0  # the Ready that writes the vote for itself to disk; 0: none made yet
 
     def tick(self, ticks: int) -> None:
-        if self._patience_ticks > 0:
-            self._patience_ticks -= ticks
+        if self._unanimous_ticks > 0:
+            self._unanimous_ticks -= ticks
             self._conclude()
         else:
             self._raft.tick_election(ticks)
@@ -65,7 +65,7 @@ class Candidate:
     def _conclude(self) -> None:
         raft = self._raft
         result = joint_vote_result(raft.membership, self.votes)
-        if result is VoteResult.WON and self._patience_ticks > 0 and not self._has_all_votes():
+        if result is VoteResult.WON and self._unanimous_ticks > 0 and not self._has_all_votes():
             return
         if result is VoteResult.WON and raft.log.has_unapplied_config():
             # A refusal told of a committed membership change: apply it first, other votes may count then (SAFETY 25).

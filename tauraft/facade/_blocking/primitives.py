@@ -181,19 +181,21 @@ class Primitives(With):
         leadership, a partition or a lock. They have ``timeout`` for it, by default 5 s. What has not ended then is told by ``lost``, and others
         get it.
         """
-        patience = check_patience(timeout)
+        wait_timeout = check_patience(timeout)
         cron, has_ended = self._cron, False
         if cron is not None:
             cron.take_no_more()
         try:
-            has_ended = self._caller.rest(patience)
+            has_ended = self._caller.rest(wait_timeout)
             self._leave()
         finally:  # also if this task is cancelled
             if cron is not None:
                 cron.stop()
-            self._caller.close(patience if has_ended or patience is None else min(patience, CUT_OFF_S))
+            self._caller.close(
+                wait_timeout if has_ended or wait_timeout is None else min(wait_timeout, CUT_OFF_S)
+            )
         if cron is not None:
-            cron.ended(CUT_OFF_S if patience is None else min(patience, CUT_OFF_S))
+            cron.ended(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
     def _leave(self) -> None:
         """Called before the session ends, when no work is left."""

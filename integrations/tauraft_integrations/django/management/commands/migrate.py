@@ -19,7 +19,7 @@ import tauraft
 from tauraft_integrations.clusters import cluster_at
 
 # For a cluster without a majority. After the first it is asked whether anything is left; if so, it may be an election that takes long.
-PATIENCE_S: Final = (3.0, 30.0)
+TIMEOUTS_S: Final = (3.0, 30.0)
 
 
 class Command(migrate.Command):
@@ -32,9 +32,9 @@ class Command(migrate.Command):
         address = getattr(settings, "TAURAFT", None)
         if address is None:
             raise ImproperlyConfigured('tauraft_integrations.django needs the setting TAURAFT = "tauraft:///name"')
-        for patience_s in PATIENCE_S:
+        for timeout_s in TIMEOUTS_S:
             try:
-                with self._acquired(address, options["database"], patience_s) as self._hold:
+                with self._acquired(address, options["database"], timeout_s) as self._hold:
                     super().handle(*args, **options)
                 return
             except (tauraft.Unavailable, tauraft.LockLost) as error:
@@ -50,8 +50,8 @@ class Command(migrate.Command):
             self._hold.check()
         super().migration_progress_callback(action, migration, fake)
 
-    def _acquired(self, address: str, database: str, patience_s: float) -> tauraft.Hold:
-        """Waits as long as others migrate, and ``patience_s`` for a cluster that does not serve."""
+    def _acquired(self, address: str, database: str, timeout_s: float) -> tauraft.Hold:
+        """Waits as long as others migrate, and ``timeout_s`` for a cluster that does not serve."""
         lock = cluster_at(address).lock(f"django/migrate/{database}", reason="manage.py migrate")
         try:
             return lock.acquire(timeout=0)
@@ -59,7 +59,7 @@ class Command(migrate.Command):
             self.stdout.write(f"Waiting for {lock.info().holder}, which migrates this database.")
         while True:
             try:
-                return lock.acquire(timeout=patience_s)
+                return lock.acquire(timeout=timeout_s)
             except tauraft.WaitTimeout:
                 continue
 
