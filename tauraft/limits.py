@@ -176,7 +176,7 @@ MAX_UNREAD_OF_ONE_BYTES: Final = 64 * MIB
 MAX_PEER_STREAMS: Final = 8_192
 # The same of all peers together that are no members: as many as connections, each with one client. An idle one takes 10 KB.
 MAX_STREAMS: Final = 4_000
-# Connections of one node; each takes some 50 KB. Where there are more, whoever has most makes way.
+# Connections of one node; each takes some 50 KB. Where there are more, one of the peer that has most is evicted.
 MAX_CONNECTIONS: Final = 4_000
 # Commands that wait to become an entry, at the leader.
 MAX_PROPOSED_BYTES: Final = 32 * MIB
@@ -192,16 +192,16 @@ MIN_SQL_MEMORY_BYTES: Final = 256 * MIB
 
 # Connections to one port. Enough for a few hundred clients that reconnect at once, since each needs about 10 ms to
 # prove its key.
-MAX_STRANGERS: Final = 64
+MAX_UNAUTHENTICATED: Final = 64
 # Bytes on such a connection: as much as a node with two thousand namespaces sends on its streams before the first one
 # has proven its key.
-STRANGER_BYTES: Final = 256 * KIB
+UNAUTHENTICATED_BYTES: Final = 256 * KIB
 # Simultaneous streams on such a connection. One is enough to prove a key; the peer is told to try the others again.
-STRANGER_STREAMS: Final = 16
+UNAUTHENTICATED_STREAMS: Final = 16
 # Handshakes that such peers may begin in a second. Each takes about 4 ms of processor time, so a twelfth of one core; after a pause, 25 at
 # once, which take a tenth of a second.
-STRANGERS_PER_S: Final = 20
-STRANGERS_AT_ONCE: Final = 25
+HANDSHAKES_PER_S: Final = 20
+HANDSHAKES_AT_ONCE: Final = 25
 # File descriptors that connections may not use: they are for the log's next file, for snapshots, and for what the rest of the process opens
 # meanwhile.
 KEPT_DESCRIPTORS: Final = 64

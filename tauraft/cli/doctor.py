@@ -26,7 +26,7 @@ def doctor(client: Client) -> Output:
     """Ask every member how it is, and say what to do.
 
     Looked at are: who leads, and how many voters may fail; connections, both ways; disks, clocks, releases and plugins; and whether
-    strangers are kept out. Exit code 1: something is urgent.
+    peers without a key are kept out. Exit code 1: something is urgent.
     """
     found = _examined(client)
     found = replace(found, findings=(*found.findings, *_of_jobs(client)))

@@ -35,7 +35,7 @@ class AddressHost:
         self._namespace = namespace
         self._addresses = tuple(addresses)
         self._random = random
-        self._strangers: set[str] = set()  # addresses where somebody has another key
+        self._with_other_key: set[str] = set()  # addresses where somebody has another key
         self._dialer = _AddressDialer(self)
 
     @property
@@ -68,7 +68,7 @@ class AddressHost:
                 pass  # the leader may have died: any other replica knows the next one
         learned = [address for addresses in members.values() for address in addresses]
         known = list(dict.fromkeys([*self._addresses, *learned]))
-        known = [address for address in known if address not in self._strangers] or known
+        known = [address for address in known if address not in self._with_other_key] or known
         self._random.shuffle(known)
         try:
             return await self._transport.connect(self._namespace, addresses=known)
@@ -84,10 +84,10 @@ class AddressHost:
                 return await self._transport.connect(self._namespace, addresses=[address])
             except WrongKey as error:
                 refusal = error
-                self._strangers.add(address)
+                self._with_other_key.add(address)
             except PeerUnreachable:
                 pass
-        if not self.seen.members and self._strangers.issuperset(self._addresses):
+        if not self.seen.members and self._with_other_key.issuperset(self._addresses):
             # With this key, no member of the cluster will ever accept this client.
             self.fatal_error = refusal
             self.has_failed.set()

@@ -77,7 +77,10 @@ class Console:
         self._namespace: str = cluster.namespace
         self._cookie = f"tauraft-{sha256(self._namespace.encode()).hexdigest()[:8]}"  # browsers do not tell ports apart
         self._pages: dict[str, ConsolePage] = {}
-        self._readers = {False: 0, True: 0}  # by whether they have signed in: strangers leave room for the others
+        self._readers = {
+            False: 0,
+            True: 0,
+        }  # by whether they have signed in: those that have not leave room for the others
         self.has_ended = False  # readers are told nothing any more
         self.application = Starlette(
             routes=[
@@ -133,7 +136,7 @@ class Console:
         return HTMLResponse(body.encode(errors="replace"), code, HEADERS)
 
     def _mistake(self, error: Exception, what: str, visitor: Visitor | None) -> Note:
-        """Log it; a stranger does not see the text, which may have values in it."""
+        """Log it; a visitor who has not signed in does not see the text, which may have values in it."""
         _log.error("%s: %s of the console failed", self._namespace, what, exc_info=error)
         told = "" if visitor is None else f": {type(error).__name__}: {error}"
         return Note(f"{what} failed{told}", "bad", "The log of the node that serves the console says where.")

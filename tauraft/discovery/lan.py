@@ -1,7 +1,7 @@
 """Finds nodes on the same network by multicast DNS. They need a shared key, and nothing else in common.
 
 Each node publishes a record for each of its namespaces: under a name that is a hash of the namespace and the key, its peer id and addresses,
-encrypted with the key. So strangers see that there is a service, but neither which nor where, and what they publish is ignored. With
+encrypted with the key. So others see that there is a service, but neither which nor where, and what they publish is ignored. With
 several keys (while they are changed), the first one publishes, and records of all are read, as with connections.
 
 ``Lan`` is what all namespaces of a node share: one set of sockets, and one thread, in which zeroconf runs with asyncio. Nothing of zeroconf

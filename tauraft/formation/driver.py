@@ -52,7 +52,7 @@ ANSWER_TIMEOUT_S = 2.0
 TELL_FOUNDERS_S = 0.25
 # A handshake costs both ends about ten milliseconds of processor time. If all were made at once, none would end in time. So only a few are
 # tried at a time, and fewer, after longer pauses, when they time out.
-STRANGERS_AT_ONCE = 4
+GREETINGS_AT_ONCE = 4
 LONGEST_PAUSE_S = 5.0
 LOWER_CALLS_AFTER_S = 0.5
 RUNNING_TIMEOUT_S = 60.0  # for a peer whose process a discoverer sees running: it is too busy to answer, or stopped
@@ -145,7 +145,7 @@ class Formation:
     ) -> None:
         """``request``: who this node is. ``age_s``: the time since the process started. ``waiting`` is called with what
         the node waits for. ``dissolved``: the clusters that it was in before; it joins what became of the last one. ``admits``: may this
-        peer belong to the cluster? As a member, this node greets nobody else: he would believe that he could join. ``keep_keys`` is called
+        peer belong to the cluster? As a member, this node greets nobody else: that peer would believe that it could join. ``keep_keys`` is called
         with the members' keys when a join token has let this node in.
         """
         self._transport = transport
@@ -527,28 +527,28 @@ class Formation:
         """Greet peers that have never answered. This is separate from the rounds, so that waiting for silent peers does
         not make others look silent.
         """
-        pause_s, at_once = ROUND_S, STRANGERS_AT_ONCE
+        pause_s, at_once = ROUND_S, GREETINGS_AT_ONCE
         while True:
             now_s = self._active_age_s()
             unheard: list[tuple[str, _Peer | Place]] = [("", place) for place in self._places.unheard()]
             unheard += [(peer_id, peer) for peer_id, peer in sorted(self._peers.items()) if peer.report is None]
-            strangers = sorted(unheard, key=lambda one: one[1].asked_at_s or 0.0)
-            if len(strangers) > at_once:
+            to_greet = sorted(unheard, key=lambda one: one[1].asked_at_s or 0.0)
+            if len(to_greet) > at_once:
                 # If two nodes find each other, one calls at once, and the other only a little later.
-                strangers = [
+                to_greet = [
                     one
-                    for one in strangers
+                    for one in to_greet
                     if one[0] < self._transport.peer_id or now_s - one[1].found_at_s >= LOWER_CALLS_AFTER_S
                 ][:at_once]
             if self._searches and not self._live_members():
                 async with trio.open_nursery() as tasks:
-                    for peer_id, stranger in strangers:
-                        stranger.asked_at_s = now_s
-                        tasks.start_soon(self._hello, peer_id or None, stranger.addresses)
+                    for peer_id, peer in to_greet:
+                        peer.asked_at_s = now_s
+                        tasks.start_soon(self._hello, peer_id or None, peer.addresses)
             if self._active_age_s() - now_s >= ANSWER_TIMEOUT_S:
                 pause_s, at_once = min(pause_s * 2, LONGEST_PAUSE_S), max(1, at_once // 2)
             else:
-                pause_s, at_once = ROUND_S, min(at_once + 1, STRANGERS_AT_ONCE)
+                pause_s, at_once = ROUND_S, min(at_once + 1, GREETINGS_AT_ONCE)
             await trio.sleep(pause_s * self._random.uniform(0.5, 1.5))
 
     def _saying(self) -> object:

@@ -1,6 +1,6 @@
 """Bounds the connections of the HTTP server, which anybody may open: each takes one of the files that the node's process may open.
 
-There is always room for a new one, so that a supervisor's `/livez` is answered: the oldest makes way. Browsers connect again by themselves.
+There is always room for a new one, so that a supervisor's `/livez` is answered: the oldest is evicted. Browsers connect again by themselves.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, Final
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 MOST_CONNECTIONS: Final = 256  # a process may often open 1,024 files, and a node that cannot open its own ends
-BACKLOG: Final = 64  # as many are accepted at once, before any makes way
+BACKLOG: Final = 64  # as many are accepted at once, before any is evicted
 
 
 class Connection(H11Protocol):

@@ -1,7 +1,7 @@
 """Looks out for members of other clusters of this namespace, and has this cluster dissolve if it is its turn (docs/internals/forming.md).
 
 Every member does this, in every way in which it finds nodes. It greets whoever is found and is no member of its own cluster; who is greeted
-by a stranger greets back. Everything is repeated, so a lost message only delays.
+by another cluster's greets back. Everything is repeated, so a lost message only delays.
 
 A member that was cut off while all others were replaced knows nobody of its own cluster any more, and hears only members whom it knows. So
 while it has no leader it also greets whoever speaks to it as a member.
@@ -60,9 +60,9 @@ class ClusterDetector:
         self._news = trio.Event()
         # Members of this cluster that were met while there was no leader, and where they are.
         self.unknown_members: dict[str, tuple[str, ...]] = {}
-        self._strangers: set[str] = set()  # those that have spoken as members since there was a leader
+        self._unknown_members: set[str] = set()  # those that have spoken as members since there was a leader
         formation.met_another = self._was_greeted
-        replica.heard_stranger = self._heard_stranger
+        replica.heard_unknown_member = self._heard_unknown_member
 
     async def run(self) -> None:
         pause_s = FIRST_PAUSE_S
@@ -109,9 +109,9 @@ class ClusterDetector:
         if replica.raft.leader is not None:
             ours |= self._members()
             self.unknown_members.clear()
-            self._strangers.clear()
+            self._unknown_members.clear()
         else:  # they may have left this cluster
-            peers |= {peer_id: self._transport.known_addresses(peer_id) for peer_id in self._strangers}
+            peers |= {peer_id: self._transport.known_addresses(peer_id) for peer_id in self._unknown_members}
             peers |= {peer_id: replica.addresses_of(peer_id) for peer_id in self._members()}
         places: list[str] = []
         for address in nameless:
@@ -128,9 +128,13 @@ class ClusterDetector:
     def _members(self) -> set[str]:
         return {member.peer_id for member in self._replica.raft.membership.all_members()}
 
-    def _heard_stranger(self, peer_id: str) -> None:
-        if self._replica.raft.leader is None and peer_id not in self._strangers and len(self._strangers) < MOST_OTHERS:
-            self._strangers.add(peer_id)
+    def _heard_unknown_member(self, peer_id: str) -> None:
+        if (
+            self._replica.raft.leader is None
+            and peer_id not in self._unknown_members
+            and len(self._unknown_members) < MOST_OTHERS
+        ):
+            self._unknown_members.add(peer_id)
             self._news.set()
 
     def _introduce(self, report: PeerReport) -> None:

@@ -1,7 +1,7 @@
 """Remembers, for the status, which peers were refused for want of a common key: the newest few, and only for a while.
 
-Anyone who reaches the port can try a key of his own, under as many peer ids as he likes. So only ``MOST`` refusals are kept, those of
-members before those of strangers, and each is forgotten after ``KEPT_S``. Nothing but the status and the errors at the start depends on
+Anyone who reaches the port can try any key, under any number of peer ids. So only ``MOST`` refusals are kept, those of
+members before those of others, and each is forgotten after ``KEPT_S``. Nothing but the status and the errors at the start depends on
 them.
 """
 
@@ -23,8 +23,8 @@ class Refusals:
         self._noted.pop(peer_id, None)
         self._noted[peer_id] = self._clock_ns(), text
         while len(self._noted) > MOST:
-            strangers = (one for one in self._noted if not is_member(one))
-            del self._noted[next(strangers, peer_id)]
+            others = (one for one in self._noted if not is_member(one))
+            del self._noted[next(others, peer_id)]
 
     def texts(self, *, with_age: bool = False) -> list[str]:
         """``with_age``: those that are over a minute old say so, as their cause may be mended by now."""

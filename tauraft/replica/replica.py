@@ -165,7 +165,7 @@ class Replica:
         self.stopped = trio.Event()  # see ``missing_plugin``
         self.dissolved = trio.Event()  # see ``Machine.ending``
         # called with the peer id of whoever speaks as a member and is not known as one
-        self.heard_stranger: Callable[[str], object] = lambda peer_id: None
+        self.heard_unknown_member: Callable[[str], object] = lambda peer_id: None
 
         raft.withhold_from_all_but(frozenset())
         snapshots.send = lambda peer_id, frame, bulk: channel.send(peer_id, frame, bulk=bulk)
@@ -485,7 +485,7 @@ class Replica:
 
     def _take_frame(self, sender: str, frame: bytes) -> None:
         if not self._member_filter.knows(sender):
-            self.heard_stranger(sender)
+            self.heard_unknown_member(sender)
             for member in self._member_filter.whom_to_ask(self.clock.monotonic_ns()):
                 self._channel.send(member, wire.pack(wire.WHO, [self.cluster_id]))
             return

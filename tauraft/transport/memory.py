@@ -153,7 +153,7 @@ class MemoryNetwork:
         self._running: dict[str, MemoryTransport] = {}
         self._streams: list[MemoryStream] = []
         self.names: dict[str, tuple[str, ...]] = {}  # the addresses behind an address that is a name
-        self.strangers: set[str] = set()  # peers that have another shared key than the others
+        self.with_other_key: set[str] = set()  # peers that have another shared key than the others
 
     def transport(
         self,
@@ -506,7 +506,7 @@ class MemoryTransport:
             raise PeerUnreachable(f"at {place} is {target.peer_id}, not {expected}")
         if network.node(target.peer_id) is not target:
             raise PeerUnreachable(f"{target.peer_id} closed the connection")
-        if (self.peer_id in network.strangers) != (target.peer_id in network.strangers):
+        if (self.peer_id in network.with_other_key) != (target.peer_id in network.with_other_key):
             raise WrongKey(f"{target.peer_id} and {self.peer_id} have no encryption key in common")
         if not target.admits(self.peer_id, namespace, "commands"):
             raise NotAdmitted(f"{target.peer_id} does not admit {self.peer_id} to {namespace}")

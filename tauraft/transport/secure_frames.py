@@ -8,7 +8,7 @@ Before anything else travels on a stream its ends agree on keys.  The opener is 
 
 The responder has members' keys, and makes from them those of the initiator's rank (``keys.py``).  A proof is a tag: an HMAC
 under that key, over everything said so far, both peer ids, protocol and namespace.  Whoever makes a right tag holds the key, so
-a wrong key is found, and named on both sides, before any data; and nobody gets a rank whose key he lacks.  All clients have the
+a wrong key is found, and named on both sides, before any data; and no peer gets a rank whose key it lacks.  All clients have the
 same key, so to them, and to operators, the proof has a signature too, which only members can make.
 Of several common keys the initiator's first is taken, so that a keyring can be walked through a cluster.  A side with
 a key never talks to one without (no downgrade), and says so.

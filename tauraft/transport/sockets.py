@@ -1,9 +1,8 @@
-"""What every socket shares that others can connect to: waiting for it, taking connections, and what strangers may have.
+"""What every socket shares that others can connect to: waiting for it, taking connections, and the limits of unauthenticated ones.
 
-A *stranger* is whoever opened a connection and has proven nothing yet: no key, no place on the allow-list.  He costs next to
-nothing (SAFETY 42): ``Strangers`` gives all of them a few places for a short time, and where these are taken the longest
-there of the host that has most of them makes way for the newest, so that who can prove himself at once always gets in.  Who has
-done so leaves them.
+A connection is *unauthenticated* until its peer has proven a key, or a place on the allow-list. It costs next to nothing (SAFETY 42):
+``Unauthenticated`` gives all of them a few places for a short time. Where these are taken, the oldest of the host that has most is evicted
+for the newest, so that a peer which can prove a key at once always gets in.
 
 The last descriptors of the process are never given to a connection: the log needs them for its next file.  The kernel gives the
 lowest free number, so the number of a new socket says how many are taken.
@@ -25,7 +24,7 @@ import trio
 
 from tauraft.engine.lane import lane_here
 from tauraft.forks import keep_from_children
-from tauraft.limits import KEPT_DESCRIPTORS, MAX_STRANGERS
+from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED
 from tauraft.logs import get_logger
 from tauraft.transport.peer_log import PeerLog
 
@@ -34,10 +33,10 @@ log = get_logger("tauraft.transport")
 _TRY_AGAIN_S: Final = 0.1
 
 
-class Strangers:
+class Unauthenticated:
     """Those of one listener, by their sockets, the longest there first."""
 
-    def __init__(self, places: int = MAX_STRANGERS) -> None:
+    def __init__(self, places: int = MAX_UNAUTHENTICATED) -> None:
         self._places = places
         self._there: dict[object, tuple[bytes, Callable[[], object]]] = {}
 
@@ -45,7 +44,7 @@ class Strangers:
         return len(self._there)
 
     def enter(self, who: object, close: Callable[[], object], origin: bytes = b"") -> None:
-        """``close`` ends his connection at once, if another one needs the place. ``origin``: of which host he is."""
+        """``close`` ends the connection at once, if another one needs the place. ``origin``: from which host it comes."""
         if len(self._there) >= self._places:
             crowd = Counter(origin for origin, _ in self._there.values()).most_common(1)[0][0]
             longest = next(one for one, (origin, _) in self._there.items() if origin == crowd)
@@ -53,7 +52,7 @@ class Strangers:
         self._there[who] = origin, close
 
     def leave(self, who: object) -> None:
-        """He is known, or gone. Twice is fine."""
+        """It is authenticated, or gone. Twice is fine."""
         self._there.pop(who, None)
 
 
@@ -66,12 +65,12 @@ def origin_of(address: str) -> bytes:
 
 
 class Pace:
-    """What costs much when strangers ask for it: ``per_s`` times a second, and ``at_once`` after a rest."""
+    """What costs much when unauthenticated peers ask for it: ``per_s`` times a second, and ``at_once`` after a rest."""
 
     def __init__(self, per_s: float, at_once: int) -> None:
         self._interval_s = 1 / per_s
         self._rest_s = (at_once - 1) / per_s
-        self._turn = trio.Lock()  # who gives up while he waits takes nobody's turn
+        self._turn = trio.Lock()  # a caller that gives up while it waits takes nobody's turn
         self._next_s = -math.inf
 
     async def wait(self) -> None:

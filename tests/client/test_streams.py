@@ -134,7 +134,7 @@ def test_a_client_that_has_found_nobody_yet_says_where_it_looks() -> None:
 def test_a_client_passes_over_addresses_at_which_somebody_has_another_key() -> None:
     async def story() -> None:
         async with nodes("A", "X", "Y", "Z") as net:
-            net.network.strangers |= {"X", "Y", "Z"}
+            net.network.with_other_key |= {"X", "Y", "Z"}
             async with client(net, "/memory/X", "/memory/Y", "/memory/Z", "/memory/A") as connector:
                 assert await answer(connector, Add("a")) == b"\x01"
 

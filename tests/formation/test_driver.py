@@ -89,7 +89,7 @@ class World:
         await anyio.sleep(after_s)
         started = trio.current_time()
         if has_other_key:
-            self.network.strangers.add(name)
+            self.network.with_other_key.add(name)
         async with self.network.transport(name) as transport:
             known = [
                 address

@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from tauraft.errors import DataDirectoryError
-from tauraft.limits import MAX_QUEUED_BYTES, MAX_STRANGERS
+from tauraft.limits import MAX_QUEUED_BYTES, MAX_UNAUTHENTICATED
 from tauraft.node.namespace import only
 from tauraft.testing.transport_suite import receive_count
 from tauraft.transport import local_socket
@@ -267,7 +267,7 @@ def test_connections_without_a_greeting_keep_nobody_out(tmp_path: Path) -> None:
     async def story() -> None:
         async with served(tmp_path) as (path, tasks):
             mute = []
-            for _ in range(MAX_STRANGERS + 8):
+            for _ in range(MAX_UNAUTHENTICATED + 8):
                 mute.append(socket.socket(socket.AF_UNIX))
                 mute[-1].connect(path)
                 await trio.sleep(0)

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from tauraft.addresses import split_address
-from tauraft.limits import KEPT_DESCRIPTORS, MAX_STRANGERS
+from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED
 from tauraft.testing.transport_suite import NAMESPACE, RecordingSink, echo, wait_until
 from tauraft.transport.libp2p import muxer
 from tauraft.transport.libp2p.host import PeerHost
@@ -127,7 +127,7 @@ def test_the_last_descriptors_are_for_the_disk_and_those_before_them_for_newcome
 
     sock: Any = Sock()
     with descriptors(1024):
-        assert is_among_the_last(sock, spare=MAX_STRANGERS)
+        assert is_among_the_last(sock, spare=MAX_UNAUTHENTICATED)
         assert not is_among_the_last(sock)
         sock.number += 1
         assert is_among_the_last(sock)

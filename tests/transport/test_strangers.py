@@ -17,7 +17,7 @@ import trio.testing
 
 from tauraft.addresses import split_address
 from tauraft.errors import WrongKey
-from tauraft.limits import MAX_STRANGERS, STRANGER_BYTES, STRANGER_STREAMS
+from tauraft.limits import MAX_UNAUTHENTICATED, UNAUTHENTICATED_BYTES, UNAUTHENTICATED_STREAMS
 from tauraft.testing.transport_suite import NAMESPACE, RecordingSink, echo, receive_count, wait_until
 from tauraft.transport.libp2p import address_book, guarded_tcp, muxer
 from tauraft.transport.libp2p.carrier import Carrier
@@ -205,7 +205,7 @@ async def say_much(muxed: Carrier) -> None:
     for _ in range(8):
         with suppress(PeerUnreachable, StreamClosed):
             stream = muxed.open_stream()
-            await stream.write(bytes(STRANGER_BYTES // 4))
+            await stream.write(bytes(UNAUTHENTICATED_BYTES // 4))
     with trio.fail_after(5):  # who only says nothing more has twice as long
         while not muxed.end_reason:
             await trio.sleep(0.01)
@@ -294,11 +294,13 @@ def test_a_stranger_has_a_few_streams_and_whoever_proves_a_key_has_many() -> Non
     async def story() -> None:
         async with node_and_client() as (node, client):
             async with stranger_at(node) as muxed:
-                streams = [muxed.open_stream() for _ in range(STRANGER_STREAMS + 1)]
+                streams = [muxed.open_stream() for _ in range(UNAUTHENTICATED_STREAMS + 1)]
                 for stream in streams:
                     await stream.write(line(b"/multistream/1.0.0"))
                 await until_end(streams[-1], patience_s=1.5)  # the others are given up after 2 s
-            open_ones = [await client.connect(NAMESPACE, addresses=node.addresses) for _ in range(3 * STRANGER_STREAMS)]
+            open_ones = [
+                await client.connect(NAMESPACE, addresses=node.addresses) for _ in range(3 * UNAUTHENTICATED_STREAMS)
+            ]
             for number, stream in enumerate(open_ones):
                 stream.send(b"%d" % number)
                 assert await receive_count(stream, 1) == [b"%d" % number]
@@ -319,12 +321,12 @@ def test_who_has_no_key_gets_no_stream_from_a_node_that_has_one() -> None:
 
 
 def test_connections_that_say_nothing_keep_nobody_out_and_are_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guarded_tcp, "STRANGER_S", 0.5)
+    monkeypatch.setattr(guarded_tcp, "UNAUTHENTICATED_S", 0.5)
 
     async def story() -> None:
         async with node_and_client(KEY) as (node, client):
             known = await client.connect(NAMESPACE, addresses=node.addresses)
-            mute = [socket.create_connection(port_of(node)) for _ in range(MAX_STRANGERS + 8)]
+            mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
             for sock in mute:
                 sock.setblocking(False)
             async with Libp2pHarness(encryption_keys=[KEY]).start("newcomer") as newcomer:
@@ -345,7 +347,7 @@ def test_connections_that_say_nothing_keep_nobody_out_and_are_given_up(monkeypat
 def test_when_the_places_of_strangers_are_taken_the_longest_there_makes_way() -> None:
     async def story() -> None:
         async with node_and_client(KEY) as (node, _):
-            mute = [socket.create_connection(port_of(node)) for _ in range(MAX_STRANGERS + 8)]
+            mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
             for sock in mute:
                 sock.setblocking(False)
             await wait_until(lambda: all(map(has_ended, mute[:8])), "the first are closed at once")
@@ -362,10 +364,10 @@ def test_who_opens_connection_after_connection_takes_no_places_of_others() -> No
     async def story() -> None:
         async with node_and_client(KEY) as (node, _):
             far = socket.create_connection(port_of(node), source_address=("127.0.0.2", 0))
-            flood = [socket.create_connection(port_of(node)) for _ in range(2 * MAX_STRANGERS)]
+            flood = [socket.create_connection(port_of(node)) for _ in range(2 * MAX_UNAUTHENTICATED)]
             for sock in (far, *flood):
                 sock.setblocking(False)
-            await wait_until(lambda: all(map(has_ended, flood[:MAX_STRANGERS])), "his own make way")
+            await wait_until(lambda: all(map(has_ended, flood[:MAX_UNAUTHENTICATED])), "his own make way")
             assert not has_ended(far)
             for sock in (far, *flood):
                 sock.close()
@@ -383,8 +385,8 @@ def test_strangers_begin_handshakes_in_turn_and_who_has_the_key_does_not_wait_fo
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A handshake costs the node milliseconds, and a stranger next to nothing."""
-    monkeypatch.setattr(guarded_tcp, "STRANGERS_PER_S", 0.1)
-    monkeypatch.setattr(guarded_tcp, "STRANGERS_AT_ONCE", 1)
+    monkeypatch.setattr(guarded_tcp, "HANDSHAKES_PER_S", 0.1)
+    monkeypatch.setattr(guarded_tcp, "HANDSHAKES_AT_ONCE", 1)
 
     async def story() -> None:
         async with node_and_client(KEY) as (node, client):

@@ -24,7 +24,7 @@ from tauraft_primitives.console.messages import (
 
 CODE_NS: Final = 120 * 1_000_000_000
 VISIT_NS: Final = 12 * 3_600 * 1_000_000_000
-MOST: Final = 1_000  # codes and visits; the oldest make way, those of operators last
+MOST: Final = 1_000  # codes and visits; the oldest are evicted, those of operators last
 
 
 class Console(FSM, name=CONSOLE, version=1):

@@ -110,7 +110,7 @@ class WhoVisits(Query[Visitor | None], fsm=CONSOLE):
 
 @dataclass(frozen=True, slots=True)
 class IsAdmitted(Query[bool], fsm=CONSOLE):
-    """Whether ``Enter`` would let somebody in. Strangers ask, so it must not cost an entry of the log."""
+    """Whether ``Enter`` would let somebody in. Anybody may ask, so it must not cost an entry of the log."""
 
     code: str
 

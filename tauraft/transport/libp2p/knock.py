@@ -4,9 +4,9 @@
     listener -> dialler    size, its answer
     dialler  -> listener   confirmation, or as many zeros
 
-So strangers are told from members and clients by one HMAC, and need not be served at the others' cost (SAFETY 42).  It gives nothing else: who
-is who, and whether keys agree, is found out by Noise and on each stream, as where nobody knocked.  Whoever begins with libp2p's
-own words (its first byte is no zero) is let in as a stranger.
+So peers without a key are told from members and clients by one HMAC, and need not be served at the others' cost (SAFETY 42).  It gives nothing else: who
+is who, and whether keys agree, is found out by Noise and on each stream, as where nobody knocked.  A peer that begins with libp2p's
+own words (its first byte is no zero) is let in unauthenticated.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ async def knock(stream: GuardedStream, ring: KeyRing) -> bool:
 
 
 async def has_key(stream: GuardedStream, ring: KeyRing | None) -> bool:
-    """As the listener. What a stranger began with is still to be read."""
+    """As the listener. What a peer without a knock began with is still to be read."""
     if not await stream.begins_with(KNOCK):
         return False
     responder = Responder(ring, _CONTEXT, os.urandom(NONCE_BYTES))

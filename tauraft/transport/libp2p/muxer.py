@@ -1,6 +1,6 @@
 """How a connection becomes a carrier once both ends are proven, and what all carriers of a node share: its keys, a beat, and their bounds.
 
-A node speaks ``MUXERS`` and nothing else: any other muxer would be a second way of doing the same, which a stranger could choose.  There is one
+A node speaks ``MUXERS`` and nothing else: any other muxer would be a second way of doing the same, which any peer could choose.  There is one
 for each of ``PROTOCOLS``, and the dialler proposes the newest that both ends speak.  What the listener speaks it has heard in the Noise
 handshake (``library.Noise``), so nobody in between can choose an older one, and nothing of it need be remembered: a peer that comes back
 with another release says so.  The first release says nothing there, and speaks the first one.
@@ -23,8 +23,8 @@ from tauraft.engine.beat import next_beat
 from tauraft.errors import WrongKey
 from tauraft.limits import (
     MAX_CONNECTIONS,
-    MAX_STRANGERS,
     MAX_STREAMS,
+    MAX_UNAUTHENTICATED,
     MAX_UNREAD_BYTES,
     MAX_UNREAD_OF_ONE_BYTES,
     MAX_UNSENT_BYTES,
@@ -143,12 +143,12 @@ class Muxer:
             del self._carriers[carrier.peer_id]
 
     def make_room(self, newcomer: Carrier) -> None:
-        """``newcomer`` is no stranger any more. Where there are too many connections, one makes way: the newest of whoever has most.
+        """``newcomer`` is authenticated now. Where there are too many connections, one is evicted: the newest of the peer that has most.
 
         So an application that never closes its clients is refused further ones, and keeps nobody else out.
         """
         count, raw = len(self.carriers()), newcomer.raw
-        if count <= MAX_CONNECTIONS and (raw is None or not is_among_the_last(raw.socket, spare=MAX_STRANGERS)):
+        if count <= MAX_CONNECTIONS and (raw is None or not is_among_the_last(raw.socket, spare=MAX_UNAUTHENTICATED)):
             return
         hosts = Counter(map(_host_of, self.carriers()))
         ranked = sorted(
