@@ -107,7 +107,7 @@ class GivenInTurn(Generic[A, H]):
         if context.session is not None:
             self._free_where(context.session, name, lambda hold: hold.asked.attempt == attempt, context)
 
-    def _standing(self, name: str, session: int, attempt: int) -> QueuePosition | None:
+    def _position(self, name: str, session: int, attempt: int) -> QueuePosition | None:
         for ahead, (_, asked) in enumerate(self.waiters.under(name)):
             if (asked.ticket.session, asked.attempt) == (session, attempt):
                 oldest = self._oldest(name)

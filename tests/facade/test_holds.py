@@ -372,7 +372,7 @@ def test_a_short_wait_says_nothing(cluster: Primitives, other: Primitives, caplo
 
 
 def test_nobody_holds_a_lock_that_cools_down() -> None:
-    assert holds.standing_in_words(QueuePosition(None, None, None, 3)) == "held by nobody now; 3 ahead of you"
+    assert holds.position_in_words(QueuePosition(None, None, None, 3)) == "held by nobody now; 3 ahead of you"
 
 
 # ---- loss ----

@@ -167,7 +167,7 @@ class Elections(FSM, name=ELECTIONS, version=1):
         return self.tokens.get(query.token) == query.name
 
     @answers(CampaignStanding)
-    def standing(self, query: CampaignStanding) -> QueuePosition | None:
+    def position(self, query: CampaignStanding) -> QueuePosition | None:
         for ahead, (_, candidate) in enumerate(self.candidates.under(query.name)):
             if (candidate.ticket.session, candidate.attempt) == (query.session, query.attempt):
                 term = self.terms.get(query.name)

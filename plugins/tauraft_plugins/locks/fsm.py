@@ -229,7 +229,7 @@ class Locks(FSM, name=LOCKS, version=1):
         return self.tokens.get(query.token) == query.name and self.is_held(query.token)
 
     @answers(AskStanding)
-    def standing(self, query: AskStanding) -> QueuePosition | None:
+    def position(self, query: AskStanding) -> QueuePosition | None:
         for (_, _, revision), _ in self.waits.under(query.session):
             request = self.requests[revision]
             if request.attempt == query.attempt:

@@ -113,8 +113,8 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
         return self.tokens.get(query.token) == query.name
 
     @answers(RwStanding)
-    def standing(self, query: RwStanding) -> QueuePosition | None:
-        return self._standing(query.name, query.session, query.attempt)
+    def position(self, query: RwStanding) -> QueuePosition | None:
+        return self._position(query.name, query.session, query.attempt)
 
     # ---- the story of a hold ----
 

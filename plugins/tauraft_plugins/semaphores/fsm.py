@@ -136,8 +136,8 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
         return self.tokens.get(query.token) == query.name
 
     @answers(PermitsStanding)
-    def standing(self, query: PermitsStanding) -> QueuePosition | None:
-        return self._standing(query.name, query.session, query.attempt)
+    def position(self, query: PermitsStanding) -> QueuePosition | None:
+        return self._position(query.name, query.session, query.attempt)
 
     # ---- the story of a permit ----
 

@@ -172,22 +172,22 @@ def _name_owner(error: errors.Refused) -> None:
 def reminder_of(what: str, ask: Callable[[int], Query[QueuePosition | None]]) -> Reminder:
     """If the wait lasts ``REMIND_AFTER_S``, log who holds ``what``, and how many are ahead."""
 
-    def tell(standing: QueuePosition | None) -> str | None:
-        return None if standing is None else f"still waiting for {what}: {standing_in_words(standing)}"
+    def tell(position: QueuePosition | None) -> str | None:
+        return None if position is None else f"still waiting for {what}: {position_in_words(position)}"
 
     return Reminder(ask, tell, REMIND_AFTER_S, what)
 
 
-def standing_in_words(standing: QueuePosition) -> str:
+def position_in_words(position: QueuePosition) -> str:
     """Like "held by worker-3@host2 pid 812 for 4 m ('backfill'); 2 ahead of you"."""
-    ahead = f"{standing.ahead} ahead of you"
-    if standing.holder is None:
+    ahead = f"{position.ahead} ahead of you"
+    if position.holder is None:
         return f"held by nobody now; {ahead}"
-    text = f"held by {standing.holder}"
-    if standing.since is not None:
-        text += f" for {how_long_since(standing.since)}"
-    if standing.reason is not None:
-        text += f" ({standing.reason!r})"
+    text = f"held by {position.holder}"
+    if position.since is not None:
+        text += f" for {how_long_since(position.since)}"
+    if position.reason is not None:
+        text += f" ({position.reason!r})"
     return f"{text}; {ahead}"
 
 
