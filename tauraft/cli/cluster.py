@@ -13,7 +13,7 @@ import click
 
 from tauraft.cli.files import written
 from tauraft.cli.main import Client, Output, Target, asking, targeted
-from tauraft.facade.told import status_of
+from tauraft.facade.status import status_of
 
 
 def plain(value: Any) -> Any:

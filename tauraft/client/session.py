@@ -149,7 +149,7 @@ class Session:
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             Answer: self._answer,
             Waiting: self._waiting,
-            Response: self._told,
+            Response: self._response,
             Failed: self._failed,
             Alive: self._alive,
             RenewNow: lambda message: self._renew(self._clock()),
@@ -635,13 +635,13 @@ class Session:
         self._requests.command_answered()
         done(data, error)
 
-    def _told(self, told: Response) -> None:
-        if told.index > self.seen_index:
-            self.seen_index = told.index
-        self._seen_now_ns = max(self._seen_now_ns, told.now_ns)
-        request = self._requests.take(told.request)
+    def _response(self, response: Response) -> None:
+        if response.index > self.seen_index:
+            self.seen_index = response.index
+        self._seen_now_ns = max(self._seen_now_ns, response.now_ns)
+        request = self._requests.take(response.request)
         if request is not None:
-            request.finish(told.data, None)
+            request.finish(response.data, None)
 
     # ---- open, attach, renew, end ----
 

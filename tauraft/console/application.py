@@ -130,12 +130,12 @@ class Console:
         except TauraftError as error:
             body, code = writer.blocks([Note(str(error), "bad")]), 503
         except Exception as error:  # of whoever wrote the page
-            body, code = writer.blocks([self._mistake(error, f"The page {page.title}", visitor)]), 500
+            body, code = writer.blocks([self._error_note(error, f"The page {page.title}", visitor)]), 500
         if not request.headers.get("X-Part"):
             body = await self._framed(page, writer.place, visitor, body, writer.blocks(told))
         return HTMLResponse(body.encode(errors="replace"), code, HEADERS)
 
-    def _mistake(self, error: Exception, what: str, visitor: Visitor | None) -> Note:
+    def _error_note(self, error: Exception, what: str, visitor: Visitor | None) -> Note:
         """Log it; a visitor who has not signed in does not see the text, which may have values in it."""
         _log.error("%s: %s of the console failed", self._namespace, what, exc_info=error)
         told = "" if visitor is None else f": {type(error).__name__}: {error}"
@@ -237,7 +237,7 @@ class Console:
         except TauraftError as error:
             told, code = Note(str(error), "bad"), 409
         except Exception as error:  # of whoever wrote the action
-            told, code = self._mistake(error, f"The action {request.path_params['action']}", visitor), 500
+            told, code = self._error_note(error, f"The action {request.path_params['action']}", visitor), 500
         return await self._answer(request, page, parameters, [told], code)
 
     # ---- news ----

@@ -36,7 +36,7 @@ _FRAME: Final = Markup("""<!doctype html>
 </head>
 <body data-now="{now}" data-live="{live}" data-here="{here}">
 <a class="skip" href="#main">To the page</a>
-<header><a class="brand" href="{root}">{namespace}</a> <span id="stand">{stand}</span> <span id="trouble" role="status"></span>
+<header><a class="brand" href="{root}">{namespace}</a> <span id="stand">{stand}</span> <span id="unavailable" role="status"></span>
 <span class="right">{moment}{who}</span></header>
 <nav aria-label="Pages">{links}</nav>
 <main id="main" tabindex="-1"><h1>{heading}</h1>{told}<div id="page">{body}</div></main>

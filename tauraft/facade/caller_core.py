@@ -61,7 +61,7 @@ logger: Final = get_logger("tauraft.node")
 CLOSE_TIMEOUT_S: Final = 5.0
 WORK_TIMEOUT_S: Final = 5.0  # for what this process has begun, before its session ends
 BODIES_TIMEOUT_S: Final = 1.0
-SAY_AGAIN_S: Final = 0.25
+RETRY_PAUSE_S: Final = 0.25
 START_REMINDER_S: Final = 5.0
 check_consistency: Final = one_of(Consistency)
 _NEW, _STARTING, _RUNNING, _CLOSED = "new", "starting", "running", "closed"
@@ -317,16 +317,16 @@ class CallerCore(OfThisProcess):
         except errors.TauraftError as error:
             done(None, error)
 
-    def retry_later(self, error: BaseException | None, say: Callable[[], object]) -> bool:
-        """If the cluster has no room at the moment, according to ``error``, call ``say`` again after a pause; else return False."""
+    def retry_later(self, error: BaseException | None, retry: Callable[[], object]) -> bool:
+        """If the cluster has no room at the moment, according to ``error``, call ``retry`` again after a pause; else return False."""
         if not isinstance(error, errors.Overloaded | errors.Suspended) or self._engine is None:
             return False
-        pause_s = max(SAY_AGAIN_S, error.retry_after or 0.0)
+        pause_s = max(RETRY_PAUSE_S, error.retry_after or 0.0)
 
         async def pause() -> None:
             await trio.sleep(pause_s)
 
-        self._engine.spawn(pause, lambda result, ended_by: say() if ended_by is None else None)
+        self._engine.spawn(pause, lambda result, ended_by: retry() if ended_by is None else None)
         return True
 
     def _begin(self, reply: Reply) -> None:

@@ -23,8 +23,8 @@ from tauraft.engine.bridge import Work, run_apart
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.caller_core import check_consistency
 from tauraft.facade.sigterm import AsyncSigtermGuard
+from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
-from tauraft.facade.told import member_of, status_of
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
 from tauraft.handle import (

@@ -70,7 +70,7 @@ class Runner:
         self._has_whole_stack = False
         self._leaving: FSM | None = None  # the old version of a plugin while the new one takes over
         # Called with each exception of a plugin's code, after its scope was undone: for logs only.
-        self.on_mistake: Callable[[BaseException], object] = lambda error: None
+        self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
 
     def now_of_reads_ns(self, cluster_now_ns: int) -> int:
         """The `now` of a read between entries, when the cluster's clock shows ``cluster_now_ns`` (docs/internals/sessions.md).
@@ -115,7 +115,7 @@ class Runner:
             except MemoryError:
                 raise
             except BaseException as error:  # SystemExit, too
-                self.on_mistake(error)
+                self.on_plugin_error(error)
                 continue
             yield from found[:MAX_MEASUREMENTS]
             if len(found) > MAX_MEASUREMENTS:
@@ -217,7 +217,7 @@ class Runner:
             finally:
                 self._has_whole_stack = False
         if not issubclass(type(raised.error), (Refused, TooLarge)):
-            self.on_mistake(raised.error)
+            self.on_plugin_error(raised.error)
         return raised
 
     def _begin(self) -> _Mark:

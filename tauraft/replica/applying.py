@@ -46,7 +46,7 @@ class AppliedListener(Protocol):
 class Applying:
     def __init__(
         self,
-        told: AppliedListener,
+        listener: AppliedListener,
         raft: Raft,
         machine: Machine,
         log: StoredLog,
@@ -60,7 +60,7 @@ class Applying:
         self.is_split = False  # the replicas' states differ, and no majority agrees
         self.has_news = False  # since it was set to False, more than renewals of sessions was applied
         self.news_ns = clock.monotonic_ns()  # when ``has_news`` last became True
-        self._told, self._raft, self._machine, self._log = told, raft, machine, log
+        self._listener, self._raft, self._machine, self._log = listener, raft, machine, log
         self._snapshots, self._proposer = snapshots, proposer
         self._clock, self._cluster_clock = clock, cluster_clock
         self._committed: Index = machine.applied_index  # the last committed entry that the core gave out
@@ -93,7 +93,7 @@ class Applying:
                 return
             if self.is_renewing:
                 if entry.kind is EntryKind.CONFIG:
-                    self._told.membership_applied(raft.apply_membership(decode_change(entry.data)))
+                    self._listener.membership_applied(raft.apply_membership(decode_change(entry.data)))
                 raft.applied(entry.index)
                 continue
             outcomes: Sequence[Outcome] = ()
@@ -112,14 +112,14 @@ class Applying:
                 membership = raft.apply_membership(decode_change(entry.data))
                 machine.skip(entry.index, entry.term)
                 machine.membership = membership
-                self._told.membership_applied(membership)
+                self._listener.membership_applied(membership)
             else:
                 machine.skip(entry.index, entry.term)
             if outcomes or entry.kind is not EntryKind.BATCH or not machine.only_renewed:
                 self.has_news = True
                 self.news_ns = self._clock.monotonic_ns()
             raft.applied(entry.index)
-            self._told.entry_applied(entry.index, outcomes, events)
+            self._listener.entry_applied(entry.index, outcomes, events)
         if raft.is_leader:
             self._proposer.entries_applied()
         if self._waiting:
@@ -132,7 +132,7 @@ class Applying:
         self.missing_plugin = missing
         self._raft.never_lead()
         _log.error("%s", missing)
-        self._told.applying_stopped()
+        self._listener.applying_stopped()
 
     def install(self, meta: SnapshotMeta, hard_state: HardState | None) -> None:
         """Replace the state and the log by a snapshot that was fetched before."""
@@ -144,7 +144,7 @@ class Applying:
         self._log.store.reset_at(meta, hard_state)
         self._log.snapshot = meta
         self._proposer.forget_decoded()
-        self._told.membership_applied(meta.membership)
+        self._listener.membership_applied(meta.membership)
         if self.missing_plugin is not None:
             return
         self._committed = meta.index
@@ -153,7 +153,7 @@ class Applying:
         self._state_was_replaced(meta.index)
 
     def _state_was_replaced(self, index: Index) -> None:
-        self._told.entry_applied(index, (), (SessionEvent("replaced", 0),))
+        self._listener.entry_applied(index, (), (SessionEvent("replaced", 0),))
         self._answer_waiting()
 
     # A state that differs from the majority's.

@@ -64,7 +64,7 @@ def open_replica(
     """
     recovered = store.open()
     machine = Machine(parts.registry)
-    machine.on_mistake = PluginErrors().tell
+    machine.on_plugin_error = PluginErrors().tell
     founding = SnapshotMeta(0, 0, Membership(voters=frozenset(record.founders)))
     machine.membership = founding.membership
     snapshot = snapshots.restore_newest(machine, recovered.first_index - 1) or founding

@@ -17,7 +17,7 @@ import pytest
 from tauraft import Client
 from tauraft.cli.main import main
 from tauraft.client import one_call
-from tauraft.facade.told import status_of
+from tauraft.facade.status import status_of
 from tools.quick_python import QuickPython, run
 
 NAMESPACE = "/raft/commands"

@@ -1,7 +1,7 @@
 // Keeps a page as it is now: fetches it again when the cluster says that something changed. Without this script pages work, but stand still.
 "use strict";
 
-const page = document.getElementById("page"), stand = document.getElementById("stand"), trouble = document.getElementById("trouble");
+const page = document.getElementById("page"), stand = document.getElementById("stand"), unavailable = document.getElementById("unavailable");
 const ahead = Date.now() - Date.parse(document.body.dataset.now); // the browser's clock may be wrong
 let isFetching = false, isDue = false;
 
@@ -64,9 +64,9 @@ function count() {
 function follow() {
   const live = new EventSource(document.body.dataset.live);
   live.onmessage = refresh;
-  live.onopen = () => { if (trouble.textContent) refresh(); trouble.textContent = ""; };
+  live.onopen = () => { if (unavailable.textContent) refresh(); unavailable.textContent = ""; };
   live.onerror = () => {
-    trouble.textContent = "This node does not answer. What you see is old; it is tried again.";
+    unavailable.textContent = "This node does not answer. What you see is old; it is tried again.";
     if (live.readyState === EventSource.CLOSED) setTimeout(follow, 5000); // a proxy answered, or too many pages are open
   };
 }

@@ -25,7 +25,7 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller_core import check_consistency
 from tauraft.facade.sigterm import SigtermGuard
 from tauraft.facade.tenure import EngineTenure
-from tauraft.facade.told import member_of, status_of
+from tauraft.facade.status import member_of, status_of
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
 from tauraft.handle import (
