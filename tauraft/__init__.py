@@ -11,8 +11,8 @@
 ``tauraft.testing`` has clusters for tests, ``tauraft.fsm`` is for state machines of your own.
 
 For those who change tauraft: importing this package is cheap, because libp2p, DuckDB, trio and cryptography are imported only when they are
-needed. A name is imported from its module when it is first used (PEP 562); ``_ROOMS`` says which module has it. ``_exported.pyi`` tells
-type checkers the same and is generated from it. To export a name, add it to ``_ROOMS`` and run ``make fix``.
+needed. A name is imported from its module when it is first used (PEP 562); ``_EXPORTS`` says which module has it. ``_exported.pyi`` tells
+type checkers the same and is generated from it. To export a name, add it to ``_EXPORTS`` and run ``make fix``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 # Module -> the names that it has.
-_ROOMS: Final = {
+_EXPORTS: Final = {
     "tauraft.facade._blocking.cluster": ("Client", "Cluster", "Node"),
     "tauraft.facade._blocking.primitives": ("Past", "Primitives", "Session"),
     "tauraft.facade.cluster": ("AsyncClient", "AsyncCluster", "AsyncNode"),
@@ -152,7 +152,7 @@ _ROOMS: Final = {
 }
 # Public modules: `tauraft.events` works without an import of its own.
 _MODULES: Final = ("commands", "errors", "events", "fencing", "fsm", "handle", "testing", "types")
-_ROOM_OF: Final = MappingProxyType({name: room for room, names in _ROOMS.items() for name in names})
+_MODULE_OF: Final = MappingProxyType({name: module for module, names in _EXPORTS.items() for name in names})
 
 
 def _whole(module: str) -> Any:
@@ -185,17 +185,17 @@ def __getattr__(name: str) -> Any:
         return version("tauraft")
     if name in _MODULES:
         return _whole(f"tauraft.{name}")
-    room = _ROOM_OF.get(name)
-    if room is None:
+    module = _MODULE_OF.get(name)
+    if module is None:
         raise AttributeError(f"module 'tauraft' has no attribute {name!r}")
-    value = getattr(_whole(room), name)
+    value = getattr(_whole(module), name)
     # Kept, so that the next use is an ordinary look-up.
     globals()[name] = value
     return value
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_MODULES, *_ROOM_OF, "__version__"})
+    return sorted({*globals(), *_MODULES, *_MODULE_OF, "__version__"})
 
 
 if TYPE_CHECKING:

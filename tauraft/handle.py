@@ -1,7 +1,7 @@
 """What the author of a handle imports: how it sends commands, and how it learns that something was lost.
 
 A handle is a class that uses an ``AsyncSubmitter`` and awaits only ``submit``, ``query``, ``transaction``, watches and ``Signal.wait``. So
-its blocking twin can be generated (``tauraft twin``), and it works in any event loop. A handle that gives out holds takes an
+its sync version can be generated (``tauraft twin``), and it works in any event loop. A handle that gives out holds takes an
 ``AsyncHolder``, which every cluster and client is, too: its ``tenure`` renews a hold, and counts it as lost in time (SAFETY 2, 17).
 
 To follow changes, ``submitter.watch(TABLE, low="a/", high="a0")`` follows the rows of a table in a range of keys. It yields a ``Frame`` for
@@ -101,7 +101,7 @@ class AsyncSubmitter(Protocol):
 
 
 class Submitter(Protocol):
-    """The blocking twin of ``AsyncSubmitter``: any ``Cluster`` or ``Client``."""
+    """The sync version of ``AsyncSubmitter``: any ``Cluster`` or ``Client``."""
 
     def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
         """As ``AsyncSubmitter.submit``."""
@@ -285,7 +285,7 @@ class AsyncHolder(AsyncSubmitter, _TenureMaker, Protocol):
 
 
 class Holder(Submitter, _TenureMaker, Protocol):
-    """The blocking twin of ``AsyncHolder``."""
+    """The sync version of ``AsyncHolder``."""
 
     def submit(self, command: Command[R], *, timeout: float | None = None, reminder: Reminder | None = None) -> R: ...
 
@@ -317,7 +317,7 @@ class AsyncSignal(_Signal):
 
 
 class Signal(_Signal):
-    """The blocking twin of ``AsyncSignal``."""
+    """The sync version of ``AsyncSignal``."""
 
     def wait(self, timeout: float | None = None) -> bool:
         """True once it is set; False if ``timeout`` ran out first."""
@@ -340,7 +340,7 @@ class AsyncWith:
 
 
 class With:
-    """The same for the blocking twins."""
+    """The same for the sync versions."""
 
     __slots__ = ()
     if not TYPE_CHECKING:
@@ -385,12 +385,12 @@ class AsyncOpening(AsyncWith, Generic[E]):
         return await self._entered.__aexit__(kind, error, trace)
 
 
-# The blocking twin is the result itself, which is ready when the call returns.
+# The sync version is the result itself, which is ready when the call returns.
 Opening: TypeAlias = Annotated[T, "opened"]
 
 
 class AsyncOpen:
-    """Makes an ``AsyncOpening``; the blocking twin returns the result unchanged."""
+    """Makes an ``AsyncOpening``; the sync version returns the result unchanged."""
 
     @staticmethod
     def of(opening: Coroutine[Any, Any, E]) -> AsyncOpening[E]:
@@ -513,7 +513,7 @@ class AsyncWatch(AsyncWith, _Watch[R]):
 
 
 class Watch(With, _Watch[R]):
-    """The blocking twin: ``with cluster.kv.watch("k") as watch: for event in watch``. Threads may share it."""
+    """The sync version: ``with cluster.kv.watch("k") as watch: for event in watch``. Threads may share it."""
 
     _caller: _WatchOpener
 
@@ -602,7 +602,7 @@ class AsyncLossGuard:
 
 
 class LossGuard:
-    """The blocking twin: a blocking body cannot be cancelled, so it must check by itself (``hold.check()``). If its session is lost, its calls
+    """The sync version: a blocking body cannot be cancelled, so it must check by itself (``hold.check()``). If its session is lost, its calls
     on the cluster are refused.
     """
 
@@ -634,7 +634,7 @@ class AsyncHere:
 
 
 class Here:
-    """The blocking twin: identifies the thread."""
+    """The sync version: identifies the thread."""
 
     @staticmethod
     def scope() -> int:

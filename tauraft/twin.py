@@ -1,4 +1,4 @@
-"""Generates the blocking twin of an async module: ``tauraft twin SRC`` (``tauraft.cli.twin``) for anybody's handles.
+"""Generates the sync version of an async module: ``tauraft twin SRC`` (``tauraft.cli.twin``) for anybody's handles.
 
 The async code is the source, because it shows where a caller may be suspended; the twin is the same code without ``async`` and ``await``.
 It works on tokens, so comments, layout and types stay the same: ``async`` and ``await`` are removed, ``AsyncX`` becomes ``X``,
@@ -42,7 +42,7 @@ TWINS: Final = (
     ("tauraft.facade.primitives", "tauraft.facade._blocking.primitives"),
     ("tauraft.facade.cluster", "tauraft.facade._blocking.cluster"),
     ("tauraft.testing.memory_cluster", "tauraft.testing._blocking"),
-    *((f"tauraft_primitives.{room}.handle", f"tauraft_primitives.{room}._blocking") for room in _PRIMITIVES),
+    *((f"tauraft_primitives.{package}.handle", f"tauraft_primitives.{package}._blocking") for package in _PRIMITIVES),
 )
 _ASYNC_NAME: Final = re.compile(r"\bAsync(?=[A-Z])")
 _WORDS: Final = re.compile(r"\b(async|await) +(?=\S)")
@@ -103,7 +103,9 @@ def _edited(source: str, edits: Sequence[tuple[tuple[int, int], tuple[int, int],
 
 def exported() -> str:
     """The names that ``tauraft`` imports when they are first used, for type checkers."""
-    names = [f"from {room} import {name} as {name}\n" for room, names in tauraft._ROOMS.items() for name in names]
+    names = [
+        f"from {package} import {name} as {name}\n" for package, names in tauraft._EXPORTS.items() for name in names
+    ]
     return "".join(
         ["# Generated from tauraft/__init__.py by `python -m tauraft.twin`; change that file, not this one.\n", *names]
     )

@@ -7,7 +7,7 @@
 A pattern means a module with all that is under it; with a ``$`` at its end, that module alone.
 
 Import-linter's own ``forbidden`` contract wants every forbidden module named and existing; these take patterns
-(``tauraft_primitives.*.messages``; ``*`` is one name), and are content when nothing matches yet, so that a contract may be stated before the room it protects is built.
+(``tauraft_primitives.*.messages``; ``*`` is one name), and are content when nothing matches yet, so that a contract may be stated before the package it protects is built.
 """
 
 from __future__ import annotations

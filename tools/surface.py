@@ -117,7 +117,7 @@ def _tree() -> Path:
 def _public_names(module: ModuleType, is_brief: bool) -> set[str]:
     """What it lists or defines, and what it imports for others (``from x import y as y``). Not brief: all that can be had from it."""
     if module.__name__ == "tauraft":
-        return set(module._ROOM_OF)
+        return set(module._MODULE_OF)
     listed = set(getattr(module, "__all__", ()))
     if not is_brief:
         return listed | {name for name in dir(module) if not name.startswith("_")}

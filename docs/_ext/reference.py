@@ -1,6 +1,6 @@
 """Directives whose content is read off the code while the pages are built, so that it cannot fall behind.
 
-``api-reference MODULE...``: every public name of these modules with its signature and docstring. Of an async name and its blocking twin
+``api-reference MODULE...``: every public name of these modules with its signature and docstring. Of an async name and its sync version
 only the blocking one; ``tauraft`` itself goes first, and what stands there is not repeated.
 ``cli-reference``: every command of `tauraft` with its arguments and options, as ``--help`` has them.
 ``sql-views``: every view of the bundled plugins, with its columns and their types.
@@ -83,9 +83,9 @@ class ApiReference(Directive):
 
 
 def _public(module: Any) -> Iterator[tuple[str, Any]]:
-    rooms = vars(module).get("_ROOMS")
-    if rooms is not None:
-        names = [name for room in rooms.values() for name in room]
+    exports = vars(module).get("_EXPORTS")
+    if exports is not None:
+        names = [name for some in exports.values() for name in some]
     elif "__all__" in vars(module):
         names = list(module.__all__)
     else:

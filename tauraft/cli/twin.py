@@ -1,4 +1,4 @@
-"""`tauraft twin SOURCE [DESTINATION] [--check]`: the blocking twin of a handle, for whoever writes one."""
+"""`tauraft twin SOURCE [DESTINATION] [--check]`: the sync version of a handle, for whoever writes one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tauraft.cli.main import complain
     help="SOURCE imports MODULE, whose twin is TWIN; may be repeated. tauraft's own are known.",
 )
 def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str, ...]) -> int:
-    """Generate the blocking twin of the async module SOURCE; by default into _blocking.py beside it."""
+    """Generate the sync version of the async module SOURCE; by default into _blocking.py beside it."""
     from tauraft.twin import NoTwin, blocking
 
     destination = destination or source.with_name("_blocking.py")

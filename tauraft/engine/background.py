@@ -1,6 +1,6 @@
 """Background work of a facade, which goes on between calls: ``start`` begins it, ``stop`` ends it, ``wait`` waits until it has ended.
 
-``AsyncTasks`` runs coroutines as tasks of the loop in which it was first used, asyncio's or trio's; ``Tasks``, the blocking twin, runs
+``AsyncTasks`` runs coroutines as tasks of the loop in which it was first used, asyncio's or trio's; ``Tasks``, the sync version, runs
 functions on threads. After ``wait`` nothing of it runs any more, except for a thread whose function does not check whether it is to stop: a
 thread cannot be cancelled, so ``wait`` gives up after a time, and the thread ends with the process.
 
@@ -79,7 +79,7 @@ class AsyncTasks:
         trio.lowlevel.spawn_system_task(run)
 
     def soon(self, work: Work, *arguments: Any) -> None:
-        """As ``start``, and ``settled`` waits for it. The blocking twin runs it at once, and raises what it raises."""
+        """As ``start``, and ``settled`` waits for it. The sync version runs it at once, and raises what it raises."""
         import anyio
 
         ended = anyio.Event()
@@ -265,7 +265,7 @@ async def _result_of(returned: Any) -> Any:
 
 
 class Calls:
-    """The blocking twin: the function is called directly, and refused if it returns something to await."""
+    """The sync version: the function is called directly, and refused if it returns something to await."""
 
     @staticmethod
     def check(function: object, what: str = "the function", takes: Sequence[str] | None = None) -> None:

@@ -253,7 +253,7 @@ def mailbox_here() -> AsyncioMailbox | TrioMailbox:
             mailbox = _here.asyncio = AsyncioMailbox(loop)
         return mailbox
     if "trio" not in sys.modules:
-        raise RuntimeError("no asyncio or trio loop is running here; the blocking twin needs none")
+        raise RuntimeError("no asyncio or trio loop is running here; the sync version needs none")
     import trio
 
     token = trio.lowlevel.current_trio_token()
@@ -278,7 +278,7 @@ def task_number() -> int:
         if task is None:
             raise RuntimeError("the asyncio loop runs a callback here, not a task")
     elif "trio" not in sys.modules:
-        raise RuntimeError("no asyncio or trio loop is running here; the blocking twin needs none")
+        raise RuntimeError("no asyncio or trio loop is running here; the sync version needs none")
     else:
         import trio
 
@@ -452,7 +452,7 @@ class AsyncPending(Reply):
 
 
 class Pending(Reply):
-    """The blocking twin: a result for which a thread waits."""
+    """The sync version: a result for which a thread waits."""
 
     __slots__ = ()
 

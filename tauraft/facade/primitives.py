@@ -6,7 +6,7 @@ through the facade's ``AsyncCaller``.
 
 Handles are imported when the first one is made (``tauraft.__getattr__``): a program that uses one of them starts in two thirds of the time.
 
-The blocking twin, ``tauraft/facade/_blocking/primitives.py``, is generated from this file.
+The sync version, ``tauraft/facade/_blocking/primitives.py``, is generated from this file.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """How SIGTERM leaves a ``with`` block, for ``signals=True``.
 
 By itself Python ends at SIGTERM without leaving any block, and what the process held stays locked until its session's ttl is over. A guard has
-a handler while the block lasts. ``AsyncSigtermGuard`` cancels the block, as only its own loop may. ``SigtermGuard``, the blocking twin, raises
+a handler while the block lasts. ``AsyncSigtermGuard`` cancels the block, as only its own loop may. ``SigtermGuard``, the sync version, raises
 ``SystemExit`` in the main thread, wherever that is, as Ctrl-C raises ``KeyboardInterrupt``.
 
 A second SIGTERM does what it did before the block: as a rule it ends the process at once.
@@ -65,7 +65,7 @@ class AsyncSigtermGuard(_Handler):
 
 
 class SigtermGuard(_Handler):
-    """The blocking twin."""
+    """The sync version."""
 
     def _leave(self) -> None:
         raise SystemExit(0)

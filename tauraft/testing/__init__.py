@@ -1,7 +1,7 @@
 """For tests of applications and plugins: clusters whose time you move, checks of what you plug in.
 
 ``check_fsm``, ``check_log_store`` and ``check_transport`` hold a state machine, a log or a transport to what tauraft relies on.
-``MemoryCluster`` (the pytest fixture ``tauraft_cluster``), with its twin ``AsyncMemoryCluster``, is a cluster of one in memory,
+``MemoryCluster`` (the pytest fixture ``tauraft_cluster``), with its async version ``AsyncMemoryCluster``, is a cluster of one in memory,
 ``SimulatedCluster`` three replicas on a network and on disks that can be hurt; in both, time moves only when told.  Loaded when first used.
 """
 

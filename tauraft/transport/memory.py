@@ -1,4 +1,4 @@
-"""A network in memory whose links fail as told: the twin of the libp2p transport for tests and the simulator.
+"""A network in memory whose links fail as told: what stands in for the libp2p transport in tests and the simulator.
 
 ``MemoryNetwork`` holds who is up and the state of every directed link; ``network.transport(peer_id)`` is a node on
 it.  Time is trio's clock and chance is the given ``random``, so under trio's ``MockClock`` and deterministic

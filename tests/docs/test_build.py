@@ -32,7 +32,7 @@ def test_the_pages_build_without_a_warning(tmp_path: Path) -> None:
         if page.name not in ("genindex.html", "search.html")
     }
     api = text_of(built / "api.html")
-    exported = [name for room in tauraft._ROOMS.values() for name in room]
+    exported = [name for room in tauraft._EXPORTS.values() for name in room]
     missing = [name for name in exported if not name.startswith("Async") and name not in api]
     assert not missing and "acquire(timeout: float | None = None" in api and "check_fsm" in api
     assert "tauraft lock break" in text_of(built / "cli.html")

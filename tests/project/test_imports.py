@@ -107,9 +107,9 @@ def test_every_module_can_be_imported_first() -> None:
 
 
 def test_every_exported_name_is_there_and_in_dir() -> None:
-    for room, names in tauraft._ROOMS.items():
+    for module, names in tauraft._EXPORTS.items():
         for name in names:
-            assert getattr(tauraft, name) is getattr(sys.modules[room], name)
+            assert getattr(tauraft, name) is getattr(sys.modules[module], name)
             assert name in dir(tauraft)
 
 
@@ -119,8 +119,8 @@ def test_public_modules_are_there_without_an_import_of_their_own() -> None:
     assert in_fresh_process(code) == f"{[f'tauraft.{name}' for name in tauraft._MODULES]} True\n"
 
 
-def test_no_name_is_exported_by_two_rooms() -> None:
-    names = [name for names in tauraft._ROOMS.values() for name in names]
+def test_no_name_is_exported_by_two_modules() -> None:
+    names = [name for names in tauraft._EXPORTS.values() for name in names]
     assert len(names) == len(set(names))
 
 
@@ -133,7 +133,7 @@ def test_type_checkers_are_told_the_same_names() -> None:
         for alias in statement.names
         if alias.asname == alias.name
     }
-    assert imported == {(room, name) for room, names in tauraft._ROOMS.items() for name in names}
+    assert imported == {(module, name) for module, names in tauraft._EXPORTS.items() for name in names}
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:

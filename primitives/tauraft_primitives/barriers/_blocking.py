@@ -4,7 +4,7 @@
 Each wait is one command, which waits in the cluster; one commit wakes all who wait. If a wait ends early (by a timeout, a cancellation,
 Ctrl-C), it is withdrawn. Each class says what that means for the others.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

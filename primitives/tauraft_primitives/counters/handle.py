@@ -3,7 +3,7 @@
 An id is given out only once, ever. ``next`` takes it from a block that this handle has reserved, so most ids need no commit. The rest of a
 block is lost when the process ends, so there may be gaps.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

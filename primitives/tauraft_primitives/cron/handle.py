@@ -11,7 +11,7 @@ was told so cannot be known, so a run that ends after its loss is never reported
 
 When the facade closes, it takes no more ticks (``take_no_more``), and lets what runs end and be reported while its session still lasts.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ first, and the cluster is told when it has ended.
 
 ``AsyncRaftLeadership`` is an election in which only processes stand that use the replica of the Raft leader (docs/internals/commands.md).
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

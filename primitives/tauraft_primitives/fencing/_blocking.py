@@ -3,7 +3,7 @@
 
 ``Fenced`` is a submitter, so any handle can use it: ``KV(Fenced(cluster, hold.token))``.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 ``AsyncFenced`` is a submitter, so any handle can use it: ``AsyncKV(AsyncFenced(cluster, hold.token))``.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A membership is a hold (``tauraft_primitives.holds``) and lasts as long as the session. If that is lost, the member joins again in the next one.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

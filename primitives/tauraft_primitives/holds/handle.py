@@ -11,7 +11,7 @@ hold is not released, since ``lock_delay`` begins when a hold is lost.
 Leaving the block does not wait for the cluster: the engine sends the release until it is accepted, before anything else that this process
 does (docs/internals/commands.md). ``release()`` waits.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Keys are text, values bytes; text given as a value is stored as UTF-8. Arguments
 ``keys`` and ``items`` that belong together have the state of one revision; without ``limit`` all of them are fetched. ``watch`` turns
 changed rows into events (``tauraft.events``).
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

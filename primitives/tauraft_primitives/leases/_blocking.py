@@ -7,7 +7,7 @@ when the lease is transferred to another session, which takes it with ``adopt``.
 
 If a caller is cancelled or interrupted before it has its lease, the engine gives the lease back.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ all holds share.
 With ``reentrant``, a task, thread or session that holds the lock gets the same hold again, without a round trip. Each ``with`` must be
 left.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

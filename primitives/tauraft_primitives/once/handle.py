@@ -3,7 +3,7 @@
 ``run`` either runs the work, under a turn, which is a hold (``tauraft_primitives.holds``), or waits for the result of the process that runs
 it. The engine repeats the result until the cluster has accepted it, whatever happens to the caller meanwhile.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@
 A partition is a hold. Beside it a command waits that is answered when another worker is to have the partition (``Tenure.lose_when``). That
 worker gets it only after it was released here, so two workers never have the same one.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ claim that was granted after a wait is extended before the caller gets it.
 Whether a claim is still in force is decided by the cluster, by its token. A late acknowledgement counts as long as nobody else has the
 item; after that it raises ``StaleClaim``.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations
@@ -188,7 +188,7 @@ class AsyncClaim:
         )
 
 
-# ``queue.claim()`` can be awaited or entered. The blocking twin returns the claim itself.
+# ``queue.claim()`` can be awaited or entered. The sync version returns the claim itself.
 AsyncClaiming: TypeAlias = AsyncOpening[AsyncClaim]
 
 

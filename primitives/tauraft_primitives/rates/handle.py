@@ -2,7 +2,7 @@
 
 It uses cluster time, which does not jump, and stands still while there is no majority. A wait that ends early takes nothing.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 
 Permits last as long as the session. ``tauraft_primitives.holds`` has what all holds share.
 
-The blocking twin, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from this file.
 """
 
 from __future__ import annotations

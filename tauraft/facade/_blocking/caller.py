@@ -1,9 +1,9 @@
 # Generated from tauraft.facade.caller by `python -m tauraft.twin`; change that file, not this one.
-"""How callers wait for the engine: ``Caller`` in tasks, and its blocking twin ``Caller`` in threads.
+"""How callers wait for the engine: ``Caller`` in tasks, and its sync version ``Caller`` in threads.
 
 ``CallerCore`` has what is the same for both: what is sent, when, and what is undone.
 
-The blocking twin, ``tauraft/facade/_blocking/caller.py``, is generated from this file.
+The sync version, ``tauraft/facade/_blocking/caller.py``, is generated from this file.
 """
 
 from __future__ import annotations

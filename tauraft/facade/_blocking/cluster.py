@@ -6,7 +6,7 @@ The constructors check every option (``tauraft.config``: argument, then environm
 engine enter a *host*: for a cluster ``tauraft.node.host.open_host``, for a client ``tauraft.facade.client_host.open_host``. These are
 imported only then, so that a client never loads the code of a member.
 
-The blocking twin, ``tauraft/facade/_blocking/cluster.py``, is generated from this file.
+The sync version, ``tauraft/facade/_blocking/cluster.py``, is generated from this file.
 """
 
 from __future__ import annotations

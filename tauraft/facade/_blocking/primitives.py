@@ -7,7 +7,7 @@ through the facade's ``Caller``.
 
 Handles are imported when the first one is made (``tauraft.__getattr__``): a program that uses one of them starts in two thirds of the time.
 
-The blocking twin, ``tauraft/facade/_blocking/primitives.py``, is generated from this file.
+The sync version, ``tauraft/facade/_blocking/primitives.py``, is generated from this file.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from tauraft.engine.bridge import Work, run_apart
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller_core import check_consistency
 from tauraft.facade.sigterm import SigtermGuard
-from tauraft.facade.tenure import EngineTenure
 from tauraft.facade.status import member_of, status_of
+from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
 from tauraft.handle import (
