@@ -1,6 +1,6 @@
 """What several may hold at once, and get in turn: first come, first served. Semaphores and read-write locks are made of it.
 
-Whoever asks gets it if there is room and nobody waits; else it waits behind the others. Room comes back by release, with its holder's
+A caller gets it if there is room and nobody waits; else it waits behind the others. Room comes back by release, with its holder's
 session, or when a caller gave up before it learned of its grant; then those who are first get theirs in the same command.
 """
 
@@ -71,7 +71,7 @@ class GivenInTurn(Generic[A, H]):
         """The rows of ``_keep`` are gone; nobody has it in its place yet."""
 
     def _has_advanced(self, name: str, context: Context) -> None:
-        """Whoever could get it has it."""
+        """Each waiter that could get it has it."""
 
     # ---- what is the same for all ----
 

@@ -336,7 +336,7 @@ class Connector:
             is_waited_for = self._waits_for_plugins and isinstance(fatal_error, PluginMissing)
             is_new = self.session.state is State.OPENING and not self._has_lost_one
             if fatal_error is not None and not is_waited_for and is_new:
-                # Who starts gets the error at once. Who was served before may be served again, for example by another process.
+                # A client that starts gets the error at once. One that was served before may be served again, for example by another process.
                 raise fatal_error from None
             return None
         return None if attempt.is_closed else attempt

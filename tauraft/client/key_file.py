@@ -1,6 +1,6 @@
 """Follows the file of ``key_file=``, so that keys are changed while nodes and clients run (docs/internals/connections.md).
 
-Whoever replaces the file need not do so in one step: its keys are taken once two looks in a row have found the same. What cannot be read is
+The file need not be replaced in one step: its keys are taken once two looks in a row have found the same. What cannot be read is
 reported, and the present keys stay in use. The file is read in a thread, since it may be on a network's disk.
 """
 

@@ -323,7 +323,7 @@ class Session:
             self._link.send(Close(self.id))
 
     def stop(self, kind: type[errors.TauraftError] = errors.AlreadyClosed, why: str = "the cluster was closed") -> None:
-        """Send nothing more, whether the end is confirmed or not; the cluster's session expires. Whoever still waits
+        """Send nothing more, whether the end is confirmed or not; the cluster's session expires. A caller that still waits
         gets an error that says ``why``.
         """
         if self.state not in (State.CLOSED, State.LOST):

@@ -1,7 +1,7 @@
 """Finds nodes by any node that is known: it remembers who asked it for which namespace, and tells them of each other.
 
 ``Rendezvous`` is the side of the node that is asked. Every node has one, for all namespaces, also those that it does not run itself. It
-remembers a peer for ``LIFE_S`` after that one asked last. Who asks has a proven peer id and, if there is a shared key, has proven that too:
+remembers a peer for ``LIFE_S`` after that one asked last. A node that asks has a proven peer id and, if there is a shared key, has proven that too:
 the transport lets nobody else in. The addresses are those that the transport knows of it. ``RendezvousDiscoverer`` is the side that asks,
 again and again; if there are several nodes behind a name, it asks all of them, since others may ask any.
 

@@ -264,7 +264,7 @@ def mailbox_here() -> AsyncioMailbox | TrioMailbox:
 
 
 def begin_engine() -> None:
-    """Called by the engine in its thread: who waits there for the cluster would wait for himself, and for ever."""
+    """Called by the engine in its thread: to wait there for the cluster would take for ever."""
     _here.is_engine = True
 
 
@@ -556,7 +556,7 @@ class SignalState(OfThisProcess, Awaited):
         if self.is_set:
             return
         self.is_set = True
-        # Whoever adds one of these now sees that it is set.
+        # A thread that adds one of these now sees that it is set.
         for hook in _taken_from(self._hooks):
             hook()
         for waiter in _taken_from(self._waiters):

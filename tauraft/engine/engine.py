@@ -313,7 +313,7 @@ class Engine:
 
     def expect_successor(self) -> None:
         """Call it for a post whose caller goes on without an answer, and may post again at once, as in a loop of short ``with`` blocks.
-        If he did so the last time, the turn waits for that post, at most ``FOLLOWS_S``: both then reach the cluster together.
+        If it did so the last time, the turn waits for that post, at most ``FOLLOWS_S``: both then reach the cluster together.
         """
         self._may_be_followed = True
 
@@ -412,7 +412,7 @@ class Engine:
             self._failure = error
             logger.exception("the engine stopped")
         finally:
-            self._is_over = True  # first: whoever posts from here on sees to it himself
+            self._is_over = True  # first: a thread that posts from here on sees to it itself
             self._refuse_all()
             self._ready.set()
             sys.setswitchinterval(before)

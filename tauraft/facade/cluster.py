@@ -95,7 +95,7 @@ class AsyncAdministration(AsyncPrimitives):
         return tuple(MemberKeys(one["peer_id"], one["host"], tuple(one["keys"]), one["problem"]) for one in told)
 
     async def revoke_token(self, token: str) -> None:
-        """Let nobody join with this join token any more. Who has joined with it remains a member. Idempotent."""
+        """Let nobody join with this join token any more. A node that has joined with it remains a member. Idempotent."""
         invitation = config.check_token("token", token)
         await self._caller.call("revoke_token", {"number": invitation.number, "expires_s": invitation.expires_s}, None)
 

@@ -23,7 +23,7 @@ SLOWEST_LOOK_UP_S: Final = 10.0
 
 @dataclass(slots=True)
 class Place:
-    """Whoever answers here names its own peer id."""
+    """A node that answers here names its own peer id."""
 
     addresses: tuple[str]
     found_at_s: float

@@ -20,7 +20,7 @@ __all__ = ["serve"]
 def serve(cluster: Source, address: str = "127.0.0.1:8080") -> Server:
     """Serve ``cluster`` at ``address`` (HOST:PORT; port 0: any that is free) until the result is closed, in a thread of its own.
 
-    It may be called before the cluster is started: `/readyz` then tells when it is ready. Whoever reaches the address may read all: names of
+    It may be called before the cluster is started: `/readyz` then tells when it is ready. Anyone who reaches the address may read all: names of
     hosts, queues and jobs, and no values. Raises ``InvalidOption`` for an address that cannot be used, and ``ModuleNotFoundError`` without
     the extra.
     """

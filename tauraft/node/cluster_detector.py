@@ -1,7 +1,7 @@
 """Looks out for members of other clusters of this namespace, and has this cluster dissolve if it is its turn (docs/internals/forming.md).
 
-Every member does this, in every way in which it finds nodes. It greets whoever is found and is no member of its own cluster; who is greeted
-by another cluster's greets back. Everything is repeated, so a lost message only delays.
+Every member does this, in every way in which it finds nodes. It greets each node that is found and is no member of its own cluster, and
+greets back when such a node greets it. Everything is repeated, so a lost message only delays.
 
 A member that was cut off while all others were replaced knows nobody of its own cluster any more, and hears only members whom it knows. So
 while it has no leader it also greets whoever speaks to it as a member.
@@ -49,7 +49,7 @@ class ClusterDetector:
         random: Random,
         before: Sequence[Dissolved],
     ) -> None:
-        """``before``: the clusters that this node was in before. Whoever is still in one of them will follow."""
+        """``before``: the clusters that this node was in before. A node that is still in one of them will follow."""
         self.told: Dissolved | None = None
         self.was_told = trio.Event()
         self._replica, self._formation, self._discoverers = replica, formation, discoverers

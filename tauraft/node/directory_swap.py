@@ -4,7 +4,7 @@
     <path>.ready    complete and durable: it takes the place of <path>, and if a crash interrupts that, ``finish`` goes on
     <path>.old-N    what was there before. Nothing reads it, and nothing removes it
 
-Whoever uses <path> calls ``finish`` first.
+Call ``finish`` before each use of <path>.
 """
 
 from __future__ import annotations

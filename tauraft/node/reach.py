@@ -2,7 +2,7 @@
 
 A program with ``tauraft.Cluster`` runs the node as soon as ``tauraft up`` on the same directory ends. If it were given neither ``listen`` nor
 the key, the node would go on on loopback alone, and members on other hosts would lose it. ``refuse_to_hide`` refuses such a program when it
-starts. Whoever gives ``listen`` has said where the node is to be reached, so that is never refused: ``127.0.0.1:0`` is how an operator takes a
+starts. A program that gives ``listen`` has said where the node is to be reached, so that is never refused: ``127.0.0.1:0`` is how an operator takes a
 node off the network on purpose.
 
 The file has an address in each line, and ``with a key`` if there was one. There is none as long as a node was only given defaults.

@@ -122,7 +122,7 @@ async def _story(world: World, rounds: int, only: Sequence[str], hazards: Sequen
 
 
 async def _all_catch_up(world: World) -> None:
-    """While the others write on. Whoever gets one snapshot after the other, each too old when it arrives, never does."""
+    """While the others write on. A member that gets one snapshot after the other, each too old when it arrives, never does."""
 
     def behind() -> dict[str, int]:
         applied = {node.peer_id: node.replica.machine.applied_index if node.replica else 0 for node in world.nodes}
@@ -155,7 +155,7 @@ async def _judge(world: World, workload: Workload) -> None:
                     f"the count is {count}, with {workload.counted} increments acknowledged and "
                     f"{workload.maybe_counted} of unknown outcome"
                 )
-            # Whoever left without releasing is out once its session has ended.
+            # A holder that left without releasing is out once its session has ended.
             while True:
                 info = await client.query(Info("lock"))
                 if info.holder is None and not info.waiters:

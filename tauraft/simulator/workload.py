@@ -109,7 +109,7 @@ class Workload:
             self.history.add(Operation(client.name, kind, key, argument, result, called, trio.current_time(), known))
 
     def write_large(self) -> None:
-        """Whoever grows the state writes some twenty sectors now."""
+        """A client that grows the state writes some twenty sectors now."""
         self._is_large_due.set()
 
     async def grow(self, client: SimulatedClient, random: Random) -> None:

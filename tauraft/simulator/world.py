@@ -407,7 +407,7 @@ class SimulatedClient:
 
     @property
     def is_past_deadline(self) -> bool:
-        """It must count itself out of whatever it holds."""
+        """It must treat all that it holds as expired."""
         return self.is_lost or self.clock.boottime_ns() >= self.connector.session.deadline_ns
 
     async def opened(self) -> None:

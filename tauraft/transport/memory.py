@@ -56,7 +56,7 @@ _PREFIX: Final = "/memory/"
 class FrameInbox:
     """The frames that have arrived on a stream and wait to be taken, in order; ``size_bytes`` is what waits.
 
-    Whoever reads the network puts frames here and is never cancelled, so a ``receive`` that is cancelled leaves everything where it was.
+    The task that reads the network puts frames here and is never cancelled, so a ``receive`` that is cancelled leaves everything where it was.
     """
 
     def __init__(self) -> None:

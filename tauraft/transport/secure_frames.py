@@ -7,7 +7,7 @@ Before anything else travels on a stream its ends agree on keys.  The opener is 
     initiator -> responder   which of these it holds too, and its own tag       (only when a key is in use)
 
 The responder has members' keys, and makes from them those of the initiator's rank (``keys.py``).  A proof is a tag: an HMAC
-under that key, over everything said so far, both peer ids, protocol and namespace.  Whoever makes a right tag holds the key, so
+under that key, over everything said so far, both peer ids, protocol and namespace.  A peer that makes a right tag holds the key, so
 a wrong key is found, and named on both sides, before any data; and no peer gets a rank whose key it lacks.  All clients have the
 same key, so to them, and to operators, the proof has a signature too, which only members can make.
 Of several common keys the initiator's first is taken, so that a keyring can be walked through a cluster.  A side with
@@ -73,7 +73,7 @@ class KeyRing:
         return self._made.get(rank, ())
 
     def proofs(self, keys: Sequence[Key], transcript: bytes) -> list[bytes]:
-        """One for each of ``keys``, which are ``of_rank``. Whoever is no member has none for lower ranks."""
+        """One for each of ``keys``, which are ``of_rank``. A node that is no member has none for lower ranks."""
         tags = [_tag(key.secret, b"responder", transcript) for key in keys]
         if not keys or keys[0].rank is Rank.MEMBER:
             return tags

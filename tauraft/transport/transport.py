@@ -199,7 +199,7 @@ class Transport(Protocol):
         """In the order of their peer ids."""
 
     def use_keys(self, keys: Sequence[bytes]) -> None:
-        """The shared keys from now on; until then, those it was made with. Who has none of them is cut off."""
+        """The shared keys from now on; until then, those it was made with. A peer that has none of them is cut off."""
 
     def on_problem(self, listener: ProblemListener) -> None:
         """Call ``listener`` at every problem from now on. It must neither block nor raise."""

@@ -1,7 +1,7 @@
 """The state machine of cyclic barriers: ``parties`` tasks or threads wait for each other, round after round.
 
 When all have arrived, the last one that has an action runs it while the others wait on. Then all continue, by one commit, and each gets its
-order of arrival. Whoever arrives meanwhile waits for the next round.
+order of arrival. A party that arrives meanwhile waits for the next round.
 
 As with ``threading.Barrier``, a broken barrier refuses all who wait or come, until it is reset. It breaks when a wait is given up, when the
 action fails, by ``Abort``, and with ``on_loss="break"`` when a party's session is lost.

@@ -1,6 +1,6 @@
 """The state machine of double barriers: ``parties`` tasks or threads enter together and leave together.
 
-When all have arrived, one commit lets them in; when the last one of them leaves, one commit lets all out. Whoever arrives meanwhile waits
+When all have arrived, one commit lets them in; when the last one of them leaves, one commit lets all out. A party that arrives meanwhile waits
 for the next round. A party's *place* is the revision of the command that asked for it.
 
 A party that gave up counts as having left. What happens to the places of a lost session is ``on_loss``: with *break* all who wait on the

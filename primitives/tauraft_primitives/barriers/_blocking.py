@@ -61,7 +61,7 @@ class Gate:
         self._holder.submit(OpenGate(self.name))
 
     def close(self) -> None:
-        """Whoever calls ``wait`` from now on has to wait."""
+        """From now on ``wait`` waits."""
         self._holder.submit(CloseGate(self.name))
 
     def is_open(self) -> bool:

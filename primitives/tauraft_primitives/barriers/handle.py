@@ -60,7 +60,7 @@ class AsyncGate:
         await self._holder.submit(OpenGate(self.name))
 
     async def close(self) -> None:
-        """Whoever calls ``wait`` from now on has to wait."""
+        """From now on ``wait`` waits."""
         await self._holder.submit(CloseGate(self.name))
 
     async def is_open(self) -> bool:

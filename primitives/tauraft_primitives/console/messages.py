@@ -62,7 +62,7 @@ class Serve(Checked, Command[None], fsm=CONSOLE, by_operator=True):
 
 @dataclass(frozen=True, slots=True)
 class Admit(Checked, Command[None], fsm=CONSOLE):
-    """Whoever has the code may look at everything."""
+    """A visitor with the code may look at everything."""
 
     code: Hash
     who: Owner = NOBODY
@@ -70,7 +70,7 @@ class Admit(Checked, Command[None], fsm=CONSOLE):
 
 @dataclass(frozen=True, slots=True)
 class AdmitOperator(Checked, Command[None], fsm=CONSOLE, by_operator=True):
-    """Whoever has the code may change things, too."""
+    """A visitor with the code may change things, too."""
 
     code: Hash
     who: Owner = NOBODY

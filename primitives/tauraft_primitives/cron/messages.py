@@ -35,7 +35,7 @@ MIN_EVERY_US: Final = SECOND_US
 LAST_MOMENT_US: Final = 253_370_764_800 * SECOND_US  # the year 9999
 FIRST_MOMENT: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LAST_MOMENT: Final = FIRST_MOMENT + timedelta(microseconds=LAST_MOMENT_US + SECOND_US)
-# A runner counts itself out 0.1 s before the cluster does, or 3 % of a long time-out.
+# A runner treats its run as expired 0.1 s before the cluster does, or 3 % of a long time-out.
 MIN_TIMEOUT_S: Final = 0.2
 LAST: Final = -1  # day of the month: the last; weekday: the last of the month
 LAST_WEEKDAY: Final = -2
@@ -230,7 +230,7 @@ class Serve(Command[Assigned], fsm=CRON, declares=True, takes_work=True):
 
 @dataclass(frozen=True, slots=True)
 class Start(Command[None], fsm=CRON):
-    """The run begins. Whoever is not sure that this was done must not run (``NotHolder``: it is another's, or over)."""
+    """The run begins. A runner that is not sure that this was done must not run (``NotHolder``: it is another's, or over)."""
 
     token: int
 

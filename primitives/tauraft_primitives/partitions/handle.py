@@ -126,7 +126,7 @@ class AsyncPartitioner:
         self._holder = holder
         self._worker = 0
         self._tenure: Tenure | None = None  # as a worker
-        # The worker whose place the next one takes. Whoever takes it out of the list has joined; several threads may try at the same time.
+        # The worker whose place the next one takes. The thread that takes it out of the list has joined; several threads may try at the same time.
         self._place: list[int] = []
         self._held: list[AsyncPartition] = []
         self._work: Work | None = None

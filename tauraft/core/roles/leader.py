@@ -428,7 +428,7 @@ class Leader:
     # Sending.
 
     def _send_heartbeats(self, payload: bytes = b"") -> None:
-        """``payload``: of a tick's. One that only confirms reads has none: who answers it need not say more than that he follows."""
+        """``payload``: of a tick's. One that only confirms reads has none: a member that answers it only says that it follows."""
         raft = self._raft
         commit = raft.log.commit
         self._is_round_withheld = False

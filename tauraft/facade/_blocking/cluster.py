@@ -96,7 +96,7 @@ class Administration(Primitives):
         return tuple(MemberKeys(one["peer_id"], one["host"], tuple(one["keys"]), one["problem"]) for one in told)
 
     def revoke_token(self, token: str) -> None:
-        """Let nobody join with this join token any more. Who has joined with it remains a member. Idempotent."""
+        """Let nobody join with this join token any more. A node that has joined with it remains a member. Idempotent."""
         invitation = config.check_token("token", token)
         self._caller.call("revoke_token", {"number": invitation.number, "expires_s": invitation.expires_s}, None)
 

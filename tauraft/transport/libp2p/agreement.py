@@ -5,7 +5,7 @@
     dialler  -> listener   confirmation; empty where no shared key is in use
 
 From then on each direction has a key of its own, mixed from what its sender gave and, where there is one, the shared key
-(``encryption_key``).  Whoever lacks that learns nothing and is told so, as is the other end.  Nothing of this is reused: each
+(``encryption_key``).  A peer that lacks it learns nothing and is told so, as is the other end.  Nothing of this is reused: each
 connection has new keys, so what was recorded on one opens on no other.
 
 Not here: what the records carry (``carrier.py``).

@@ -1,6 +1,6 @@
 """``manage.py tauraft_worker``: runs the tasks that ``TauraftBackend`` has enqueued.
 
-Each queue has a thread, which runs one task at a time. Whoever wants to run a task must hold the lock ``turn`` of its thread. To stop, the main
+Each queue has a thread, which runs one task at a time. To run a task, one must hold the lock ``turn`` of its thread. To stop, the main
 thread takes all of them: so it waits for the tasks that run, and no other begins.
 """
 
