@@ -49,10 +49,10 @@ def test_the_folders_are_those_of_the_import_contract_in_its_order() -> None:
     (layers,) = [contract["layers"] for contract in contracts if contract["type"] == "layers"]
     place = {name: number for number, layer in enumerate(layers) for name in layer.split(" | ")}
     _, folders, files, _ = section(ARCHITECTURE, "Folders").split("\n|---", 3)
-    rooms = re.findall(r"^\| `(\w+)/` \|", folders, flags=re.MULTILINE)
+    packages = re.findall(r"^\| `(\w+)/` \|", folders, flags=re.MULTILINE)
     modules = re.findall(r"^\| `(\w+)\.py` \|", files, flags=re.MULTILINE)
-    assert {*rooms, *modules} == set(place)
-    for names in (rooms, modules):
+    assert {*packages, *modules} == set(place)
+    for names in (packages, modules):
         assert names == sorted(names, key=place.__getitem__)
 
 

@@ -1,4 +1,4 @@
-"""What a caller holds. ``_blocking.py`` is its twin for threads: ``tauraft twin src/acme_counter/handle.py`` writes it."""
+"""What a caller holds. ``_blocking.py`` is its sync version: ``tauraft twin src/acme_counter/handle.py`` writes it."""
 
 from __future__ import annotations
 
