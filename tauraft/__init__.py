@@ -180,9 +180,12 @@ def _is_partial(module: str) -> bool:
 
 def __getattr__(name: str) -> Any:
     if name == "__version__":
-        from importlib.metadata import version
+        from importlib.metadata import PackageNotFoundError, version
 
-        return version("tauraft")
+        try:
+            return version("tauraft")
+        except PackageNotFoundError:  # in a frozen program
+            return "unknown"
     if name in _MODULES:
         return _whole(f"tauraft.{name}")
     module = _MODULE_OF.get(name)

@@ -178,7 +178,7 @@ MAX_PEER_STREAMS: Final = 8_192
 MAX_STREAMS: Final = 4_000
 # Connections of one node; each takes some 50 KB. Where there are more, one of the peer that has most is evicted.
 MAX_CONNECTIONS: Final = 4_000
-# Commands that wait to become an entry, at the leader.
+# Commands that wait to become an entry, at the leader: four of the largest. Their number is bounded by ``MAX_PENDING``.
 MAX_PROPOSED_BYTES: Final = 32 * MIB
 
 # ---- memory ----

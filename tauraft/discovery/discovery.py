@@ -1,8 +1,8 @@
 """The contract of a discoverer (``Discoverer``): it finds addresses of other nodes, and makes this node known to them.
 
-What it finds may be outdated or wrong: formation asks whoever it names, over a transport that proves identities. ``find`` never ends, and
-yields a peer again when its addresses change. ``minimum_s`` is how long formation must wait for it, from the start of the process (SAFETY
-11): the time that it needs to find the nodes that are there. Called in the engine's loop.
+What it finds may be outdated or wrong: formation asks whoever it names, over a transport that proves identities. ``find`` yields a peer
+again when its addresses change, and ends only if nothing more can be found. ``minimum_s`` is how long formation must wait for it, from the
+start of the process (SAFETY 11): the time that it needs to find the nodes that are there. Called in the engine's loop.
 """
 
 from __future__ import annotations

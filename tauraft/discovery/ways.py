@@ -43,7 +43,7 @@ def check_way(way: str) -> str:
 
 
 def leads_elsewhere(way: str) -> bool:
-    """Does it find nodes on other hosts, which have to reach this one?"""
+    """Does it find nodes on other hosts, which have to reach this one? Then a node that listens on loopback alone is refused."""
     kind, _, place = way.partition(":")
     match kind:
         case "dns":

@@ -8,11 +8,11 @@ import resource
 import shutil
 import tempfile
 from collections.abc import Sequence
-from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+import tauraft
 from tauraft.addresses import end_point, is_loopback
 from tauraft.replica.clock import Clock
 
@@ -28,7 +28,7 @@ async def facts_of(node: NodeHost, others: Sequence[str]) -> dict[str, Any]:
     node has a disk.
     """
     facts: dict[str, Any] = {
-        "release": _release(),
+        "release": tauraft.__version__,
         "python": platform.python_version(),
         "wall_ns": node.clock.wall_ns(),
         "descriptors": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
@@ -42,13 +42,6 @@ async def facts_of(node: NodeHost, others: Sequence[str]) -> dict[str, Any]:
         for address in others:
             nursery.start_soon(_try_out, address, out_of_reach)
     return {**facts, "out_of_reach": out_of_reach}
-
-
-def _release() -> str:
-    try:
-        return version("tauraft")
-    except PackageNotFoundError:  # in a frozen program
-        return "unknown"
 
 
 async def _try_out(address: str, out_of_reach: list[str]) -> None:

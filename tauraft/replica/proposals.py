@@ -2,7 +2,8 @@
 
 The queue is bounded by count and by bytes. If it is full, commands are refused with ``Overloaded`` before any of them is taken, so nothing
 accepted is ever dropped. One session may have as much here as it leaves free, so that there is room for others beside those that send all
-they can. The leader has checked before that each command can be decoded (SAFETY 29).
+they can. The leader has checked before that each command can be decoded (SAFETY 29). Clients do not see that error, since ``CommandService``
+proposes their commands again.
 
 **An entry is small enough for heartbeats.** While a replica applies an entry it does nothing else, and hears no heartbeat. So a batch has
 only as many commands as can be applied in ``BATCH_NS``, by how long each kind of command took lately, and by its bytes; an unknown kind is
@@ -103,7 +104,8 @@ class ProposalQueue:
         )
         if free < 0 or free_bytes < 0 or has_too_much:
             error = Overloaded(
-                "the replica's queue of commands is full; nothing was taken: try again shortly, or send less at once"
+                f"the replica's queue has {self.count:,} of {MAX_QUEUED_ITEMS:,} commands and {self._bytes >> 20} of {MAX_PROPOSED_BYTES >> 20} "
+                "MiB, and one session may have as much as it leaves free; nothing was taken: try again shortly"
             )
             error.retry_after = 0.1
             self.lost += len(items)

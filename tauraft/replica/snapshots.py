@@ -314,7 +314,7 @@ class SnapshotMover:
         wanted.arrived(message)
 
     def tick(self) -> None:
-        """Ask again for missing pieces; give up fetches and offers without progress."""
+        """Ask again for missing pieces; give up fetches and offers that were silent for ``STALLED_NS``."""
         now_ns = self._clock.monotonic_ns()
         if self._ready is not None and now_ns - self._ready_ns > STALLED_NS:
             self._ready = None  # the core did not need it: the entries came first

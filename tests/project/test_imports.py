@@ -6,6 +6,7 @@ import ast
 import json
 import subprocess
 import sys
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -134,6 +135,12 @@ def test_type_checkers_are_told_the_same_names() -> None:
         if alias.asname == alias.name
     }
     assert imported == {(module, name) for module, names in tauraft._EXPORTS.items() for name in names}
+
+
+def test_a_frozen_program_has_a_version_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert tauraft.__version__ == metadata.version("tauraft")
+    monkeypatch.setattr(sys, "path", [])  # where metadata is looked for
+    assert tauraft.__version__ == "unknown"
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:
