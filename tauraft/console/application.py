@@ -76,11 +76,12 @@ class Console:
         self._door = Reach(cluster, MOST_AT_THE_DOOR)
         self._namespace: str = cluster.namespace
         self._cookie = f"tauraft-{sha256(self._namespace.encode()).hexdigest()[:8]}"  # browsers do not tell ports apart
-        self._pages: dict[str, ConsolePage] = {}
-        self._readers = {
-            False: 0,
-            True: 0,
-        }  # by whether they have signed in: those that have not leave room for the others
+        try:  # now, as the node does: later, other packages may be installed than those that this process runs
+            self._pages = pages_of(getattr(getattr(cluster, "options", None), "plugins", ()))
+        except Exception:  # of whoever wrote the plugin; `/livez` is served all the same
+            _log.exception("%s: the console has no pages of plugins", self._namespace)
+            self._pages = {page.name: page for page in (OVERVIEW, TABLES, SQL)}
+        self._readers = {False: 0, True: 0}  # by whether they have signed in: the others leave room for them
         self.has_ended = False  # readers are told nothing any more
         self.application = Starlette(
             routes=[
@@ -96,17 +97,11 @@ class Console:
             exception_handlers={HTTPException: self._refused},
         )
 
-    def _known(self) -> dict[str, ConsolePage]:
-        if not self._pages:
-            options = getattr(self._reach.cluster, "options", None)
-            self._pages = pages_of(getattr(options, "plugins", ()))
-        return self._pages
-
     # ---- pages ----
 
     async def _page(self, request: Request) -> Response:
         name = request.path_params.get("page", OVERVIEW.name)
-        page = self._known().get(name)
+        page = self._pages.get(name)
         if page is None:
             raise HTTPException(404, "There is no such page.")
         return await self._answer(request, page, dict(request.query_params), [], 200)
@@ -155,7 +150,7 @@ class Console:
                 oldest = found or oldest
             except TauraftError as error:
                 _log.info("%s: how far history goes back is not known: %s", self._namespace, error)
-        return framed(self._namespace, tuple(self._known().values()), page, place, visitor, status, oldest, body, told)
+        return framed(self._namespace, tuple(self._pages.values()), page, place, visitor, status, oldest, body, told)
 
     async def _file(self, request: Request) -> Response:
         name = request.path_params["name"]
@@ -222,7 +217,7 @@ class Console:
 
     async def _act(self, request: Request) -> Response:
         _must_be_ours(request)
-        page = self._known().get(request.path_params["page"])
+        page = self._pages.get(request.path_params["page"])
         action = None if page is None else page.actions.get(request.path_params["action"])
         if page is None or action is None:
             raise HTTPException(404, "There is no such action.")

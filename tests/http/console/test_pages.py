@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from importlib import metadata
 
 import pytest
 
@@ -338,3 +339,25 @@ def test_two_pages_of_one_name_are_refused() -> None:
 
     with pytest.raises(tauraft.InvalidOption, match=r"two pages.*acme\.counter"):
         pages_of([WithPage(), WithPage()])
+
+
+def install_what_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+    points = [*metadata.entry_points(group="tauraft"), metadata.EntryPoint("acme", "acme_not_on_the_path", "tauraft")]
+    monkeypatch.setattr(metadata, "entry_points", lambda group: points)
+
+
+def test_what_is_installed_beside_a_running_console_does_not_concern_it(
+    cluster: tauraft.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
+        install_what_cannot_be_imported(monkeypatch)
+        assert "Counters" in Visitor(server.address).see("locks")
+
+
+def test_a_plugin_that_cannot_be_loaded_is_logged_and_costs_only_the_pages_of_plugins(
+    cluster: tauraft.Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    install_what_cannot_be_imported(monkeypatch)
+    with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
+        assert "Counters" not in Visitor(server.address).see("")
+    assert "acme_not_on_the_path" in caplog.text
