@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import sys
 from collections.abc import Mapping
 from datetime import datetime
 from functools import partial
@@ -33,7 +34,9 @@ def plain(value: Any) -> Any:
         return {str(plain(key)): plain(item) for key, item in value.items()}
     if value is None or isinstance(value, (bool, int, float, str)):
         return value
-    return str(value)
+    from decimal import Decimal
+
+    return f"{value:f}" if isinstance(value, Decimal) else str(value)
 
 
 def shown_bytes(value: bytes, name: str = "value") -> dict[str, str | None]:
@@ -169,9 +172,9 @@ def sql(target: Target, query: str) -> None:
         )
         return
     from rich.console import Console
-    from rich.table import Table
+    from rich.table import Column, Table
 
-    table = Table(*rows.columns)
+    table = Table(*(Column(name, overflow="fold") for name in rows.columns))
     for row in rows:
         table.add_row(*(str(plain(cell)) for cell in row))
-    Console().print(table)
+    Console(markup=False, emoji=False, width=None if sys.stdout.isatty() else sys.maxsize).print(table, crop=False)

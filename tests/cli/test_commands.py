@@ -484,6 +484,13 @@ def test_help_loads_nothing_heavy() -> None:
     assert done.stderr.strip() == "[]"
 
 
+def test_sql_prints_each_value_whole_and_as_it_is(shell: Shell) -> None:
+    texts = ["x" * 200, "[red]alert[/]", "[/unopened]", ":smile:"]
+    cells = ", ".join(f"'{text}'" for text in texts)
+    table = shell.run("sql", f'SELECT {cells}, 0::DECIMAL(18, 10) AS "[b]name"')
+    assert [text for text in [*texts, "0.0000000000", "[b]name"] if text not in table.stdout] == [], table.stderr
+
+
 def test_sql_asks_state_and_history(shell: Shell) -> None:
     shell.run("kv", "put", "asked", "x")
     found = shell.json("sql", "SELECT key, value, revision > 0 FROM kv WHERE key = 'asked'")
