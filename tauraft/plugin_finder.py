@@ -12,7 +12,7 @@ import inspect
 import os
 from collections.abc import Iterable, Sequence
 from importlib import metadata
-from typing import Any
+from typing import Any, TypeGuard
 
 import pluggy
 
@@ -74,13 +74,13 @@ def find_plugins(given: Sequence[object] = (), *, autoload: bool | None = None, 
                     f"repair or uninstall {package}, or set TAURAFT_PLUGIN_AUTOLOAD=0",
                     package=package,
                 ) from error
-            if isinstance(plugin, type) and issubclass(plugin, FSM):
+            if _is_fsm(plugin):
                 found.fsms.append(plugin)
             else:
                 _register(manager, plugin, point.name)
             found.packages[point.value.partition(".")[0].partition(":")[0]] = package
     for plugin in given:
-        if isinstance(plugin, type) and issubclass(plugin, FSM):
+        if _is_fsm(plugin):
             found.fsms.append(plugin)
         else:
             _register(manager, plugin, getattr(plugin, "__name__", type(plugin).__name__))
@@ -88,10 +88,14 @@ def find_plugins(given: Sequence[object] = (), *, autoload: bool | None = None, 
         if not isinstance(fsms, Iterable):
             raise InvalidOption(f"tauraft_fsms() returned {fsms!r}, which is no list of FSM classes", option="plugins")
         for fsm in fsms:
-            if not (isinstance(fsm, type) and issubclass(fsm, FSM)):
+            if not _is_fsm(fsm):
                 raise InvalidOption(f"tauraft_fsms() returned {fsm!r}, which is no FSM class", option="plugins")
             found.fsms.append(fsm)
     return found
+
+
+def _is_fsm(found: object) -> TypeGuard[type[FSM]]:
+    return isinstance(found, type) and issubclass(found, FSM)
 
 
 def _entry_points() -> list[metadata.EntryPoint]:
@@ -113,8 +117,10 @@ def _register(manager: pluggy.PluginManager, plugin: object, name: str) -> None:
                 option="plugins",
             )
     if not offered:
+        fsms = [found for found, value in inspect.getmembers_static(plugin, _is_fsm) if value is not FSM]
+        cure = f": give its class {fsms[0]} (`--plugin {name}:{fsms[0]}`)" if fsms else ""
         raise InvalidOption(
-            f"{name} is no plugin: it has no hook such as tauraft_fsms, and is no FSM class", option="plugins"
+            f"{name} is no plugin: it has no hook such as tauraft_fsms, and is no FSM class{cure}", option="plugins"
         )
     if isinstance(plugin, type) and any(inspect.isfunction(vars(plugin).get(hook)) for hook in offered):
         raise InvalidOption(f"{name} is a class with hooks; give an object of it: plugins=[{name}()]", option="plugins")

@@ -330,8 +330,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.exit(130)
     except click.ClickException as error:
         context = error.ctx if isinstance(error, click.UsageError) else None
-        help_ = "" if context is None else f" See `{context.command_path} --help`."
-        complain("usage", error.format_message() + help_, "not-applied", as_json)
+        message = error.format_message()
+        if context is not None:
+            message += f"{'' if message.endswith(('.', '?', '?)')) else '.'} See `{context.command_path} --help`."
+        complain("usage", message, "not-applied", as_json)
         sys.exit(2)
     except Exception as error:
         from tauraft.errors import TauraftError

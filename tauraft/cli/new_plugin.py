@@ -32,7 +32,7 @@ def new_plugin(name: str, directory: Path | None) -> None:
     except OSError as error:
         raise click.ClickException(f"{place} cannot be written: {error.strerror}") from error
     click.echo(
-        f"{place}: a package with the state machine {names['fsm']}. Try it: pip install -e {place}, then pytest there."
+        f"{place}: a package with the state machine {names['fsm']}. Try it there: pip install -e '.[dev]', then pytest."
     )
 
 

@@ -45,7 +45,9 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h of g
 @click.option("--label", help="A name for this member, shown in `members`, `doctor` and the console.")
 @click.option("--insecure", is_flag=True, help="Allow listening beyond loopback without a key.")
 @plugin_option
-@click.option("--http", metavar="HOST:PORT", help="Serve /livez, /readyz and /metrics there. Needs tauraft[http].")
+@click.option(
+    "--http", metavar="HOST:PORT", help="Serve the console, /livez, /readyz and /metrics there. Needs tauraft[http]."
+)
 @targeted
 def up(
     target: Target, namespace_argument: str | None, plugins: tuple[str, ...], http: str | None, **options: Any

@@ -147,7 +147,9 @@ class Registry:
                 package=package,
             )
         # A plugin that a script gave by ``plugins=`` belongs to no package.
-        cure = f"install {package}" if package not in ("", "__main__") else "give its class in plugins="
+        cure = "give its class in plugins= or by `--plugin`"
+        if package not in ("", "__main__"):
+            cure = f"install {package}, or {cure}"
         raise PluginMissing(
             f"this cluster runs {name} version {version}, which this process lacks; {cure}, and start again; or drop it with all its data: "
             f"`tauraft retire-plugin {name}` where a member runs, else `tauraft recover --without {name}`",

@@ -6,6 +6,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from random import Random
+from types import ModuleType
 from typing import Any
 
 import anyio
@@ -531,6 +532,15 @@ class NoList:
 def test_a_plugin_that_was_given_in_the_wrong_form_is_told_the_right_one(plugin: object, says: str) -> None:
     with pytest.raises(errors.InvalidOption, match=says):
         MemoryCluster(plugins=[plugin]).start()
+
+
+def test_a_module_without_hooks_is_told_its_state_machines() -> None:
+    module = ModuleType("acme_board")
+    vars(module).update(FSM=FSM, Board=Board)
+    with pytest.raises(
+        errors.InvalidOption, match=r"is no plugin.*: give its class Board \(`--plugin acme_board:Board`\)$"
+    ):
+        MemoryCluster(plugins=[module]).start()
 
 
 def test_an_installed_plugin_that_cannot_be_imported_is_named_and_may_be_left_out(
