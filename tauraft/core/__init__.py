@@ -1,4 +1,18 @@
 """Raft without I/O: no clocks, no logging, no async, no imports outside this package.
 
-``Raft.tick``, ``step`` and ``propose`` are told what happened; ``Raft.ready`` says what must be done.
+Its driver (``tauraft.replica``) tells a ``Raft`` what happened, by ``tick``, ``step`` and ``propose``, and then does what that says::
+
+    while raft.has_ready():
+        ready = raft.ready()
+        send(ready.messages_now)
+        if ready.must_sync:
+            write(ready.snapshot, ready.entries, ready.hard_state)
+            raft.persisted(ready.number)
+        send(ready.messages_after_persist)
+        for entry in ready.committed:
+            apply(entry)
+            raft.applied(entry.index)
+
+``messages.py`` has all that goes in and out, ``raft.py`` what the roles share, ``roles/`` what each of them does. tests/scenarios shows a
+cluster message by message.
 """
