@@ -76,6 +76,7 @@ class _Batch:
     stand: HistoryEnd
     shapes: dict[str, TableShape]
     short_names: tuple[tuple[str, str], ...]  # each with its SELECT; if two are equal, the first counts
+    is_light: bool  # all its rows together fit one block, so they need not be weighed
 
 
 class Recorder:
@@ -105,6 +106,7 @@ class Recorder:
         self._segments = [_Segment()]
         self._changes = 0
         self._bytes_before = machine.applied_bytes
+        self._weight_before = machine.change_log.total_bytes
         self._known = 0  # up to this revision, history on disk is complete
         self._generation = machine.generation
         self._wake = trio.Event()
@@ -181,7 +183,10 @@ class Recorder:
             self._gap(stand)
         segments, self._segments = self._segments, [_Segment()]
         self._changes, self._bytes_before = 0, machine.applied_bytes
-        return _Batch(segments, stand, self.shapes(), self._short_names())
+        before, self._weight_before = self._weight_before, machine.change_log.total_bytes
+        # What comes with a gap may not be in the change log.
+        is_light = len(segments) == 1 and self._weight_before - before < BLOCK_BYTES
+        return _Batch(segments, stand, self.shapes(), self._short_names(), is_light)
 
     def shapes(self) -> dict[str, TableShape]:
         """How the tables look in SQL, by their names; those of the system are not there."""
@@ -343,7 +348,7 @@ class Recorder:
 
     def _write_frames(self, frames: Sequence[RevisionChanges], batch: _Batch, stand: HistoryEnd | None) -> None:
         """Write frames. ``stand``: up to where history is complete then; None: up to the last frame."""
-        blocks = list(_blocks(frames)) or ([()] if stand is not None else [])
+        blocks = list(_blocks(frames, is_light=batch.is_light)) or ([()] if stand is not None else [])
         for block in blocks:
             reached = stand
             if reached is None or block is not blocks[-1]:
@@ -421,13 +426,13 @@ def _upgrades(frame: RevisionChanges) -> bool:
     return False
 
 
-def _blocks(frames: Sequence[RevisionChanges]) -> Iterator[Sequence[RevisionChanges]]:
+def _blocks(frames: Sequence[RevisionChanges], *, is_light: bool = False) -> Iterator[Sequence[RevisionChanges]]:
     """Divide frames into blocks of about ``FLUSH_CHANGES`` changes, or ``BLOCK_BYTES`` of rows. Each revision is in one
     block.
     """
     start = size = 0
     for end, frame in enumerate(frames, 1):
-        for _, _, old, new in frame.changes:
+        for _, _, old, new in () if is_light else frame.changes:
             size += (0 if old is ABSENT else weigh_value(old)) + (0 if new is ABSENT else weigh_value(new))
         if end < len(frames) and frames[end].revision == frame.revision:
             continue

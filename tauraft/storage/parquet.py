@@ -116,11 +116,13 @@ class ParquetWriter:
         count, start = len(values), self._offset
         page = _present(values) if column.is_optional else b""
         if column.is_optional:
-            values = [value for value in values if value]
+            values = list(filter(None, values))
         if stored_as == _INT64:
             page += pack(f"<{len(values)}{'Q' if column.kind is Kind.UNSIGNED else 'q'}", *values)
         else:
-            page = b"".join([page, *(part for value in values for part in (_length(len(value)), value))])
+            parts = [page] * (1 + 2 * len(values))
+            parts[1::2], parts[2::2] = map(_length, map(len, values)), values
+            page = b"".join(parts)
         size, codec = len(page), _UNCOMPRESSED
         if size > SMALL_BYTES:
             sample = _gzip(page[:SAMPLE_BYTES])

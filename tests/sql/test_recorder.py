@@ -579,3 +579,18 @@ def test_large_rows_become_text_a_few_at_a_time() -> None:
         for block in blocks
     )
     assert len(blocks) < 20
+
+
+def test_so_do_large_rows_that_small_commands_delete(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    session = on_disk.replica.open()
+    for number in range(8):
+        session.run(Put(f"k{number}", b"x" * (sql.BLOCK_BYTES // 2)))
+    trio.run(on_disk.recorder.flush)
+    frames_at_once, change_lines = [], sql.change_lines
+    monkeypatch.setattr(
+        sql, "change_lines", lambda frames, shapes: frames_at_once.append(len(frames)) or change_lines(frames, shapes)
+    )
+    for number in range(8):
+        session.run(Delete(f"k{number}"))
+    trio.run(on_disk.recorder.flush)
+    assert frames_at_once == [2, 2, 2, 2]
