@@ -187,10 +187,10 @@ class KV:
         cursor: str | None,
         timeout: float | None,
     ) -> Page[R]:
-        wait_timeout, prefix = check_timeout(timeout), _check_prefix(prefix)
+        timeout_s, prefix = check_timeout(timeout), _check_prefix(prefix)
         left, page = _check_limit(limit), Page[R]((), 0, _check_cursor(cursor))
         while True:
-            part = self._cluster.query(kind(prefix, left, page.cursor), timeout=wait_timeout)
+            part = self._cluster.query(kind(prefix, left, page.cursor), timeout=timeout_s)
             page = Page(page.items + part.items, part.revision, part.cursor)
             left = None if left is None else left - len(part.items)
             if page.cursor is None or left == 0:
