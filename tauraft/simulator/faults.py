@@ -86,7 +86,7 @@ class Nemesis:
         self.world.calm_links()
         newest = max(node.release for node in self.world.nodes)
         for node in self.world.nodes:
-            if node.release < newest or (node.replica is not None and node.replica.missing_plugin is not None):
+            if node.running_release < newest or (node.replica is not None and node.replica.missing_plugin is not None):
                 await node.kill()
                 self._install(node, newest)
             if not node.is_running:

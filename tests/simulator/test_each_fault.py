@@ -14,7 +14,9 @@ import trio
 
 from tauraft.errors import TauraftError
 from tauraft.fsm import FSM, Command, Context, Table, applies
+from tauraft.simulator.faults import Nemesis
 from tauraft.simulator.runs import HAZARDS, play
+from tauraft.simulator.tally import RELEASES
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 
@@ -69,6 +71,20 @@ def test_what_some_clients_do_costs_nobody_else_anything(hazard: str, seed: int)
 
 def test_a_far_member_that_was_away_catches_up_while_the_others_write_on() -> None:
     play(2, rounds=2, only=("stay_away",), hazards=("far_member",))
+
+
+def test_after_the_faults_each_member_runs_the_newest_release_that_any_has_installed() -> None:
+    """Seed 73010: a member that has it installed, and still runs the one before, would stop when the level rises."""
+
+    async def story(world: World) -> None:
+        nemesis = Nemesis(world, Random(0), releases=RELEASES)
+        world.start_all()
+        await world.wait_for_leader()
+        nemesis._install(world.nodes[1], 1)
+        await nemesis.peace()
+        assert [node.running_release for node in world.nodes] == [1, 1, 1]
+
+    run_world(0, story)
 
 
 def test_a_snapshot_installed_under_load_survives_kills_half_way(monkeypatch: pytest.MonkeyPatch) -> None:
