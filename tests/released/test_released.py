@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import json
 import shlex
@@ -17,7 +18,7 @@ from typing import Any
 import pytest
 
 from tauraft.node.first_release import ARCHIVE
-from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
+from tests.cluster.harness import ROOT, Processes, Worker, WorkerError, eventually
 from tools.quick_python import run
 
 pytestmark = pytest.mark.middle
@@ -127,6 +128,37 @@ def test_a_migration_that_is_killed_at_any_moment_can_be_run_again(processes: Pr
     member.answer(60)
     assert member.ask(WHAT_IS_MISSING) == []
     assert content_of(processes.directory / "d0" / "raft-_4fther_5f1") == other
+
+
+SLOW_WITH_THE_FIRST_RELEASE = """
+import fcntl, pathlib, sys, time
+
+if sys.argv[0].endswith("replay.py"):
+    here = pathlib.Path(__file__).parent
+    held = open(here / "held", "w")
+    fcntl.flock(held, fcntl.LOCK_EX)
+    (here / "begun").touch()
+    time.sleep(30)
+    (here / "went on").touch()
+
+def tauraft_fsms():
+    return []
+"""
+
+
+def test_the_released_code_ends_with_the_migration_that_has_started_it(processes: Processes) -> None:
+    """Else it would write into the folder that the next attempt removes and fills."""
+    unpack("816798e", processes.directory)
+    site = processes.directory / "site"
+    (site / "slow.py").write_text(SLOW_WITH_THE_FIRST_RELEASE)
+    target = ["-m", "tauraft", "-n", KEPT, "--data-dir", str(processes.directory / "d0")]
+    killed = processes.start([*target, "migrate", "--yes", "--plugin", "slow"])
+    eventually((site / "begun").exists, "the released code has not loaded the plugin")
+    killed.process.kill()  # this process alone, as the kernel does for want of memory
+    with open(site / "held") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+    assert not (site / "went on").exists()
+    assert "old_data" in tauraft(processes, 0, "migrate", "--yes")
 
 
 def test_snapshots_in_a_directory_of_their_own_are_read_there(processes: Processes) -> None:

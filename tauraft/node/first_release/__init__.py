@@ -16,6 +16,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -58,7 +59,8 @@ def read_state(
             folder, "it has no data, because its node never became a member: run `tauraft set-aside` instead"
         )
     record = MemberRecord.decode(read_whole(files, path), path)
-    with directory_swap.making(files, folder) as made:
+    with directory_swap.making(files, folder) as making:
+        made = tempfile.mkdtemp(dir=making)  # a name that the child of an earlier attempt does not know
         shutil.copytree(f"{folder}/log", f"{made}/log")
         with tarfile.open(ARCHIVE) as archive:
             archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
@@ -78,16 +80,19 @@ def read_state(
 
 def _replay(code: str, asked: dict[str, Any], folder: str) -> None:
     paths = [code, f"{code}/plugins", f"{code}/primitives", *filter(None, sys.path)]
-    done = subprocess.run(
-        [sys.executable, "-P", str(HERE / "replay.py")],
-        input=json.dumps(asked),
-        capture_output=True,
+    with subprocess.Popen(
+        [sys.executable, "-P", "-B", str(HERE / "replay.py"), json.dumps(asked)],
+        stdin=subprocess.PIPE,  # stays open: the child ends when it is closed
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
         text=True,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
-        check=False,
-    )
-    if done.returncode:
-        last = (done.stderr.strip().splitlines() or [f"exit code {done.returncode}"])[-1]
+    ) as child:
+        assert child.stderr is not None
+        said = child.stderr.read()
+        child.wait()
+    if child.returncode:
+        last = (said.strip().splitlines() or [f"exit code {child.returncode}"])[-1]
         raise _refused(folder, f"the first release's code fails on it ({last})")
 
 

@@ -1,6 +1,6 @@
 """Runs with the code of the first release, in a process of its own: brings a state to the end of its log, and writes it out.
 
-In:  JSON on standard input. ``log``: a copy of the log, since opening it writes to it; ``snapshots``: a directory, only read; ``founders``: the
+In:  JSON as the argument. ``log``: a copy of the log, since opening it writes to it; ``snapshots``: a directory, only read; ``founders``: the
      first members; ``plugins``: as MODULE or MODULE:NAME, beside those that are installed; ``target``: the file to write.
 Out: msgpack values in that file: first what the state is, or ``why`` there is none, then its rows in lists.
 
@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from importlib import import_module, metadata
@@ -26,7 +27,8 @@ ROWS_A_SLICE: Final = 1_000
 
 
 def main() -> None:
-    asked = json.load(sys.stdin)
+    threading.Thread(target=end_with_parent, daemon=True).start()
+    asked = json.loads(sys.argv[1])
     pack, errors = import_module("msgpack").packb, import_module("tauraft.errors")
     storage_error = import_module("tauraft.storage.log_store").StorageError
     failed: list[str] = []  # plugins that this code cannot use; they matter only if the cluster ran them
@@ -44,6 +46,12 @@ def main() -> None:
             file.write(pack({**facts, "extra": view.extra}))
             for rows in view.slices(ROWS_A_SLICE):
                 file.write(pack(rows))
+
+
+def end_with_parent() -> None:
+    """The parent keeps standard input open. If it is killed, its next attempt removes the folder that this process writes to."""
+    os.read(0, 1)
+    os._exit(1)
 
 
 def registry_of(given: Sequence[str], failed: list[str]) -> Any:
