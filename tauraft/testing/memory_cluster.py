@@ -55,7 +55,7 @@ class AsyncMemoryCluster(AsyncCluster):
         """The end of a session that holds hundreds of things takes some time, and nobody advances any more."""
         await super()._leave()
         if self._stepped is not None and not self._caller.is_forked:
-            self._stepped.pass_in_calls()
+            self._stepped.begin_closing()
 
     def advance(self, seconds: float) -> None:
         """Let ``seconds`` pass: everything due on the way happens, in order, before it returns. Raises ``ValueError`` below 0."""

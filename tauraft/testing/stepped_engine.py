@@ -1,6 +1,6 @@
 """An engine whose time moves only when it is told: the real one, on a clock of its own.
 
-Nothing in it waits for real time.  ``advance`` goes from deadline to deadline, and lets everything that becomes possible
+Only its end waits for real time, for hooks.  ``advance`` goes from deadline to deadline, and lets everything that becomes possible
 happen before the next.  With ``passes_in_calls`` time also passes while a caller waits for an answer, until that answer is there
 (or ``LONGEST_CALL_S``): what a network with delays needs.  Between calls time stands.  Callers are woken once the engine has
 nothing left to do at that moment, so that what they do next never races with it: a test of one thread is one story.
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from tauraft.limits import SECOND_NS
 START_S: Final = 1_000.0  # no clock starts at zero
 EPOCH_NS: Final = 1_700_000_000 * SECOND_NS
 LONGEST_CALL_S: Final = 120.0
+HOOKS_AT_END_S: Final = 5.0  # real seconds, as a real node gives them
 ROUNDING_S: Final = 10e-6  # a replica wakes up to a microsecond after what is due: that belongs to the same moment
 
 
@@ -72,6 +74,7 @@ class SteppedEngine(Engine):
         self._idle_calls: list[Callable[[], object]] = []
         self._is_idle_wanted = trio.Event()
         self._has_run = False
+        self._waits_for_threads_until = 0.0  # by the machine's clock
 
     def start(self) -> None:
         super().start()
@@ -84,6 +87,11 @@ class SteppedEngine(Engine):
     def pass_in_calls(self) -> None:
         """From now on time passes while a caller waits for an answer."""
         self.post(lambda _: self.spawn(self._pass_in_calls, lambda result, error: None), None)
+
+    def begin_closing(self) -> None:
+        """As ``pass_in_calls``, but time stands while a worker thread runs: else a plugin's last hook would time out at once."""
+        self._waits_for_threads_until = time.monotonic() + HOOKS_AT_END_S
+        self.pass_in_calls()
 
     def post(self, call: Call, argument: Any, /) -> None:
         # The first time it is the call itself, the second time its end: nobody waits for it any more.
@@ -175,7 +183,14 @@ class SteppedEngine(Engine):
                 wait_s = trio.lowlevel.current_statistics().seconds_to_next_deadline
                 if not self._is_call_waiting() or wait_s == math.inf:
                     break
-                self._jump(wait_s)
+                if self._waits_for_a_thread():
+                    await trio.to_thread.run_sync(time.sleep, 0.001, limiter=trio.CapacityLimiter(1))
+                else:
+                    self._jump(wait_s)
+
+    def _waits_for_a_thread(self) -> bool:
+        is_busy = trio.to_thread.current_default_thread_limiter().borrowed_tokens > 0
+        return is_busy and time.monotonic() < self._waits_for_threads_until
 
     def _is_call_waiting(self) -> bool:
         return any(self.time.now_s - began < LONGEST_CALL_S for began in list(self._under_way.values()))

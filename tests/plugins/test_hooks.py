@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from random import Random
@@ -70,6 +71,18 @@ def test_a_plugin_is_told_when_a_node_starts_stops_and_gets_a_leader() -> None:
         assert node == NodeInfo(cluster.peer_id, cluster.addresses, None)
         assert not any(news[0] == "stopping" for news in telling.told)
     assert telling.told[-1] == ("stopping", node)
+
+
+def test_a_cluster_in_memory_waits_for_a_stopping_hook_that_takes_real_time() -> None:
+    class Slow(Telling):
+        def add(self, *news: Any) -> None:
+            time.sleep(0.2)
+            super().add(*news)
+
+    slow = Slow()
+    with MemoryCluster(plugins=[slow]):
+        pass
+    assert slow.told[-1][0] == "stopping"
 
 
 class Broken:
