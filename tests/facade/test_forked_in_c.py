@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import ctypes
 import os
+import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -15,6 +17,7 @@ from random import Random
 import pytest
 
 from tauraft import errors, forks
+from tauraft.engine import engine
 from tauraft.facade._blocking.cluster import Cluster
 from tauraft.forks import keep_from_children
 from tauraft.storage import presence
@@ -24,12 +27,24 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the C library i
 
 
 def fork_in_c() -> int:
-    """Not while a thread asks for the interpreter's lock: the child would wait for that thread, which it does not have."""
+    """With the engine's thread held still: a child hangs, in Python itself, if another thread waited for the interpreter's lock at the fork."""
+    stands, may_go_on = threading.Event(), threading.Event()
+
+    def stand(_: None) -> None:
+        stands.set()
+        may_go_on.wait()
+
     before = sys.getswitchinterval()
-    sys.setswitchinterval(100)
-    time.sleep(0.01)  # a thread that asked before this gets it now
-    child: int = ctypes.PyDLL(None).fork()
-    sys.setswitchinterval(before)
+    sys.setswitchinterval(100)  # so that this thread goes on only when that one has blocked
+    try:
+        if engine._engine is not None:
+            engine._engine.post(stand, None)
+            stands.wait()
+        time.sleep(0.01)  # for the threads that it gave work before
+        child: int = ctypes.PyDLL(None).fork()
+    finally:
+        sys.setswitchinterval(before)
+        may_go_on.set()
     return child
 
 
@@ -39,7 +54,8 @@ def ends_well(work: Callable[[], bool]) -> bool:
     if child == 0:
         code = 1
         try:
-            ctypes.CDLL(None).alarm(30)
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)  # pytest's handler needs a Python that runs
+            signal.alarm(30)
             code = 0 if work() else 2
         finally:
             os._exit(code)
@@ -92,9 +108,7 @@ def test_a_child_of_a_fork_in_c_is_told_and_can_make_its_own(cluster: Cluster) -
 @pytest.mark.middle
 def test_a_child_that_exits_as_python_does_waits_for_nothing(cluster: Cluster) -> None:
     def work() -> bool:
-        from tauraft.engine.engine import _at_exit
-
-        _at_exit()
+        engine._at_exit()
         return True
 
     assert ends_well(work)
