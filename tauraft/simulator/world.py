@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import groupby
 from random import Random
+from threading import local  # noqa: TID251 - starts no thread, and waits for none
 from typing import Any
 
 import trio
@@ -548,6 +549,14 @@ class _Pauses:
             self._held[above].append(runner.runq.pop())
 
 
+class _Draws(local):
+    """What trio asks of its generator, with one for each thread: another loop of the process takes no draws from the simulation."""
+
+    def __init__(self, seed: int) -> None:
+        random = Random(seed)
+        self.seed, self.shuffle, self.random, self.uniform = random.seed, random.shuffle, random.random, random.uniform
+
+
 @contextmanager
 def deterministic_scheduling(seed: int) -> Iterator[None]:
     """trio offers this to its own tests only; without it two runs of one seed differ. Of the whole process."""
@@ -556,7 +565,7 @@ def deterministic_scheduling(seed: int) -> Iterator[None]:
     scheduler: Any = _run
     before = scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r
     scheduler._ALLOW_DETERMINISTIC_SCHEDULING = True
-    scheduler._r = Random(seed)
+    scheduler._r = _Draws(seed)
     try:
         yield
     finally:

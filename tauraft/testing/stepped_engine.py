@@ -12,6 +12,7 @@ import math
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -69,7 +70,7 @@ class SteppedEngine(Engine):
         super().__init__(self.time, loop_clock=self.time, entropy=entropy)
         self.completions = _Completions(self)
         self._passes_in_calls = passes_in_calls
-        self._under_way: dict[int, float] = {}  # calls, and when each began
+        self._under_way: dict[int, float] = {}  # calls, and when each began; of the engine's thread
         self._is_called = trio.Event()
         self._idle_calls: list[Callable[[], object]] = []
         self._is_idle_wanted = trio.Event()
@@ -94,11 +95,7 @@ class SteppedEngine(Engine):
         self.pass_in_calls()
 
     def post(self, call: Call, argument: Any, /) -> None:
-        # The first time it is the call itself, the second time its end: nobody waits for it any more.
-        is_call = isinstance(argument, Reply) and not argument.is_done
-        if is_call and self._under_way.pop(id(argument), None) is None:
-            self._under_way[id(argument)] = self.time.now_s
-        super().post(call, argument)
+        super().post(partial(self._take_call, call) if isinstance(argument, Reply) else call, argument)
 
     def do(self, task: Callable[[], Awaitable[Any]], *, passes: bool = False) -> Any:
         """Run ``task`` in the engine, and wait for it. ``passes``: time passes as in a call."""
@@ -110,9 +107,12 @@ class SteppedEngine(Engine):
             told.append((result, error))
             self.when_idle(ended.set)
 
-        if passes:
-            self._under_way[id(ended)] = self.time.now_s
-        self.post(lambda _: self.spawn(task, done), None)
+        def begin(_: None) -> None:
+            if passes:
+                self._under_way[id(ended)] = self.time.now_s
+            self.spawn(task, done)
+
+        self.post(begin, None)
         while not ended.wait(0.2):
             self.must_be_usable()
         result, error = told[0]
@@ -126,6 +126,13 @@ class SteppedEngine(Engine):
         self.do(lambda: self._advance(self.time.now_s + seconds))
 
     # ---- the engine's thread ----
+
+    def _take_call(self, call: Call, reply: Reply) -> None:
+        """A call is under way from here, not from its post: else time could pass before it has begun."""
+        # The first time it is the call itself, the second time its end: nobody waits for it any more.
+        if not reply.is_done and self._under_way.pop(id(reply), None) is None:
+            self._under_way[id(reply)] = self.time.now_s
+        call(reply)
 
     def when_idle(self, call: Callable[[], object]) -> None:
         if self._has_run:
@@ -193,7 +200,7 @@ class SteppedEngine(Engine):
         return is_busy and time.monotonic() < self._waits_for_threads_until
 
     def _is_call_waiting(self) -> bool:
-        return any(self.time.now_s - began < LONGEST_CALL_S for began in list(self._under_way.values()))
+        return any(self.time.now_s - began < LONGEST_CALL_S for began in self._under_way.values())
 
     def _jump(self, wait_s: float) -> None:
         if wait_s > 0:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
+import trio
 
 from tauraft import errors
 from tauraft.testing import SimulatedCluster
+from tauraft.testing.stepped_engine import SteppedEngine
 
 
 def test_a_write_survives_the_kill_of_its_leader() -> None:
@@ -78,6 +82,42 @@ def test_one_seed_is_one_story() -> None:
             return first, client.kv.put("k", b"v"), cluster.leader
 
     assert story() == story()
+
+
+def times_of_a_story() -> list[float]:
+    with SimulatedCluster() as cluster:
+        client, times = cluster.client(), []
+        for _ in range(15):
+            with client.lock("l"):
+                client.kv.put("k", b"v")
+            times.append(client.now())
+        return times
+
+
+def test_the_story_is_the_same_if_the_caller_is_quicker_than_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    usual, wake_callers = times_of_a_story(), SteppedEngine._call_all
+    monkeypatch.setattr(SteppedEngine, "_call_all", lambda engine: (wake_callers(engine), time.sleep(0.002)))
+    assert times_of_a_story() == usual
+
+
+def test_tasks_run_in_the_same_order_beside_another_loop_of_trio() -> None:
+    def order_of_tasks(beside) -> list[int]:
+        order = []
+
+        async def note(number: int) -> None:
+            order.append(number)
+
+        async def start_all() -> None:
+            async with trio.open_nursery() as nursery:
+                for number in range(10):
+                    nursery.start_soon(note, number)
+
+        with SimulatedCluster(replicas=1) as cluster:
+            beside()
+            cluster._do(start_all)
+        return order
+
+    assert order_of_tasks(lambda: trio.run(trio.sleep, 0)) == order_of_tasks(lambda: None)
 
 
 def test_a_replica_that_is_not_there_is_refused() -> None:
