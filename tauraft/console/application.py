@@ -59,7 +59,10 @@ def pages_of(plugins: Sequence[object]) -> dict[str, ConsolePage]:
                     f"tauraft_console_pages() returned {page!r:.100}, which is no page", option="plugins"
                 )
             theirs.append(page)
-    theirs.sort(key=lambda page: ("." in page.name, page.title))
+    return _with_built_in(sorted(theirs, key=lambda page: ("." in page.name, page.title)))
+
+
+def _with_built_in(theirs: Sequence[ConsolePage]) -> dict[str, ConsolePage]:
     pages: dict[str, ConsolePage] = {}
     for page in (OVERVIEW, *theirs, TABLES, SQL):
         if page.name in pages:
@@ -80,7 +83,7 @@ class Console:
             self._pages = pages_of(getattr(getattr(cluster, "options", None), "plugins", ()))
         except Exception:  # of whoever wrote the plugin; `/livez` is served all the same
             _log.exception("%s: the console has no pages of plugins", self._namespace)
-            self._pages = {page.name: page for page in (OVERVIEW, TABLES, SQL)}
+            self._pages = _with_built_in(())
         self._readers = {False: 0, True: 0}  # by whether they have signed in: the others leave room for them
         self.has_ended = False  # readers are told nothing any more
         self.application = Starlette(

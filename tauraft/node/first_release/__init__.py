@@ -59,15 +59,15 @@ def read_state(
             folder, "it has no data, because its node never became a member: run `tauraft set-aside` instead"
         )
     record = MemberRecord.decode(read_whole(files, path), path)
-    with directory_swap.making(files, folder) as making:
-        made = tempfile.mkdtemp(dir=making)  # a name that the child of an earlier attempt does not know
-        shutil.copytree(f"{folder}/log", f"{made}/log")
+    with directory_swap.making(files, folder) as scratch:
+        attempt = tempfile.mkdtemp(dir=scratch)  # a name that the child of an earlier attempt does not know
+        shutil.copytree(f"{folder}/log", f"{attempt}/log")
         with tarfile.open(ARCHIVE) as archive:
             archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-            archive.extractall(f"{made}/code")
-        target = f"{made}/state"
-        asked = {"log": f"{made}/log", "snapshots": snapshots, "target": target, "plugins": plugins}
-        _replay(f"{made}/code", {**asked, "founders": record.founders}, folder)
+            archive.extractall(f"{attempt}/code")
+        target = f"{attempt}/state"
+        asked = {"log": f"{attempt}/log", "snapshots": snapshots, "target": target, "plugins": plugins}
+        _replay(f"{attempt}/code", {**asked, "founders": record.founders}, folder)
         with open(target, "rb") as state:
             values = msgpack.Unpacker(state, max_buffer_size=0, strict_map_key=True)
             facts = next(values)
