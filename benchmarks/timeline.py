@@ -1,12 +1,14 @@
 """Where the time of one call goes: ``python -m benchmarks.timeline [--calls 300]``.
 
 Three members and a client in processes of their own; the client makes one call at a time. Each process notes when certain functions begin or end.
-Printed is, for a put, a get and a `with` block, when each of them was first reached: the median, in microseconds after the call began.
+Printed is, for a put, a get and a `with` block, when each of them was first reached: the median, in microseconds after the call began. A
+hand-over lasts from one holder's release until the next of 16 clients has the lock.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import atexit
 import functools
 import importlib
@@ -16,6 +18,8 @@ import statistics
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import AsyncExitStack
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,6 +38,8 @@ POINTS: Final = (
     ("tauraft.replica.applying", "Applying.apply", "applies", ""),
     ("os", "fdatasync", "begins to write to the disk", "has written"),
 )
+WARMING_UP: Final = 100  # calls that are not counted
+CONTENDERS: Final = 16
 marks: list[tuple[int, str]] = []
 
 
@@ -81,6 +87,26 @@ def _points(calls: list[tuple[int, int]], processes: dict[str, list[tuple[int, s
     return {what: statistics.median(times) / 1e3 for what, times in found.items() if len(times) > len(calls) / 2}
 
 
+async def _hand_overs(addresses: list[str], count: int) -> list[tuple[int, int]]:
+    import tauraft
+
+    granted: list[int] = []
+
+    async def contend(client: tauraft.AsyncClient) -> None:
+        lock = client.lock("contended")
+        while len(granted) < WARMING_UP + count:
+            hold = await lock.acquire()
+            granted.append(time.monotonic_ns())
+            await hold.release()
+
+    async with AsyncExitStack() as stack:
+        clients = [
+            await stack.enter_async_context(tauraft.AsyncClient("/raft/bench", addresses)) for _ in range(CONTENDERS)
+        ]
+        await asyncio.gather(*map(contend, clients))
+    return list(pairwise(granted[WARMING_UP : WARMING_UP + count]))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--calls", type=int, default=300, help="of each kind")
@@ -103,11 +129,12 @@ def main() -> None:
                 "with lock": block,
             }.items():
                 calls[kind] = []
-                for _ in range(options.calls + 100):
+                for _ in range(options.calls + WARMING_UP):
                     began = time.monotonic_ns()
                     call()
                     calls[kind].append((began, time.monotonic_ns()))
-                del calls[kind][:100]
+                del calls[kind][:WARMING_UP]
+        calls["hand-over"] = asyncio.run(_hand_overs(cluster.addresses, options.calls))
         leading = [member.ask(ask="state")["is_leader"] for member in cluster.members]
         for member in cluster.members:
             member.close()
