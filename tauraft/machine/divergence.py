@@ -20,7 +20,7 @@ that changed since the last one.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from hashlib import blake2b
 from typing import Final, TypeAlias
 from zlib import crc32
@@ -136,7 +136,7 @@ class Jury:
         self._asked_ns = 0
         self._me = me
         self._said: dict[Member, Parts] = {}
-        self._differed_ns: dict[str, int] = {}  # when a plugin's part last differed on any member
+        self._differed: dict[str, tuple[Index, int]] = {}  # where and when a plugin's part last differed on any member
 
     def heard(
         self,
@@ -152,6 +152,10 @@ class Jury:
         if self.asked and own.get(self.asked) is None:
             self.asked = 0  # no longer here: begin again with a newer one
         has_parts = len(digest) > DIGEST_BYTES
+        verdict = self.verdict
+        if has_parts and verdict is not None and verdict.parts and index == verdict.index:
+            # A majority has answered before this member, which may be the one that differs.
+            self._note_differing([unpack_parts(digest)], verdict, suspended(), now_ns)
         if not self.asked and (has_parts or digest == own.get(index)):
             return  # as nearly always
         mine = own.parts(index)
@@ -187,11 +191,16 @@ class Jury:
         if len(counts) < len(names):
             self.verdict = Verdict(self.asked, b"")
             return
-        differing = {name for name in names for parts in self._said.values() if parts.get(name, b"") != counts[name]}
-        for name in differing - {SYSTEM} - set(suspended):
-            if now_ns - self._differed_ns.get(name, -AGAIN_NS) < AGAIN_NS:
+        self.verdict, self.asked = Verdict(self.asked, pack_parts(counts)), 0
+        self._note_differing(self._said.values(), self.verdict, suspended, now_ns)
+
+    def _note_differing(self, said: Iterable[Parts], verdict: Verdict, suspended: Collection[str], now_ns: int) -> None:
+        counts = unpack_parts(verdict.parts)
+        differing = {name for parts in said for name in counts if parts.get(name, b"") != counts[name]}
+        for name in sorted(differing - {SYSTEM} - set(suspended)):
+            index, at_ns = self._differed.get(name, (0, -AGAIN_NS))
+            if index != verdict.index and now_ns - at_ns < AGAIN_NS:
                 self.suspects[name] = (
                     "its rows or answers differed on a member again, soon after they had been made equal"
                 )
-            self._differed_ns[name] = now_ns
-        self.verdict, self.asked = Verdict(self.asked, pack_parts(counts)), 0
+            self._differed[name] = verdict.index, now_ns

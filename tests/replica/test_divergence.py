@@ -156,11 +156,24 @@ def test_a_question_nobody_can_answer_any_more_is_dropped() -> None:
 
 def test_a_plugin_that_differs_again_within_the_hour_is_a_suspect_and_one_that_differs_once_is_not() -> None:
     court = Court(parts(k=b"x", other=b"o"))
-    for hours, suspects in ((0, set()), (2, set()), (2.5, {"k"})):
+    for index, hours, suspects in ((7, 0, set()), (8, 2, set()), (9, 2.5, {"k"})):
+        court.own.add(index, parts(k=b"x", other=b"o"))
         court.now_ns = int(hours * 3600) * SECOND_NS
         for name in "BBC":
-            court.hears(name, parts(k=b"y" if name == "B" else b"x", other=b"o"))
+            court.hears(name, parts(k=b"y" if name == "B" else b"x", other=b"o"), index=index)
         assert court.counts == parts(k=b"x", other=b"o")
+        assert set(court.jury.suspects) == suspects
+
+
+def test_a_member_that_differs_counts_though_it_answers_after_the_majority_and_once_though_it_answers_twice() -> None:
+    court = Court(parts(k=b"x"))
+    for index, suspects in ((7, set()), (8, {"k"})):
+        court.own.add(index, parts(k=b"x"))
+        court.hears("B", parts(k=b"y"), index=index)
+        court.hears("C", parts(k=b"x"), index=index)
+        assert court.jury.asked == 0
+        for _ in range(2):
+            court.jury.heard(B, index, pack_parts(parts(k=b"y")), court.own, court.voters)
         assert set(court.jury.suspects) == suspects
 
 
