@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
+import psutil
 import pytest
 import trio
 import trio.testing
@@ -211,9 +212,9 @@ def test_nodes_listen_on_one_port_and_have_one_connection() -> None:
     trio.run(story)
 
 
-def listening() -> set[str]:
-    with open("/proc/net/tcp") as table:
-        return {line.split()[1] for line in table if line.split()[3] == "0A"}
+def listening() -> set[tuple[str, int]]:
+    """In this process."""
+    return {one.laddr for one in psutil.Process().net_connections("tcp4") if one.status == psutil.CONN_LISTEN}
 
 
 # A relay.
