@@ -139,12 +139,12 @@ class Replica:
         self.refusals = Refusals(clock.monotonic_ns)
         self.rivals = Rivals(cluster_id, clock.monotonic_ns)
         self._member_filter = MemberFilter(me.peer_id, raft.membership)
+        self._withheld = Withheld(raft, self.applying)
         # Methods of ``ServedReplica`` that are those of a part.
         self.stored, self.answer, self.decode = machine.stored, machine.answer, parts.registry.decode
-        self.when_applied = self.applying.when_applied
+        self.when_applied, self.attend = self.applying.when_applied, self._withheld.attend
 
         self.leadership: Leadership | None = None  # for the last term in which this replica led
-        self._withheld = Withheld(raft, self.applying)
 
         self._has_written = False  # since the log was last prepared
 
@@ -389,6 +389,7 @@ class Replica:
         if leadership is not None:
             self.raft.set_heartbeat_payload(leadership.heartbeat_payload(now))
             leadership.tick(now)
+            self._withheld.tick()
         self.raft.tick(ticks)
         self._reads.tick()
         self.snapshots.tick()
@@ -502,6 +503,8 @@ class Replica:
                 self.snapshots.take_frame(sender, frame)
             elif kind == wire.WANT:
                 self.compaction.offer_newest(sender, frame)
+            elif kind == wire.UNATTENDED:
+                self._withheld.hear_unattended(sender)
             elif kind == wire.EXCLUDED:
                 self._take_excluded(sender, frame)
             elif kind == wire.MISMATCH:
@@ -756,6 +759,8 @@ class Replica:
         if not message.payload or message.term < self.raft.term:
             return b""
         self._pacer.heard_leader()
+        if self._withheld.may_lag():
+            self._channel.send(message.sender.peer_id, wire.pack(wire.UNATTENDED, []))
         says = heartbeats.decode(LeaderSays, message.payload)
         self._cluster_clock.saw(says.now_ns)
         self._act_on_verdict(Verdict(says.verdict, says.digest) if says.verdict else None)

@@ -105,6 +105,9 @@ class ServedReplica(Protocol):
     def when_applied(self, index: int, done: Callable[[], object]) -> None:
         """Call ``done`` once ``applied_index >= index``; at once if it is."""
 
+    def attend(self) -> None:
+        """Somebody watches, waits or reads stale here: the leader is not to let this replica lag. It holds until the next heartbeat."""
+
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         """The cluster's time for a read at this moment. ``seen_now_ns``: the latest time that the client has seen."""
 

@@ -6,6 +6,7 @@
 ``EXCLUDED``: the leader tells a member that it is out of service, because its disk was replaced.
 ``MISMATCH``: a message was sent to, or came from, another incarnation than the one known.
 ``WHO`` asks a member who the members are, ``MEMBERS`` is the answer (``member_filter.py``).
+``UNATTENDED``: nobody watches or waits at a follower (``withheld.py``). Like every kind, it is ignored by releases that do not know it.
 
 The format has a number (the first byte's high half) and golden bytes in tests/golden. A frame that does not decode exactly is refused with
 ``WireError``: frames of peers are never trusted to be well formed.
@@ -41,7 +42,9 @@ from tauraft.fsm.codec import pack_bytes
 from tauraft.storage.state_codec import snapshot_meta_from_plain, snapshot_meta_to_plain
 
 FORMAT = 1
-RAFT, FORWARD, PULL, CHUNK, EXCLUDED, MISMATCH, WHO, MEMBERS, WANT = (FORMAT << 4 | kind for kind in range(9))
+RAFT, FORWARD, PULL, CHUNK, EXCLUDED, MISMATCH, WHO, MEMBERS, WANT, UNATTENDED = (
+    FORMAT << 4 | kind for kind in range(10)
+)
 
 
 class WireError(Exception):

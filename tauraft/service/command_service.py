@@ -735,6 +735,8 @@ class CommandService:
             else:
                 self._session_event(index, event)
         self._watches.applied()
+        if tickets or self._watches.is_any_open:
+            self._replica.attend()
 
     def _look_again(self) -> None:
         """The state was replaced, and nothing was told of the answers and ends of sessions in between: find these in the state. One entry may

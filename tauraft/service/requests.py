@@ -93,6 +93,7 @@ class Requests:
                 self.fail(end, ask.request, forbidden)
                 return
         if ask.consistency == "stale" and ask.seen_index <= self._replica.applied_index:
+            self._replica.attend()
             self._serve(end, ask)
         elif not self.when_caught_up(
             end, partial(self._serve, end, ask), len(ask.payload), partial(self.fail, end, ask.request)

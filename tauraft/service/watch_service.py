@@ -128,6 +128,10 @@ class WatchService:
         return self._replica.change_log
 
     @property
+    def is_any_open(self) -> bool:
+        return self._watches.free < MAX_WATCHES
+
+    @property
     def is_confirming(self) -> bool:
         """Do some watchers wait for a leader to confirm their start?"""
         return bool(self._unconfirmed)

@@ -112,6 +112,9 @@ class MachineReplica:
         else:
             self._later.append((index, done))
 
+    def attend(self) -> None:
+        pass
+
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return self.machine.now_of_reads_ns(self.clock())
 

@@ -246,6 +246,9 @@ class MemoryReplica:
         else:
             self._later.append((index, done))
 
+    def attend(self) -> None:
+        pass
+
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return max(seen_now_ns, clock())
 

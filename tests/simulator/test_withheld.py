@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+from itertools import count
+
 import pytest
 
 from tauraft.errors import Unavailable
-from tauraft.replica.withheld import WITHHELD_NS
+from tauraft.replica.withheld import UNATTENDED_NS, WITHHELD_NS
 from tauraft.testing import SimulatedCluster
 from tests.simulator.test_python_calls import ONE_WAY_S, getting, make_links_alike, putting
 
@@ -54,6 +57,48 @@ def test_all_members_follow_a_busy_writer_closely_and_get_its_last_write():
             assert all(revision <= slowest() for revision, at in written if at < client.now() - 2 * WITHHELD_S)
         cluster.advance(WITHHELD_S + WAYS_S)
         assert slowest() >= written[-1][0]
+
+
+def lag_behind_a_busy_writer_s(cluster, client, between=lambda: None):
+    """How old the oldest write was that some member had not applied, at most, once three heartbeats have passed."""
+    began, written, lag_s = client.now(), [], 0.0
+    while client.now() < began + 0.45:
+        written.append((client.kv.put("k", b"v"), client.now()))
+        slowest = min(node.replica.machine.revision for node in cluster.world.nodes)
+        written = [(revision, at) for revision, at in written if revision > slowest]
+        if written and client.now() > began + 0.3:
+            lag_s = max(lag_s, client.now() - written[0][1])
+        between()
+    return lag_s
+
+
+def test_a_spare_member_lags_where_nobody_would_notice_and_gets_the_last_write_as_soon_as_ever():
+    with SimulatedCluster() as cluster:
+        make_links_alike(cluster)
+        client = cluster.client(cluster.leader)
+        assert 4 * WITHHELD_S < lag_behind_a_busy_writer_s(cluster, client) <= UNATTENDED_NS / 1e9 + 2 * WAYS_S
+        last = client.kv.put("k", b"v")
+        cluster.advance(WITHHELD_S + WAYS_S)
+        assert all(node.replica.machine.revision >= last for node in cluster.world.nodes)
+
+
+@pytest.mark.parametrize("how", ["watches", "waits", "reads stale"])
+def test_no_member_lags_while_somebody_attends_a_follower(how):
+    with SimulatedCluster() as cluster, ExitStack() as stack:
+        make_links_alike(cluster)
+        client, other = cluster.client(cluster.leader), cluster.client((cluster.leader + 1) % 3)
+        calls = count()
+
+        def between():
+            if how == "reads stale" and next(calls) % 40 == 0:
+                other.kv.get("k", consistency="stale")
+
+        if how == "watches":
+            stack.enter_context(other.kv.watch("other"))
+        elif how == "waits":
+            stack.enter_context(other.lock("held"))  # a holder waits to be told if its lock is broken
+            cluster.advance(5)
+        assert lag_behind_a_busy_writer_s(cluster, client, between) <= 2 * WITHHELD_S
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "lease"])
