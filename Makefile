@@ -57,9 +57,9 @@ lint: $(READY)
 	$(BIN)/python -m tauraft.twin --check
 
 fix: $(READY)
-	$(BIN)/python -m tauraft.twin --write
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+	$(BIN)/python -m tauraft.twin --write
 
 docs: $(READY)
 	$(BIN)/sphinx-build -W --keep-going -q -b html docs docs/_build/html
