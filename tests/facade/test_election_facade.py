@@ -431,3 +431,9 @@ def test_wrong_use_is_refused_before_anything_is_sent(
     with pytest.raises(error):
         use(cluster)
     assert host.replica.applied_index == applied
+
+
+def test_run_gives_up_after_its_time_out_and_has_not_called_main(cluster: Primitives, other: Primitives) -> None:
+    with other.leadership("e"), pytest.raises(errors.WaitTimeout):
+        cluster.election("e").run(lambda term: pytest.fail("it does not lead"), timeout=0)
+    assert cluster.election("e").run(lambda term: "led", timeout=0) == "led"

@@ -244,14 +244,22 @@ class Election:
         wait_timeout = check_patience(timeout)
         return Leading(lambda: self._stand(data, priority, wait_timeout, Here.scope()))
 
-    def run(self, main: Callable[[Term], Returned[R]], value: Bytes = b"", *, priority: int = 0) -> R:
-        """Call ``main(term)`` once elected, resign when it has ended, and return what it returned. ``value``, ``priority``: as for ``campaign``.
+    def run(
+        self,
+        main: Callable[[Term], Returned[R]],
+        value: Bytes = b"",
+        *,
+        priority: int = 0,
+        timeout: float | None = None,
+    ) -> R:
+        """Call ``main(term)`` once elected, resign when it has ended, and return what it returned. ``value``, ``priority``, ``timeout``: as for
+        ``campaign``.
 
         When the term is lost ``main`` is cancelled (blocking: it must look at ``term.lost`` or ``term.check``), and once it has ended
         ``LeadershipLost`` is raised. What it writes elsewhere is safe under ``term.token``.
         """
         Calls.check(main, "main", ["term"])
-        return _under(self.leadership(value, priority=priority), main)
+        return _under(self.leadership(value, priority=priority, timeout=timeout), main)
 
     def resign(self) -> None:
         """Give back the term that this handle has. Raises ``NotHolder``. See ``Term.resign``."""

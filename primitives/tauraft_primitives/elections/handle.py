@@ -243,14 +243,22 @@ class AsyncElection:
         wait_timeout = check_patience(timeout)
         return AsyncLeading(lambda: self._stand(data, priority, wait_timeout, AsyncHere.scope()))
 
-    async def run(self, main: Callable[[AsyncTerm], AsyncReturned[R]], value: Bytes = b"", *, priority: int = 0) -> R:
-        """Call ``main(term)`` once elected, resign when it has ended, and return what it returned. ``value``, ``priority``: as for ``campaign``.
+    async def run(
+        self,
+        main: Callable[[AsyncTerm], AsyncReturned[R]],
+        value: Bytes = b"",
+        *,
+        priority: int = 0,
+        timeout: float | None = None,
+    ) -> R:
+        """Call ``main(term)`` once elected, resign when it has ended, and return what it returned. ``value``, ``priority``, ``timeout``: as for
+        ``campaign``.
 
         When the term is lost ``main`` is cancelled (blocking: it must look at ``term.lost`` or ``term.check``), and once it has ended
         ``LeadershipLost`` is raised. What it writes elsewhere is safe under ``term.token``.
         """
         AsyncCalls.check(main, "main", ["term"])
-        return await _under(self.leadership(value, priority=priority), main)
+        return await _under(self.leadership(value, priority=priority, timeout=timeout), main)
 
     async def resign(self) -> None:
         """Give back the term that this handle has. Raises ``NotHolder``. See ``AsyncTerm.resign``."""
