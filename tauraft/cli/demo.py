@@ -32,6 +32,13 @@ NAMESPACE = "/raft/demo"
 NODES = 3
 WORKERS = 4
 START_TIMEOUT_S = 30.0
+# `tauraft`, which ends when its input does: a demo that is killed, or whose terminal is closed, leaves no node running.
+NODE_PROGRAM = """
+import os, threading
+from tauraft.cli.main import main
+threading.Thread(target=lambda: (os.read(0, 1), os._exit(1)), daemon=True).start()
+main()
+"""
 
 
 @dataclass(slots=True)
@@ -49,9 +56,9 @@ class Node:
         """Start the process. Returns when the node serves."""
         with open(self.log_path, "a") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "tauraft", "--json", "up", NAMESPACE, "--data-dir", self.data_dir,
+                [sys.executable, "-c", NODE_PROGRAM, "--json", "up", NAMESPACE, "--data-dir", self.data_dir,
                  "--preset", "local"],
-                stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True,
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True,
             )  # fmt: skip
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
@@ -66,8 +73,8 @@ class Node:
         if self.process is not None:
             self.process.send_signal(signal.SIGKILL)
             self.process.wait()
-            if self.process.stdout is not None:
-                self.process.stdout.close()
+            for pipe in filter(None, (self.process.stdin, self.process.stdout)):
+                pipe.close()
             self.process = None
 
 

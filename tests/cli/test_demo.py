@@ -8,7 +8,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
+
+from tests.facade.test_facade import wait_until
 
 
 @pytest.mark.middle
@@ -31,3 +34,27 @@ def test_the_demo_ends_with_a_verdict_that_holds(tmp_path: Path) -> None:
     assert verdict["tokens_increase"] is True
     assert 0 < verdict["gap_around_kill_ms"] < 20_000
     assert list(tmp_path.iterdir()) == [], "the demo left something behind"
+
+
+@pytest.mark.middle
+def test_a_demo_that_is_killed_leaves_no_node_running(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "tauraft", "demo"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, env={**os.environ, "TMPDIR": str(tmp_path)}) as demo:
+        try:
+            wait_until("the nodes run", lambda: len(list(tmp_path.glob("*/node-*/socket"))) == 3, 60)
+            nodes = psutil.Process(demo.pid).children()
+        finally:
+            demo.kill()
+    assert len(nodes) == 3
+    try:
+        wait_until("they have ended", lambda: not any(map(is_at_work, nodes)), 30)
+    finally:
+        for node in filter(is_at_work, nodes):
+            node.kill()
+
+
+def is_at_work(process: psutil.Process) -> bool:
+    try:
+        return bool(process.status() != psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return False
