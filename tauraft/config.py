@@ -23,7 +23,7 @@ from tauraft.errors import InvalidOption
 from tauraft.keys import Invitation, Key, Rank, parse_keys, read_key_file
 from tauraft.limits import MAX_DURATION_S, MIN_SQL_MEMORY_BYTES, SQL_MEMORY_BYTES
 from tauraft.logs import get_logger
-from tauraft.names import is_a_plugins, meant_namespace
+from tauraft.names import is_plugin_name, meant_namespace
 from tauraft.records import dataclass
 from tauraft.typed import boolean, clean, decode, listed, meant, number, seconds, whole
 
@@ -467,7 +467,7 @@ def _storage(where: str, value: Any) -> str:
             "there is no log in DuckDB files any more: leave storage= out, and ask the state and its history with "
             "cluster.sql(); a node that has such a log must join again, with a new data_dir",
         )
-    if text not in ("segment", "memory") and not is_a_plugins(text):
+    if text not in ("segment", "memory") and not is_plugin_name(text):
         raise _refuse(where, f"{text!r} is neither segment nor memory, nor a plugin's name with a dot")
     return text
 

@@ -61,7 +61,7 @@ def _has_only_letters(namespace: str) -> bool:
     return all(character.isalnum() or character in "-_./" for character in namespace)
 
 
-def is_a_plugins(name: str) -> bool:
+def is_plugin_name(name: str) -> bool:
     """Could a plugin have this name? Names of what plugins add have a dot, as those of their state machines
     (``acme.dns``). Whether one has it is checked at the start.
     """

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import trio
 
 from tauraft.addresses import is_name, normal
-from tauraft.discovery.discovery import Found
+from tauraft.discovery.discovery import Found, Way
 from tauraft.engine.resolver import look_up
 from tauraft.limits import MAX_MET
 from tauraft.logs import get_logger
@@ -39,15 +39,26 @@ ANSWER_S: Final = 4.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 2.0, 60.0
 
 
-def check_place(place: str) -> str:
-    """NAME or NAME:PORT. Raises ``ValueError``."""
-    try:
-        address = normal(place if ":" in place else f"{place}:0")
-    except ValueError as error:
-        raise ValueError(f"'dns:{place}' is not of the form dns:NAME or dns:NAME:PORT: {error}") from None
-    if not is_name(address):
-        raise ValueError(f"'dns:{place}' has an address, and no name; give it to peers=")
-    return place
+class DnsWay(Way):
+    @staticmethod
+    def check(way: str) -> str:
+        _, colon, place = way.partition(":")
+        if not colon:
+            return way
+        try:
+            address = normal(place if ":" in place else f"{place}:0")
+        except ValueError as error:
+            raise ValueError(f"'{way}' is not of the form dns:NAME or dns:NAME:PORT: {error}") from None
+        if not is_name(address):
+            raise ValueError(f"'{way}' has an address, and no name; give it to peers=")
+        return way
+
+    @staticmethod
+    def leads_elsewhere(place: str) -> bool:
+        return place.partition(":")[0] != "localhost"
+
+    def discoverer(self, place: str, namespace: str, keys: Sequence[bytes]) -> DnsDiscoverer:
+        return DnsDiscoverer(place)
 
 
 class NoAnswer(Exception):

@@ -26,7 +26,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from tauraft.addresses import is_address, split_address
-from tauraft.discovery.discovery import Found
+from tauraft.discovery.discovery import Found, OwnNode, Way
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import MAX_TOLD_ADDRESSES
 from tauraft.logs import get_logger
@@ -44,6 +44,25 @@ _LIFE_S: Final = 1_200
 _MOST_ADDRESSES_BYTES: Final = 800  # the record must fit into one packet
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
 _NONCE_BYTES: Final = 12
+
+
+class LanWay(Way):
+    needs_key = True
+
+    def __init__(self, node: OwnNode) -> None:
+        super().__init__(node)
+        self._lan = Lan()
+        node.nursery.start_soon(self._lan.run)
+
+    @staticmethod
+    def leads_elsewhere(place: str) -> bool:
+        return True
+
+    def discoverer(self, place: str, namespace: str, keys: Sequence[bytes]) -> LanDiscoverer:
+        return LanDiscoverer(self._lan, namespace, keys)
+
+    def use_keys(self, keys: Sequence[bytes]) -> None:
+        self._node.nursery.start_soon(self._lan.use_keys, keys)
 
 
 class Topic:

@@ -26,9 +26,9 @@ import trio
 
 from tauraft import forks
 from tauraft.addresses import is_address, is_loopback
-from tauraft.discovery.discovery import Found
+from tauraft.discovery.discovery import Found, Way
 from tauraft.logs import get_logger
-from tauraft.storage.data_dir import check_private
+from tauraft.storage.data_dir import check_private, encode_namespace, make_state_directory
 from tauraft.storage.machine import boot_id
 from tauraft.storage.processes import name_of_space, process_start
 from tauraft.storage.volume import take_back
@@ -38,6 +38,16 @@ FASTEST_S = 0.05
 SLOWEST_S = 10.0  # a new node finds this one, and greets it, at its first look
 _LARGEST_BYTES = 16 << 10
 _PEER_ID = re.compile(r"[A-Za-z0-9_.-]{1,128}")
+
+
+class LocalWay(Way):
+    @staticmethod
+    def leads_elsewhere(place: str) -> bool:
+        return False
+
+    def discoverer(self, place: str, namespace: str, keys: Sequence[bytes]) -> LocalHostDiscoverer:
+        root = make_state_directory("name the other nodes with peers=")
+        return LocalHostDiscoverer(Path(root) / "peers" / encode_namespace(namespace))
 
 
 class LocalHostDiscoverer:

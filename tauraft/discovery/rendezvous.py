@@ -17,8 +17,8 @@ from typing import Final
 
 import trio
 
-from tauraft.addresses import plain
-from tauraft.discovery.discovery import Found
+from tauraft.addresses import is_loopback, meant_peer, plain
+from tauraft.discovery.discovery import Found, OwnNode, Way
 from tauraft.errors import InvalidNamespace, WrongKey
 from tauraft.fsm.codec import CodecError, compile_codec
 from tauraft.limits import MAX_TOLD_ADDRESSES
@@ -65,6 +65,24 @@ class Answer:
 
 
 _ASK, _ANSWER = compile_codec(Ask), compile_codec(Answer)
+
+
+class RendezvousWay(Way):
+    def __init__(self, node: OwnNode) -> None:
+        super().__init__(node)
+        self._own = Rendezvous(node.transport, may_join=node.may_join, is_here=node.runs)
+
+    @staticmethod
+    def check(way: str) -> str | None:
+        kind, colon, place = way.partition(":")
+        return f"{kind}:{meant_peer(place)}" if colon else None
+
+    @staticmethod
+    def leads_elsewhere(place: str) -> bool:
+        return not is_loopback(place)
+
+    def discoverer(self, place: str, namespace: str, keys: Sequence[bytes]) -> RendezvousDiscoverer:
+        return RendezvousDiscoverer(place, namespace, self._node.transport, self._own)
 
 
 class Rendezvous:

@@ -1,4 +1,4 @@
-"""The ways that ``discovery=`` can name. Each has a file here; this one alone knows them all. To add one, write its file and its lines here.
+"""The ways that ``discovery=`` can name. Each is a ``Way`` in a file of its own, with its grammar and limits, and has one line in ``WAYS``.
 
 ``check_way``, ``leads_elsewhere`` and ``needs_key`` are asked when options are checked, ``Ways`` when a node runs. Modules are imported when
 their way is used, since some take long.
@@ -6,82 +6,63 @@ their way is used, since some take long.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from importlib import import_module
+from typing import Final
 
-from tauraft.addresses import is_loopback, meant_peer
+from tauraft.discovery.discovery import Discoverer, OwnNode, Way
 from tauraft.errors import DataDirectoryError
 from tauraft.logs import get_logger
-from tauraft.names import is_a_plugins
+from tauraft.names import is_plugin_name
 
-if TYPE_CHECKING:
-    import trio
-
-    from tauraft.discovery.discovery import Discoverer
-    from tauraft.discovery.lan import Lan
-    from tauraft.transport.transport import Transport
-
+# How each is written, its module here, and its class.
+WAYS: Final = {
+    "local": ("local", "local_host", "LocalWay"),
+    "lan": ("lan", "lan", "LanWay"),
+    "dns": ("dns:NAME:PORT", "dns", "DnsWay"),
+    "rendezvous": ("rendezvous:HOST:PORT", "rendezvous", "RendezvousWay"),
+}
 _log = get_logger("tauraft.discovery")
 
 
 def check_way(way: str) -> str:
     """An entry of ``discovery=`` in its normal form. Raises ``ValueError`` with a sentence that says what is wrong."""
-    kind, colon, place = way.partition(":")
-    if way in ("local", "lan", "dns") or is_a_plugins(way):
+    kind = way.partition(":")[0]
+    if is_plugin_name(way):
         return way
-    if kind == "dns":
-        from tauraft.discovery.dns import check_place
-
-        return f"dns:{check_place(place)}"
-    if kind == "rendezvous" and colon:
-        return f"rendezvous:{meant_peer(place)}"
+    if kind in WAYS and (meant := _class_of(kind).check(way)):
+        return meant
+    forms = ", ".join(repr(form) for form, _, _ in WAYS.values())
     raise ValueError(
-        f"there is no discoverer {way!r}; there are 'local', 'lan', 'dns:NAME:PORT', 'rendezvous:HOST:PORT', peers= for addresses, "
-        "and what plugins bring under names with a dot"
+        f"there is no discoverer {way!r}; there are {forms}, peers= for addresses, and what plugins bring under names with a dot"
     )
 
 
 def leads_elsewhere(way: str) -> bool:
-    """Does it find nodes on other hosts, which have to reach this one? Then a node that listens on loopback alone is refused."""
     kind, _, place = way.partition(":")
-    match kind:
-        case "dns":
-            return place.partition(":")[0] != "localhost"
-        case "rendezvous":
-            return not is_loopback(place)
-        case "lan":
-            return True
-        case "local":
-            return False
-        case _:
-            return not is_a_plugins(way)
+    return kind in WAYS and _class_of(kind).leads_elsewhere(place)
 
 
 def needs_key(way: str) -> bool:
-    return way == "lan"
+    kind = way.partition(":")[0]
+    return kind in WAYS and _class_of(kind).needs_key
+
+
+def _class_of(kind: str) -> type[Way]:
+    _, module, name = WAYS[kind]
+    found: type[Way] = getattr(import_module(f"tauraft.discovery.{module}"), name)
+    return found
 
 
 class Ways:
-    """Those of one node. What its namespaces share is here: its part in multicast DNS, and what it remembers of nodes that ask it."""
+    """Those of one node. ``wanted``, ``peers``: of ``discovery=`` and ``peers=``."""
 
-    def __init__(
-        self,
-        wanted: Sequence[str],
-        peers: Sequence[str],
-        transport: Transport,
-        nursery: trio.Nursery,
-        *,
-        may_join: Callable[[str, str], bool],
-        is_here: Callable[[str], bool],
-    ) -> None:
-        """``wanted``, ``peers``: of ``discovery=`` and ``peers=``. ``may_join``, ``is_here``: see ``Rendezvous``."""
-        from tauraft.discovery.rendezvous import Rendezvous
-
-        self._wanted, self._peers = wanted, peers
-        self._transport, self._nursery = transport, nursery
-        self._rendezvous = Rendezvous(transport, may_join=may_join, is_here=is_here)
-        self._lan: Lan | None = None
+    def __init__(self, wanted: Sequence[str], peers: Sequence[str], node: OwnNode) -> None:
+        self._wanted = [way.partition(":") for way in wanted if not is_plugin_name(way)]
+        self._peers = peers
+        # Any node may be the rendezvous of others, whatever it uses itself.
+        kinds = dict.fromkeys(["rendezvous", *(kind for kind, _, _ in self._wanted)])
+        self._ways = {kind: _class_of(kind)(node) for kind in kinds}
 
     def discoverers(self, namespace: str, keys: Sequence[bytes]) -> list[Discoverer]:
         """New ones, for a namespace that starts. Raises ``DataDirectoryError`` if there can be none."""
@@ -90,42 +71,15 @@ class Ways:
             from tauraft.discovery.static import StaticDiscoverer
 
             found.append(StaticDiscoverer(self._peers))
-        for way in self._wanted:
+        for kind, _, place in self._wanted:
             try:
-                found += self._open(way, namespace, keys)
+                found.append(self._ways[kind].discoverer(place, namespace, keys))
             except DataDirectoryError as error:
                 if not self._peers:
                     raise
                 _log.info("other nodes of this host are only found if peers= names them: %s", error)
         return found
 
-    def _open(self, way: str, namespace: str, keys: Sequence[bytes]) -> Iterator[Discoverer]:
-        kind, _, place = way.partition(":")
-        match kind:
-            case "local":
-                from tauraft.discovery.local_host import LocalHostDiscoverer
-                from tauraft.storage.data_dir import encode_namespace, make_state_directory
-
-                root = make_state_directory("name the other nodes with peers=")
-                yield LocalHostDiscoverer(Path(root) / "peers" / encode_namespace(namespace))
-            case "lan":
-                from tauraft.discovery.lan import Lan, LanDiscoverer
-
-                if self._lan is None:
-                    self._lan = Lan()
-                    self._nursery.start_soon(self._lan.run)
-                yield LanDiscoverer(self._lan, namespace, keys)
-            case "dns":
-                from tauraft.discovery.dns import DnsDiscoverer
-
-                yield DnsDiscoverer(place)
-            case "rendezvous":
-                from tauraft.discovery.rendezvous import RendezvousDiscoverer
-
-                yield RendezvousDiscoverer(place, namespace, self._transport, self._rendezvous)
-            case _:
-                assert is_a_plugins(way), f"no line here makes the discoverer of {way!r}"
-
     def use_keys(self, keys: Sequence[bytes]) -> None:
-        if self._lan is not None:
-            self._nursery.start_soon(self._lan.use_keys, keys)
+        for way in self._ways.values():
+            way.use_keys(keys)

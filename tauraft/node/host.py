@@ -25,7 +25,7 @@ import trio
 from tauraft.addresses import is_loopback
 from tauraft.client.key_file import follow_key_file
 from tauraft.config import ClusterOptions, NodeOptions, cluster_options, shared_options
-from tauraft.discovery.discovery import Discoverer
+from tauraft.discovery.discovery import Discoverer, OwnNode
 from tauraft.discovery.rendezvous import PROTOCOL as RENDEZVOUS
 from tauraft.discovery.ways import Ways
 from tauraft.engine.engine import Engine
@@ -36,7 +36,7 @@ from tauraft.hookspecs import DiscoveryConfig, NodeInfo, TransportConfig
 from tauraft.keys import Key, Rank
 from tauraft.logs import get_logger
 from tauraft.machine.registry import Registry, load_plugins
-from tauraft.names import is_a_plugins
+from tauraft.names import is_plugin_name
 from tauraft.node import directory_swap, join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import ASKED_OPTIONS, Namespace, only
@@ -229,7 +229,7 @@ class NodeHost:
         options, found = self.options, list[Discoverer]()
         if self._ways is not None:
             found += self._ways.discoverers(namespace, [key.secret for key in self.keys])
-        theirs = {name for name in options.discovery if is_a_plugins(name)}
+        theirs = {name for name in options.discovery if is_plugin_name(name)}
         if theirs:
             config = DiscoveryConfig(namespace, options.discovery, options.peers, self._data_dir)
             brought = [one for some in self.registry.hooks.tauraft_discoverers(config=config) for one in some]
@@ -415,16 +415,15 @@ class NodeHost:
                     self._local.refuse = self._refuse
                     nursery.start_soon(self._local.run)
                     nursery.start_soon(self._follow_changes, transport)
-                    self._ways = Ways(
-                        self.options.discovery,
-                        self.options.peers,
+                    node = OwnNode(
                         transport,
                         nursery,
                         may_join=lambda peer_id, namespace: self.hook_calls.may(
                             peer_id, Rank.MEMBER, namespace, "join"
                         ),
-                        is_here=self._namespaces.__contains__,
+                        runs=self._namespaces.__contains__,
                     )
+                    self._ways = Ways(self.options.discovery, self.options.peers, node)
                 nursery.start_soon(self.hook_calls.run, self)
                 for namespace in list(self._namespaces.values()):
                     self._start(namespace)

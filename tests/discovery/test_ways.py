@@ -8,13 +8,14 @@ from typing import Any, cast
 
 import pytest
 
+from tauraft.discovery.discovery import OwnNode
 from tauraft.discovery.ways import Ways, check_way, leads_elsewhere
 from tauraft.errors import DataDirectoryError
 
 
 def discoverers(*wanted: str, peers: tuple[str, ...] = ()) -> list[str]:
     transport: Any = SimpleNamespace(serve=lambda protocol, handler: None)
-    ways = Ways(wanted, peers, transport, cast(Any, None), may_join=lambda *_: True, is_here=lambda _: True)
+    ways = Ways(wanted, peers, OwnNode(transport, cast(Any, None), may_join=lambda *_: True, runs=lambda _: True))
     return [one.name for one in ways.discoverers("/raft/ways", [])]
 
 
@@ -37,6 +38,7 @@ def test_each_has_its_grammar(way: str, meant: str) -> None:
     ("way", "says"),
     [
         ("multicast", "there is no discoverer 'multicast'"),
+        ("local:here", "there is no discoverer 'local:here'"),
         ("rendezvous", "'rendezvous:HOST:PORT'"),
         ("rendezvous:10.0.0.5", "names no port"),
         ("rendezvous:0.0.0.0:4001", "nobody can be reached there"),
