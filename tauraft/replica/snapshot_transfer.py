@@ -4,7 +4,8 @@ The receiver sets the pace. It asks for the manifest and then for pieces (``wire
 sender only answers (``wire.CHUNK``), on the bulk stream. A fetch that gets nothing for ``STALLED_NS`` is dropped; the leader then offers
 again.
 
-The sender keeps the snapshot that it has offered to a member open until the member has not asked for as long: neither newer snapshots nor
+A leader offers a snapshot when a member needs entries that its log no longer has (the core), or asks for one (``compaction``). It is
+not told when the last piece has arrived. It keeps the snapshot that it has offered to a member open until the member has not asked for as long: neither newer snapshots nor
 other members' transfers end one that is under way (SAFETY 47).
 
 In:  what frames say, and the time. Out: frames to send.
@@ -101,7 +102,7 @@ class Fetch:
                 frames.append(wire.pack(wire.PULL, [self._identifier, offset]))
         return frames
 
-    def take(self, offset: int, data: bytes, now_ns: int) -> bool:
+    def receive(self, offset: int, data: bytes, now_ns: int) -> bool:
         """True: all pieces are here. Raises ``WireError``, ``SnapshotCorrupt``, ``StorageFull``."""
         # Also for a piece that comes twice: on a slow connection the new ones wait behind it.
         self._heard_ns, self._ask_again_ns = now_ns, now_ns + self._silence_ns

@@ -1,4 +1,4 @@
-"""Snapshots of one replica: takes them while it works, restores them, and transfers them between replicas.
+"""Snapshots of one replica: takes them while it works, restores them, and installs those that it has fetched.
 
 *Taking*: the rows of a copy-on-write view of the state are walked in slices of about 1 ms, so that heartbeats never wait. They are encoded,
 hashed and written in a worker thread. The digest of what was written must be that of the state. The finished snapshot appears at once as a
@@ -363,7 +363,7 @@ class SnapshotMover:
         if (wanted.message.meta.id, wanted.message.sender.peer_id) != (identifier, peer_id):
             return
         try:
-            is_whole = fetch.take(offset, data, self._clock.monotonic_ns())
+            is_whole = fetch.receive(offset, data, self._clock.monotonic_ns())
         except (SnapshotCorrupt, StorageFull) as error:
             _log.warning("a snapshot from %s was dropped: %s", peer_id, error)
             self._drop_fetch()

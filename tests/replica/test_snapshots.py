@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from heapq import heappop, heappush
 from itertools import count
 from random import Random
@@ -208,8 +208,11 @@ def test_a_transfer_goes_on_when_its_snapshot_is_reaped_and_another_member_gets_
     assert told[0].meta.index < told[1].meta.index
 
 
-def pieces_sent(mover: SnapshotMover, piece_s: float, way_s: float, most_s: float) -> int:
-    """How many it takes to fetch a snapshot of 300, over a line that needs so long for each and stands still for 3 s in 20."""
+def pieces_sent(mover: SnapshotMover, piece_s: float, way_s: float, most_s: float, lost: Container[int] = ()) -> int:
+    """How many it takes to fetch a snapshot of 300, over a line that needs so long for each and stands still for 3 s in 20.
+
+    ``lost``: the numbers of those that never arrive; the manifest is the first.
+    """
     replica = Harness(KeyValue, Locks)
     replica.open().run(Put("large", Random(1).randbytes(300 * snapshot_transfer.SNAPSHOT_PIECE_BYTES)))
     meta, here, told = trio.run(mover.take, replica.machine, always), new_mover(), list[InstallSnapshot]()
@@ -227,7 +230,8 @@ def pieces_sent(mover: SnapshotMover, piece_s: float, way_s: float, most_s: floa
         free_s = max(free_s, now_s)
         free_s = max(free_s, free_s // 20 * 20 + 3) + piece_s
         sent += 1
-        later(free_s + way_s, lambda: here.take_frame("a", frame))
+        if sent not in lost:
+            later(free_s + way_s, lambda: here.take_frame("a", frame))
         return True
 
     def ask(peer_id: str, frame: bytes, bulk: bool) -> bool:
@@ -264,6 +268,16 @@ def test_over_a_long_way_many_pieces_of_a_snapshot_are_under_way(
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_PIECE_BYTES", 2 << 10)
     assert pieces_sent(mover, piece_s=0.0005, way_s=0.075, most_s=1.5) < 1.1 * 300
+
+
+@pytest.mark.parametrize("lost", [{1}, {2}, {150}, {302}, range(100, 200)], ids=str)
+def test_lost_pieces_of_a_snapshot_are_asked_for_again(
+    mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch, lost: Collection[int]
+) -> None:
+    monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_PIECE_BYTES", 2 << 10)
+    whole = pieces_sent(new_mover(), piece_s=0.0005, way_s=0.01, most_s=1)
+    assert max(lost) <= whole
+    assert pieces_sent(mover, piece_s=0.0005, way_s=0.01, most_s=5, lost=lost) == whole + len(lost)
 
 
 def new_mover() -> SnapshotMover:

@@ -488,7 +488,7 @@ class Leader:
             if prev_index < log.last_index and not (progress.is_window_full and progress.state is _REPLICATE):
                 entries = tuple(log.entries(prev_index + 1, log.last_index + 1, raft.config.max_append_bytes))
         except Compacted:
-            return self._send_snapshot(progress)
+            return self._offer_snapshot(progress)
         if not entries and not may_be_empty:
             return False
         self._sequence += 1
@@ -516,7 +516,7 @@ class Leader:
             progress.is_paused = True
         return True
 
-    def _send_snapshot(self, progress: Progress) -> bool:
+    def _offer_snapshot(self, progress: Progress) -> bool:
         raft = self._raft
         if not progress.is_recently_active:
             return False  # the member does not answer
