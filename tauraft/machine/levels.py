@@ -40,7 +40,7 @@ def must_run(level: int, newest: int) -> None:
     """Raises ``PluginMissing`` if a release whose newest level is ``newest`` cannot run ``level``."""
     if level > newest:
         raise PluginMissing(
-            f"this cluster is at level {level}, and this release of tauraft runs levels up to {newest}: its members were updated since, and "
-            "nothing was touched; install the release that they run, and start again",
+            f"this cluster is at level {level}, and this release of tauraft runs levels up to {newest}: its members were updated since; "
+            "nothing is lost: install the release that they run, and start again",
             package="tauraft",
         )

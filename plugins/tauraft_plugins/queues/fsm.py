@@ -75,7 +75,6 @@ LIMITS_ATTEMPTS: Final = 2
 COUNTED: Final = ("ready", "delayed", "claimed", "dead")
 NOTHING: Final = QueueRow()
 END: Final = (1 << 63) - 1
-LOWEST: Final = MAX_PRIORITY + 1
 
 
 class Queues(FSM, name=QUEUES, version=1):
