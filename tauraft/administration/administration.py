@@ -19,22 +19,27 @@ from tauraft.administration.browsing import browse, described
 from tauraft.administration.examination import Examination
 from tauraft.administration.healing import Healing
 from tauraft.administration.surroundings import Surroundings
-from tauraft.core.log import Compacted
-from tauraft.core.membership import MembershipChange, Step, StepKind
-from tauraft.core.messages import EntryKind, Member
-from tauraft.core.raft import MembershipChangeRefused, ProposalDropped
+from tauraft.core import (
+    Compacted,
+    EntryKind,
+    Member,
+    MembershipChange,
+    MembershipChangeRefused,
+    ProposalDropped,
+    Step,
+    StepKind,
+)
 from tauraft.errors import InvalidCommand, NoLeader, NotLeader, Refused, TauraftError, Unavailable
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.machine import levels
 from tauraft.protocol import FORWARDED
 from tauraft.protocol.system import Resume, Retire, UseToken
-from tauraft.replica.reads import confirm_read
-from tauraft.replica.served import LeaderInfo
+from tauraft.replica import LeaderInfo, confirm_read
 from tauraft.sql.recorder import as_of_from_wire
 from tauraft.sql.values import from_wire
 
 if TYPE_CHECKING:
-    from tauraft.replica.replica import Replica
+    from tauraft.replica import Replica
 
 FOR_THE_LEADER: Final = frozenset(
     {"add_voter", "remove_server", "transfer_leadership", "resume_plugin", "retire_plugin", "revoke_token"}

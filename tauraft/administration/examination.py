@@ -11,15 +11,14 @@ import trio
 
 from tauraft.administration import report
 from tauraft.administration.surroundings import Surroundings
-from tauraft.core.messages import Member
+from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.protocol import MalformedFrame
-from tauraft.replica.leaderless import name_of
-from tauraft.replica.served import LeaderInfo
+from tauraft.replica import LeaderInfo, name_of
 from tauraft.transport.transport import TransportError
 
 if TYPE_CHECKING:
-    from tauraft.replica.replica import Replica
+    from tauraft.replica import Replica
 
 TIMEOUT_S: Final = 5.0
 

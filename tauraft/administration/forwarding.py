@@ -27,7 +27,7 @@ from tauraft.protocol import (
     decode_to_client,
     encode,
 )
-from tauraft.replica.served import LeaderInfo
+from tauraft.replica import LeaderInfo
 from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed, Transport, protocol_of
 
 TIMEOUT_S: Final = 15.0

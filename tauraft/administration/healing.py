@@ -23,11 +23,10 @@ from tauraft.errors import InvalidArgument, Refused, SplitBrain, Unavailable
 from tauraft.fsm import Message
 from tauraft.limits import RAISED_BY
 from tauraft.protocol.system import Dissolve, Keep
-from tauraft.replica.rivals import Rival
-from tauraft.replica.served import LeaderInfo
+from tauraft.replica import LeaderInfo, Rival
 
 if TYPE_CHECKING:
-    from tauraft.replica.replica import Replica
+    from tauraft.replica import Replica
 
 MOST_CONTACTS: Final = 8
 PROPOSE_AGAIN_S: Final = 1.0

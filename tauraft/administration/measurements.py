@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from tauraft.administration import report
-from tauraft.core.messages import Role
+from tauraft.core import Role
 from tauraft.types import Sample
 
 if TYPE_CHECKING:
-    from tauraft.replica.replica import Replica
+    from tauraft.replica import Replica
 
 
 def measurements(replica: Replica) -> Iterator[Sample]:

@@ -9,15 +9,13 @@ import os
 from typing import TYPE_CHECKING, Any, Final
 
 from tauraft.addresses import is_loopback
-from tauraft.core.messages import Member, Role
-from tauraft.machine import levels
-from tauraft.machine.tables import Trial
-from tauraft.machine.trials import TrialState, judge
+from tauraft.core import Member, Role
+from tauraft.machine import Trial, TrialState, judge, levels
 from tauraft.names import SYSTEM
-from tauraft.replica.leaderless import name_of, unavailable_reason
+from tauraft.replica import name_of, unavailable_reason
 
 if TYPE_CHECKING:
-    from tauraft.replica.replica import Replica
+    from tauraft.replica import Replica
 
 MAX_LAG: Final = 1_000  # entries
 

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 import trio
 
 from tauraft.records import dataclass
-from tauraft.replica.served import LeaderInfo
+from tauraft.replica import LeaderInfo
 from tauraft.types import Sample
 
 AskMember: TypeAlias = Callable[[LeaderInfo, str, dict[str, Any]], Awaitable[Any]]

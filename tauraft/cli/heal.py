@@ -43,8 +43,8 @@ def heal(target: Target, keep: str, import_missing_keys: bool) -> None:
 def _import_missing_keys(target: Target, kept: str) -> int:
     """Add the keys of this host's newest archive that the cluster lacks. Keys that went with a lease or a session are left out."""
     from tauraft.errors import CompareFailed, Refused
-    from tauraft.node.archives import newest_archive, read_archive
-    from tauraft.storage.data_dir import default_data_directory
+    from tauraft.node.new_cluster import read_archive
+    from tauraft.storage.data_dir import default_data_directory, newest_archive
     from tauraft_primitives.kv.messages import Items
 
     namespace = target.required_namespace()

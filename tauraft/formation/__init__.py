@@ -1,1 +1,35 @@
 """How nodes that know of each other become one cluster: who founds it, and who joins."""
+
+from tauraft.formation.decide import Options
+from tauraft.formation.driver import Formation, Formed, formation_namespace, formation_protocol
+from tauraft.formation.genesis import (
+    CLUSTER_ID_BYTES,
+    AcceptorRecord,
+    Dissolved,
+    Genesis,
+    Voter,
+    decode_acceptor,
+    decode_dissolved,
+    decode_genesis,
+    encode_acceptor,
+    encode_dissolved,
+    encode_genesis,
+)
+from tauraft.formation.messages import (
+    JoinAccepted,
+    JoinRefused,
+    JoinRequest,
+    KnownPeer,
+    MemberAddresses,
+    NotLeader,
+    PeerReport,
+    State,
+)
+from tauraft.formation.rivals import Outcome, Side, meet
+
+__all__ = [
+    "AcceptorRecord", "CLUSTER_ID_BYTES", "Dissolved", "Formation", "Formed", "Genesis", "JoinAccepted", "JoinRefused", "JoinRequest",
+    "KnownPeer", "MemberAddresses", "NotLeader", "Options", "Outcome", "PeerReport", "Side", "State", "Voter", "decode_acceptor",
+    "decode_dissolved", "decode_genesis", "encode_acceptor", "encode_dissolved", "encode_genesis", "formation_namespace",
+    "formation_protocol", "meet",
+]  # fmt: skip

@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import Any
 
 from tauraft.addresses import Contacts
-from tauraft.core.messages import Member
+from tauraft.core import Member
 from tauraft.fsm.codec import CodecError, compile_codec
 from tauraft.records import dataclass
 

@@ -1,3 +1,24 @@
 """The replicated state and how committed entries change it: commands, sessions, timers, digests. The same on every
 replica.
 """
+
+from tauraft.machine.apply import Machine
+from tauraft.machine.batch import Batch, BatchError, Item, decode_batch, encode_batch, pack_item, unpack_items
+from tauraft.machine.change_log import ChangeLog, RevisionChanges, weigh_value
+from tauraft.machine.divergence import Jury, Verdict, unpack_parts
+from tauraft.machine.image import SESSIONS, PreparedState, read_header, read_image
+from tauraft.machine.plugin_errors import PluginErrors
+from tauraft.machine.registry import Registry, decode_fields, encode_fields, load_plugins
+from tauraft.machine.session_runner import BETWEEN_WAITS_NS
+from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
+from tauraft.machine.tables import ReplicaRow, Trial
+from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
+from tauraft.machine.trials import RunInWorker, Trials, TrialState, judge
+from tauraft.machine.unknown import AWAITED
+
+__all__ = [
+    "AT_ONCE", "AWAITED", "BETWEEN_WAITS_NS", "Batch", "BatchError", "ChangeLog", "Item", "Jury", "MAX_FIRED_PER_ENTRY", "Machine",
+    "Outcome", "PluginErrors", "PreparedState", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
+    "StoredState", "Trial", "TrialState", "Trials", "Verdict", "decode_batch", "decode_fields", "encode_batch", "encode_fields",
+    "judge", "load_plugins", "pack_item", "read_header", "read_image", "unpack_items", "unpack_parts", "weigh_value",
+]  # fmt: skip

@@ -20,7 +20,7 @@ from typing import Any
 import msgpack
 
 from tauraft import errors
-from tauraft.core.messages import Entry, Membership, SnapshotMeta
+from tauraft.core import Entry, Membership, SnapshotMeta
 from tauraft.errors import (
     InvalidCommand,
     PluginMissing,

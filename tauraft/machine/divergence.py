@@ -27,7 +27,7 @@ from zlib import crc32
 
 import msgpack
 
-from tauraft.core.messages import Index, Member
+from tauraft.core import Index, Member
 from tauraft.limits import SECOND_NS
 from tauraft.names import SYSTEM
 from tauraft.records import dataclass

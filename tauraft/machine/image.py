@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
 
-from tauraft.core.messages import SnapshotMeta
+from tauraft.core import SnapshotMeta
 from tauraft.errors import PluginMissing
 from tauraft.fsm import FSM, Table
 from tauraft.fsm.tables import MODULUS, LoadedRows, load_rows, row_hash

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import trio
 
-from tauraft.core.messages import Member
+from tauraft.core import Member
 from tauraft.fsm.tables import FrozenView
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine

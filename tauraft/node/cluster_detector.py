@@ -23,13 +23,10 @@ import trio
 from tauraft.addresses import is_name, split_address
 from tauraft.discovery.discovery import Discoverer
 from tauraft.errors import TauraftError
-from tauraft.formation.driver import Formation
-from tauraft.formation.genesis import Dissolved
-from tauraft.formation.messages import PeerReport, State
-from tauraft.formation.rivals import Outcome, Side, meet
+from tauraft.formation import Dissolved, Formation, Outcome, PeerReport, Side, State, meet
 from tauraft.logs import get_logger
 from tauraft.protocol.system import Dissolve
-from tauraft.replica.replica import Replica
+from tauraft.replica import Replica
 from tauraft.transport.transport import PeerUnreachable, Transport
 
 FIRST_PAUSE_S: Final = 1.0

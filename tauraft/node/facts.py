@@ -14,7 +14,7 @@ import trio
 
 import tauraft
 from tauraft.addresses import end_point, is_loopback
-from tauraft.replica.clock import Clock
+from tauraft.replica import Clock
 
 if TYPE_CHECKING:
     from tauraft.node.host import NodeHost

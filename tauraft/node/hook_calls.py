@@ -22,8 +22,7 @@ from tauraft.logs import get_logger
 
 if TYPE_CHECKING:
     from tauraft.node.host import NodeHost
-    from tauraft.replica.authority import Authority
-    from tauraft.replica.replica import Replica
+    from tauraft.replica import Authority, Replica
 
 METRICS_INTERVAL_S: Final = 10.0
 STOPPING_TIMEOUT_S: Final = 5.0

@@ -31,16 +31,16 @@ from tauraft.discovery.ways import Ways
 from tauraft.engine.engine import Engine
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.errors import DataDirectoryError, InvalidOption, PluginMissing, TauraftError
-from tauraft.formation.driver import formation_namespace, formation_protocol
+from tauraft.formation import formation_namespace, formation_protocol
 from tauraft.hookspecs import DiscoveryConfig, NodeInfo, TransportConfig
 from tauraft.keys import Key, Rank
 from tauraft.logs import get_logger
-from tauraft.machine.registry import Registry, load_plugins
+from tauraft.machine import Registry, load_plugins
 from tauraft.names import is_plugin_name
 from tauraft.node import directory_swap, join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import ASKED_OPTIONS, Namespace, only
-from tauraft.replica.clock import Clock
+from tauraft.replica import Clock
 from tauraft.storage import first_release, machine, presence
 from tauraft.storage.data_dir import (
     DataDirectory,

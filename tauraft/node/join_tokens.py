@@ -10,7 +10,7 @@ import hmac
 import os
 from collections.abc import Sequence
 
-from tauraft.formation.messages import JoinRequest
+from tauraft.formation import JoinRequest
 from tauraft.keys import Invitation, Key, Rank, read_key_file
 from tauraft.storage.file_system import RealFileSystem, write_atomically
 

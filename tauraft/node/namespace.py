@@ -28,34 +28,44 @@ from tauraft.administration.forwarding import ask_member, forward_call
 from tauraft.administration.surroundings import Surroundings
 from tauraft.client.connector import WELCOME_TIMEOUT_S, LinkFailed, LinkObserver, Seen, StreamDialer
 from tauraft.config import ClusterOptions
-from tauraft.core.messages import Member as RaftMember, Role
+from tauraft.core import Member as RaftMember, Role
 from tauraft.discovery.discovery import Discoverer
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.errors import DataDirectoryError, PluginMissing, Shutdown, TauraftError, WrongKey
-from tauraft.formation import messages as forming
-from tauraft.formation.decide import Options as FormationOptions
-from tauraft.formation.driver import Formation, Formed
-from tauraft.formation.genesis import Dissolved, Genesis
+from tauraft.formation import (
+    Dissolved,
+    Formation,
+    Formed,
+    Genesis,
+    JoinAccepted,
+    JoinRefused,
+    JoinRequest,
+    KnownPeer,
+    MemberAddresses,
+    NotLeader,
+    Options as FormationOptions,
+)
 from tauraft.logs import get_logger
-from tauraft.machine.apply import Machine
+from tauraft.machine import Machine
 from tauraft.node import join_tokens
-from tauraft.node.archives import ARCHIVE_FILE
 from tauraft.node.cluster_detector import ClusterDetector
 from tauraft.node.facts import facts_of
 from tauraft.node.hook_calls import samples
 from tauraft.node.records import Records, incarnation_of, leave_cluster, open_log
 from tauraft.protocol import LeaderIs, Link, LinkUser, encode
-from tauraft.replica.opening import open_replica
-from tauraft.replica.pacer import Timing
-from tauraft.replica.reads import confirm_read
-from tauraft.replica.replica import Replica
-from tauraft.replica.replica_config import ReplicaConfig
-from tauraft.replica.served import LeaderInfo
-from tauraft.replica.snapshots import SnapshotMover
-from tauraft.replica.upkeep import Whereabouts
+from tauraft.replica import (
+    LeaderInfo,
+    Replica,
+    ReplicaConfig,
+    SnapshotMover,
+    Timing,
+    Whereabouts,
+    confirm_read,
+    open_replica,
+)
 from tauraft.service.client_ends import not_served
 from tauraft.service.command_service import CommandService
-from tauraft.storage.data_dir import NamespacePaths
+from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
 from tauraft.storage.file_system import FileSystem
 from tauraft.storage.log_store import StorageFailed, StorageFull, is_transient
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member
@@ -238,9 +248,7 @@ class Namespace:
         incarnation = incarnation_of(files, paths, node.random)
         machine_id, device = node.machine_id, node.device
         token, proof = node.join_proof(transport.peer_id)
-        request = forming.JoinRequest(
-            transport.peer_id, incarnation, transport.addresses, machine_id, device, token, proof
-        )
+        request = JoinRequest(transport.peer_id, incarnation, transport.addresses, machine_id, device, token, proof)
         discoverers = node.discoverers(options.namespace)
         records = Records(files, paths)
         before = records.load_dissolved()
@@ -453,17 +461,14 @@ class Namespace:
                 await replica.has_heard_leader.wait()
                 return
             known = {
-                peer_id: forming.KnownPeer(peer_id, row.addresses)
+                peer_id: KnownPeer(peer_id, row.addresses)
                 for peer_id, row in sorted(replica.machine.system.replicas.items())
             }
-            known |= {
-                peer_id: forming.KnownPeer(peer_id, addresses)
-                for peer_id, addresses in detector.unknown_members.items()
-            }
+            known |= {peer_id: KnownPeer(peer_id, addresses) for peer_id, addresses in detector.unknown_members.items()}
             for discoverer in discoverers:
                 for found in discoverer.look():
                     if found.peer_id is not None:
-                        known[found.peer_id] = forming.KnownPeer(found.peer_id, found.addresses)
+                        known[found.peer_id] = KnownPeer(found.peer_id, found.addresses)
             known.pop(replica.peer_id, None)
             members = await formation.ask_again(list(known.values()))
             replica.introduce(member.peer_id for member in members)
@@ -560,9 +565,9 @@ class _Joins:
         self._replica, self._administration = replica, administration
         self._genesis, self._transport, self._node = genesis, transport, node
 
-    def leader(self) -> forming.KnownPeer | None:
+    def leader(self) -> KnownPeer | None:
         leader = self._replica.leader
-        return None if leader is None else forming.KnownPeer(leader.peer_id, leader.addresses)
+        return None if leader is None else KnownPeer(leader.peer_id, leader.addresses)
 
     async def is_pristine(self) -> bool | None:
         replica = self._replica
@@ -572,35 +577,31 @@ class _Joins:
                 return replica.machine.is_pristine
         return None
 
-    async def join(
-        self, request: forming.JoinRequest
-    ) -> forming.JoinAccepted | forming.JoinRefused | forming.NotLeader:
+    async def join(self, request: JoinRequest) -> JoinAccepted | JoinRefused | NotLeader:
         replica = self._replica
         if not replica.is_leader:
-            return forming.NotLeader(self.leader())
+            return NotLeader(self.leader())
         self._transport.learn(request.peer_id, request.addresses)
         member = RaftMember(request.peer_id, request.incarnation)
         try:
             refusal = await self._why_not(request) if request.token else ""
             if refusal:
-                return forming.JoinRefused("join-token", f"its join token does not let it in: {refusal}")
+                return JoinRefused("join-token", f"its join token does not let it in: {refusal}")
             await self._administration.add(member, is_voter=False, timeout_s=JOIN_TIMEOUT_S)
         except IdentityInUse as error:
-            return forming.JoinRefused(error.code, str(error))
+            return JoinRefused(error.code, str(error))
         except TauraftError as error:
             _log.info("%s has to ask again to join: %s", request.peer_id, error)
-            return forming.NotLeader(None)
+            return NotLeader(None)
         membership = replica.machine.membership
         members = tuple(
-            forming.MemberAddresses(
-                one.peer_id, one.incarnation, replica.addresses_of(one.peer_id), one in membership.voters
-            )
+            MemberAddresses(one.peer_id, one.incarnation, replica.addresses_of(one.peer_id), one in membership.voters)
             for one in sorted(membership.all_members())
         )
         keys = tuple(key.secret for key in self._node.keys) if request.token else ()
-        return forming.JoinAccepted(self._genesis, members, keys)
+        return JoinAccepted(self._genesis, members, keys)
 
-    async def _why_not(self, request: forming.JoinRequest) -> str:
+    async def _why_not(self, request: JoinRequest) -> str:
         """Why its join token does not let a node in; empty if it does. Raises ``TauraftError``."""
         invitation = join_tokens.invitation_of(request, self._node.keys)
         now_s = self._node.clock.wall_ns() / 1e9

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from tauraft.logs import get_logger
-from tauraft.machine.registry import Registry
+from tauraft.machine import Registry
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically
 
 _FILE: Final = "plugins"

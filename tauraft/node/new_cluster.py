@@ -2,6 +2,7 @@
 
 ``stopped_node`` opens a data directory that no process runs. ``read_disk``, ``read_first_release`` and ``read_backup`` read a state into
 memory; ``begin_cluster`` writes it as the first state of a cluster whose only voter is this node. The next start of the node serves it, and others join.
+``read_archive`` reads a backup only to look at it.
 
 Nothing here uses the network, and everything is done in the calling task: a command has nothing else to do.
 """
@@ -9,6 +10,7 @@ Nothing here uses the network, and everything is done in the calling task: a com
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
@@ -17,25 +19,21 @@ from typing import Final
 import msgpack
 
 from tauraft.config import ClusterOptions
-from tauraft.core.membership import InvalidChange, apply_change, decode_change
-from tauraft.core.messages import Entry, EntryKind, HardState, Member, Membership
+from tauraft.core import Entry, EntryKind, HardState, InvalidChange, Member, Membership, apply_change, decode_change
 from tauraft.engine.engine import Engine
 from tauraft.errors import DataDirectoryError, InvalidOption, PluginMissing
-from tauraft.formation.genesis import CLUSTER_ID_BYTES, Genesis, Voter
+from tauraft.formation import CLUSTER_ID_BYTES, Genesis, Voter
 from tauraft.fsm.codec import names_of
 from tauraft.fsm.payloads import encode_message
 from tauraft.limits import RAISED_BY
-from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Item, encode_batch
-from tauraft.machine.registry import load_plugins
-from tauraft.machine.session_runner import BETWEEN_WAITS_NS
+from tauraft.machine import BETWEEN_WAITS_NS, Item, Machine, encode_batch, load_plugins
 from tauraft.names import SYSTEM
 from tauraft.node import directory_swap
 from tauraft.node.host import NodeHost
 from tauraft.node.records import Records, incarnation_of, open_log
 from tauraft.protocol.system import Close
 from tauraft.records import dataclass
-from tauraft.replica.snapshots import SnapshotMover, run_at_once
+from tauraft.replica import SnapshotMover, run_at_once
 from tauraft.storage import first_release
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.data_dir import NamespacePaths, encode_namespace
@@ -210,6 +208,19 @@ async def read_backup(
         raise mover.missing
     _forget_left_out(machine)
     return OldState(machine, str(backup.about.get("cluster_id", "")))
+
+
+def read_archive(path: str) -> Machine:
+    """The state in a backup, for queries. Raises ``InvalidArgument`` if it is damaged, and ``PluginMissing``."""
+    machine = Machine(load_plugins())
+    with tempfile.TemporaryDirectory() as directory:
+        store = SnapshotStore(directory)
+        BackupFile(path).copy_into(store)
+        mover = SnapshotMover(store, Engine().clock, run_at_once)
+        mover.restore_newest(machine, 0)
+    if mover.missing is not None:
+        raise mover.missing
+    return machine
 
 
 async def begin_cluster(node: NodeHost, options: ClusterOptions, old: OldState) -> tuple[str, str]:

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 from tauraft.config import ClusterOptions
 from tauraft.errors import DataDirectoryError, InvalidOption
-from tauraft.formation.genesis import (
+from tauraft.formation import (
     AcceptorRecord,
     Dissolved,
     Genesis,
@@ -23,7 +23,7 @@ from tauraft.formation.genesis import (
     encode_genesis,
 )
 from tauraft.hookspecs import LogStoreConfig
-from tauraft.machine.registry import Registry
+from tauraft.machine import Registry
 from tauraft.node import directory_swap
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.file_system import FileSystem, read_checked, remove_tree, write_checked

@@ -1,1 +1,19 @@
 """One replica: carries out what Raft decides, with its log, its snapshots and its part in the membership."""
+
+from tauraft.replica.authority import Authority, refusal, refused_to
+from tauraft.replica.clock import Clock
+from tauraft.replica.leaderless import name_of, unavailable_reason
+from tauraft.replica.opening import open_replica
+from tauraft.replica.pacer import Timing
+from tauraft.replica.reads import confirm_read
+from tauraft.replica.replica import Replica
+from tauraft.replica.replica_config import ReplicaConfig
+from tauraft.replica.rivals import Rival
+from tauraft.replica.served import LeaderInfo, ServedReplica, Suspension
+from tauraft.replica.snapshots import SnapshotMover, run_at_once
+from tauraft.replica.upkeep import Whereabouts
+
+__all__ = [
+    "Authority", "Clock", "LeaderInfo", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
+    "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "unavailable_reason",
+]  # fmt: skip

@@ -12,9 +12,7 @@ from tauraft.errors import InvalidCommand
 from tauraft.fsm import Message
 from tauraft.keys import Rank
 from tauraft.limits import MAX_COMMAND_BYTES
-from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Item
-from tauraft.machine.registry import decode_fields
+from tauraft.machine import Item, Machine, decode_fields
 from tauraft.protocol.system import UNATTENDED
 from tauraft.replica.authority import Authority, refusal, refused_to
 

@@ -14,14 +14,10 @@ from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from typing import Final, Protocol
 
-from tauraft.core.membership import decode_change
-from tauraft.core.messages import Entry, EntryKind, HardState, Index, Membership, SnapshotMeta
-from tauraft.core.raft import Raft
+from tauraft.core import Entry, EntryKind, HardState, Index, Membership, Raft, SnapshotMeta, decode_change
 from tauraft.errors import PluginMissing
 from tauraft.logs import get_logger
-from tauraft.machine.apply import Machine
-from tauraft.machine.divergence import Verdict, unpack_parts
-from tauraft.machine.sessions import Outcome, SessionEvent
+from tauraft.machine import Machine, Outcome, SessionEvent, Verdict, unpack_parts
 from tauraft.names import SYSTEM
 from tauraft.replica.clock import Clock, ClusterClock
 from tauraft.replica.disk_trust import MOVE_AWAY

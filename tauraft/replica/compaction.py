@@ -15,10 +15,9 @@ from typing import Final
 
 import trio
 
-from tauraft.core.messages import Index, InstallSnapshot, Member, SnapshotMeta
-from tauraft.core.raft import Raft
+from tauraft.core import Index, InstallSnapshot, Member, Raft, SnapshotMeta
 from tauraft.logs import get_logger
-from tauraft.machine.apply import Machine
+from tauraft.machine import Machine
 from tauraft.records import dataclass
 from tauraft.replica import wire
 from tauraft.replica.retention import LogRetention

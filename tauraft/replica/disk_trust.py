@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final
 
-from tauraft.core.messages import Heartbeat, Index, Member, Membership, Message, Term, VoteRequest
+from tauraft.core import Heartbeat, Index, Member, Membership, Message, Term, VoteRequest
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.records import dataclass

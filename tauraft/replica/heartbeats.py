@@ -19,7 +19,7 @@ from typing import Any, TypeVar, get_type_hints
 
 import msgpack
 
-from tauraft.core.messages import Index, Member
+from tauraft.core import Index, Member
 from tauraft.records import dataclass
 from tauraft.replica.clock import median
 from tauraft.replica.wire import WireError

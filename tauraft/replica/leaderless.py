@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from tauraft.core.messages import Member
+from tauraft.core import Member
 
 if TYPE_CHECKING:
     from tauraft.replica.replica import Replica

@@ -9,14 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from tauraft.core.messages import Member
-from tauraft.core.raft import Raft
+from tauraft.core import Member, Raft
 from tauraft.errors import InvalidCommand, Overloaded, Refused
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Item
-from tauraft.machine.divergence import Jury, Verdict
+from tauraft.machine import Item, Jury, Machine, Verdict
 from tauraft.protocol.system import UNATTENDED, Suspend
 from tauraft.replica.admission import Admission
 from tauraft.replica.clock import ClusterClock

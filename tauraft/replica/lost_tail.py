@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tauraft.core.messages import Index
-from tauraft.core.raft import Raft
+from tauraft.core import Index, Raft
 from tauraft.replica.disk_trust import DiskTrust
 from tauraft.replica.stored_log import StoredLog
 from tauraft.storage.log_store import StorageFull

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from tauraft.core.messages import Membership
+from tauraft.core import Membership
 
 ASK_EVERY_NS: Final = 1_000_000_000
 MAX_INTRODUCED: Final = 1_000  # more than any cluster has members

@@ -13,12 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tauraft.core.log import HardStateLost
-from tauraft.core.messages import EntryKind, HardState, Membership, SnapshotMeta
-from tauraft.core.raft import Raft, RaftConfig
+from tauraft.core import EntryKind, HardState, HardStateLost, Membership, Raft, RaftConfig, SnapshotMeta
 from tauraft.errors import DataDirectoryError
-from tauraft.machine.apply import Machine
-from tauraft.machine.plugin_errors import PluginErrors
+from tauraft.machine import Machine, PluginErrors
 from tauraft.replica.clock import ClusterClock
 from tauraft.replica.replica import Replica
 from tauraft.replica.replica_config import ReplicaConfig

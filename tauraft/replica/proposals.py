@@ -30,7 +30,7 @@ from typing import Any, TypeAlias
 from tauraft.errors import Overloaded
 from tauraft.fsm import Message
 from tauraft.limits import BATCH_BYTES, BATCH_NS, BYTE_NS, MAX_PENDING, MAX_PROPOSED_BYTES, SHARED_NS
-from tauraft.machine.batch import Item
+from tauraft.machine import Item
 from tauraft.protocol.system import KeepAlive
 
 MAX_QUEUED_ITEMS = MAX_PENDING

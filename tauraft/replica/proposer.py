@@ -14,14 +14,11 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, Final
 
-from tauraft.core.messages import Entry, EntryKind
-from tauraft.core.raft import ProposalDropped, Raft
+from tauraft.core import Entry, EntryKind, ProposalDropped, Raft
 from tauraft.fsm import Message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Batch, Item, decode_batch, pack_item
-from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
+from tauraft.machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Batch, Item, Machine, decode_batch, pack_item
 from tauraft.protocol.system import Activate, Announce, Resume, SetWall, Suspend
 from tauraft.records import dataclass
 from tauraft.replica.clock import Clock, ClusterClock

@@ -9,8 +9,7 @@ from typing import Final, TypeAlias
 
 import trio
 
-from tauraft.core.messages import Index, Member
-from tauraft.core.raft import Raft
+from tauraft.core import Index, Member, Raft
 from tauraft.replica.clock import Clock
 from tauraft.replica.served import ServedReplica
 

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final, TypeAlias
 
-from tauraft.core.messages import Member
+from tauraft.core import Member
 from tauraft.records import dataclass
 
 DEAD_AFTER_NS: Final = 30_000_000_000

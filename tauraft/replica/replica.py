@@ -24,9 +24,8 @@ from typing import Any, Final
 
 import trio
 
-from tauraft.core.log import AcknowledgedEntriesLost
-from tauraft.core.membership import MembershipChange
-from tauraft.core.messages import (
+from tauraft.core import (
+    AcknowledgedEntriesLost,
     Append,
     AppendReply,
     Heartbeat,
@@ -35,22 +34,20 @@ from tauraft.core.messages import (
     InstallSnapshot,
     Member,
     Membership,
+    MembershipChange,
+    MembershipChangeRefused,
     Message as RaftMessage,
+    Raft,
     ReadIndexReply,
     Ready,
     Role,
     RoleChange,
 )
-from tauraft.core.raft import MembershipChangeRefused, Raft
 from tauraft.errors import NoLeader, PluginMissing, TauraftError
 from tauraft.fsm import Message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine.apply import Machine
-from tauraft.machine.batch import BatchError, Item, pack_item, unpack_items
-from tauraft.machine.divergence import Verdict
-from tauraft.machine.sessions import Outcome, SessionEvent
-from tauraft.machine.trials import Trials
+from tauraft.machine import BatchError, Item, Machine, Outcome, SessionEvent, Trials, Verdict, pack_item, unpack_items
 from tauraft.replica import heartbeats, leaderless, wire
 from tauraft.replica.admission import Admission
 from tauraft.replica.applying import Applying

@@ -8,8 +8,7 @@ from random import Random
 from typing import Protocol
 
 from tauraft.limits import HISTORY_BYTES, SQL_MEMORY_BYTES
-from tauraft.machine.registry import Registry
-from tauraft.machine.trials import RunInWorker
+from tauraft.machine import Registry, RunInWorker
 from tauraft.records import dataclass
 from tauraft.replica.authority import Authority
 from tauraft.replica.clock import Clock

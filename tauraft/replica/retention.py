@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
-from tauraft.core.messages import Entry, Index
+from tauraft.core import Entry, Index
 from tauraft.limits import KEPT_LOG_BYTES
 
 _data_of = attrgetter("data")

@@ -12,9 +12,7 @@ from typing import Any, Protocol
 
 from tauraft.errors import Suspended
 from tauraft.fsm import Message, Query
-from tauraft.machine.batch import Item
-from tauraft.machine.change_log import ChangeLog
-from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
+from tauraft.machine import ChangeLog, Item, Outcome, SessionEvent, StoredState
 from tauraft.records import dataclass
 
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from tauraft.core.messages import Member
+from tauraft.core import Member
 from tauraft.limits import SECOND_NS, SNAPSHOT_PIECE_BYTES
 from tauraft.replica import wire
 from tauraft.storage.snapshot_store import SnapshotReader, SnapshotReceiver, SnapshotStore

@@ -17,13 +17,12 @@ from typing import Any, Final
 
 import trio
 
-from tauraft.core.messages import InstallSnapshot, Member, SnapshotMeta
+from tauraft.core import InstallSnapshot, Member, SnapshotMeta
 from tauraft.errors import PluginMissing
 from tauraft.fsm.tables import DIGEST_BITS, row_hash
 from tauraft.limits import SNAPSHOT_WRITE_BYTES
 from tauraft.logs import get_logger
-from tauraft.machine.apply import Machine
-from tauraft.machine.image import SESSIONS, PreparedState, read_image
+from tauraft.machine import SESSIONS, Machine, PreparedState, read_image
 from tauraft.records import dataclass
 from tauraft.replica import wire
 from tauraft.replica.clock import Clock

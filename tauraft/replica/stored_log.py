@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from tauraft.core.log import Compacted
-from tauraft.core.messages import Entry, SnapshotMeta
+from tauraft.core import Compacted, Entry, SnapshotMeta
 from tauraft.logs import get_logger
 from tauraft.storage.log_store import Compacted as StoreCompacted, LogStore, StorageFull
 

@@ -12,18 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from tauraft.core.membership import MembershipChange, Step, StepKind
-from tauraft.core.messages import Member, Membership
-from tauraft.core.raft import Raft
+from tauraft.core import Member, Membership, MembershipChange, Raft, Step, StepKind
 from tauraft.fsm import Message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine import levels
-from tauraft.machine.apply import Machine
-from tauraft.machine.registry import encode_fields
-from tauraft.machine.tables import ReplicaRow
-from tauraft.machine.trials import Trials, TrialState, judge
-from tauraft.machine.unknown import AWAITED
+from tauraft.machine import AWAITED, Machine, ReplicaRow, Trials, TrialState, encode_fields, judge, levels
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, Announce, Resume, TryVersion
 from tauraft.records import dataclass

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgpack
 
-from tauraft.core.messages import (
+from tauraft.core import (
     Append,
     AppendReply,
     Entry,

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tauraft.core.raft import Raft
+from tauraft.core import Raft
 from tauraft.replica.applying import Applying
 from tauraft.replica.proposer import NEVER_NS
 

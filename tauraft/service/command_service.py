@@ -37,8 +37,7 @@ from tauraft.limits import (
     MIN_SESSION_TTL_S,
 )
 from tauraft.logs import get_logger
-from tauraft.machine.batch import Item
-from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
+from tauraft.machine import Item, Outcome, SessionEvent, StoredState
 from tauraft.protocol import (
     MAX_ADDRESSES,
     PROTOCOLS,
@@ -75,8 +74,7 @@ from tauraft.protocol import (
     decode_to_replica,
     system as system,
 )
-from tauraft.replica.authority import Authority, refusal
-from tauraft.replica.served import LeaderInfo, ServedReplica, Suspension
+from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal
 from tauraft.service.client_ends import ClientEnd, LocalEnd, StreamEnd
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.reason_teller import ReasonTeller

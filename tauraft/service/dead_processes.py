@@ -17,8 +17,7 @@ from typing import Final
 
 import trio
 
-from tauraft.replica.reads import confirm_read
-from tauraft.replica.served import ServedReplica
+from tauraft.replica import ServedReplica, confirm_read
 
 FIRST_PAUSE_S: Final = 0.001  # a process that ends closes its sockets a moment before it frees its file locks
 LONGEST_PAUSE_S: Final = 1.0

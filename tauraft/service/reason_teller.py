@@ -10,7 +10,7 @@ from typing import Final
 
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.replica.served import LeaderInfo, ServedReplica
+from tauraft.replica import LeaderInfo, ServedReplica
 from tauraft.service.client_ends import ClientEnd, not_served
 
 _log = get_logger("tauraft.command_service")

@@ -19,11 +19,10 @@ from tauraft.fsm import Query
 from tauraft.fsm.payloads import encode_answer
 from tauraft.keys import Rank
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_PENDING, MAX_PENDING_BYTES
-from tauraft.machine.plugin_errors import PluginErrors
+from tauraft.machine import PluginErrors
 from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, Failed, Response
 from tauraft.records import transient
-from tauraft.replica.authority import Authority, refusal, refused_to
-from tauraft.replica.served import ServedReplica
+from tauraft.replica import Authority, ServedReplica, refusal, refused_to
 from tauraft.service.client_ends import ClientEnd
 from tauraft.service.shares import Shares, too_many
 from tauraft.service.sql_turns import SqlTurns

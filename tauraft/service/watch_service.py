@@ -23,7 +23,7 @@ from tauraft import errors
 from tauraft.fsm.codec import CodecError
 from tauraft.fsm.tables import ABSENT, Change, Table
 from tauraft.limits import MAX_EVENTS_BYTES, MAX_WATCHES
-from tauraft.machine.change_log import ChangeLog, RevisionChanges
+from tauraft.machine import ChangeLog, RevisionChanges
 from tauraft.protocol import (
     Credit,
     Events,
@@ -36,7 +36,7 @@ from tauraft.protocol import (
     WatchStart,
     encode_records,
 )
-from tauraft.replica.served import ServedReplica
+from tauraft.replica import ServedReplica
 from tauraft.service.shares import Shares
 
 MESSAGE_BYTES: Final = 64 << 10  # about so many bytes of events in a message; a larger row goes alone

@@ -16,7 +16,7 @@ from random import Random
 import trio
 
 from tauraft.administration.administration import Administration
-from tauraft.core.messages import Member
+from tauraft.core import Member
 from tauraft.errors import MemberExists, TauraftError
 from tauraft.simulator.tally import Release
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World

@@ -13,7 +13,7 @@ import trio
 from tauraft.errors import TauraftError, Unavailable
 from tauraft.fsm import Command
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_PARTS, MAX_ROW_BYTES, MAX_VALUE_BYTES, MIB
-from tauraft.machine.timers import AT_ONCE
+from tauraft.machine import AT_ONCE
 from tauraft.simulator.scale import MAX_OUTSTANDING
 from tauraft.simulator.unruly import FAILURES, Fail, FailToAnswer, Keep, LookAtTheClock, Mistype, Swallow, Tell
 from tauraft.simulator.workload import THINK_S, Workload

@@ -26,19 +26,13 @@ import trio
 from tauraft.administration.administration import Administration
 from tauraft.client.connector import Connector, Dialer, LinkFailed, LocalDialer, StreamDialer
 from tauraft.client.session import Session
-from tauraft.core.messages import Member
+from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.fsm import Command, Message, Query
 from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.machine import levels
-from tauraft.machine.registry import Registry, load_plugins
+from tauraft.machine import Registry, levels, load_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
-from tauraft.replica.opening import open_replica
-from tauraft.replica.pacer import Timing
-from tauraft.replica.replica import Replica
-from tauraft.replica.replica_config import ReplicaConfig
-from tauraft.replica.snapshots import SnapshotMover
-from tauraft.replica.upkeep import Whereabouts
+from tauraft.replica import Replica, ReplicaConfig, SnapshotMover, Timing, Whereabouts, open_replica
 from tauraft.service.command_service import CommandService
 from tauraft.simulator.checkers.agreement import Agreement, ElectionSafety
 from tauraft.simulator.clock import SimulatedClock, WorldTime

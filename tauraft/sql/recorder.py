@@ -31,8 +31,7 @@ from tauraft.errors import Refused, Unavailable
 from tauraft.fsm.shapes import view_name
 from tauraft.fsm.tables import ABSENT
 from tauraft.logs import get_logger
-from tauraft.machine.apply import Machine
-from tauraft.machine.change_log import RevisionChanges, weigh_value
+from tauraft.machine import Machine, RevisionChanges, weigh_value
 from tauraft.names import SYSTEM
 from tauraft.records import dataclass
 from tauraft.sql.columns import TableShape, any_to_json, describe_table

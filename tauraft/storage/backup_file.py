@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
-from tauraft.core.messages import SnapshotMeta
+from tauraft.core import SnapshotMeta
 from tauraft.errors import InvalidArgument
 from tauraft.limits import MAX_MANIFEST_BYTES
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotReader, SnapshotStore, decode_manifest

@@ -23,6 +23,7 @@ import errno
 import fcntl
 import hashlib
 import os
+import re
 import stat
 import sys
 import weakref
@@ -46,6 +47,7 @@ FORMAT = 1
 _MARKER = f"tauraft {FORMAT}\n".encode()
 _PLAIN = frozenset("abcdefghijklmnopqrstuvwxyz0123456789")
 HALTED_FILE = "halted"  # in a namespace's folder; says why the replica on this disk never runs again
+ARCHIVE_FILE = "archive.tar"  # in ``<namespace's folder>.old-N``: the backup of a cluster that was dissolved
 _MAX_NAME = 100
 _OF_THE_DISK = "lost+found"  # is there if the data directory is the root of a file system; only root can make one
 _MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
@@ -99,6 +101,18 @@ def state_directory(environment: Mapping[str, str] = os.environ) -> str:
 def default_data_directory(namespace: str, environment: Mapping[str, str] = os.environ) -> str:
     """The data directory of ``Cluster(namespace)`` if none is given. The directories above it are made, with mode 0700."""
     return os.path.join(make_state_directory("give data_dir=", environment), encode_namespace(namespace))
+
+
+def newest_archive(data_dir: str, namespace: str) -> str | None:
+    """The backup of the dissolved cluster that this node has left last; None if there is none."""
+    folder = re.compile(re.escape(encode_namespace(namespace)) + r"\.old-(\d+)")
+    names = os.listdir(data_dir) if os.path.isdir(data_dir) else []
+    found = [
+        (int(match[1]), path)
+        for match in map(folder.fullmatch, names)
+        if match and os.path.isfile(path := os.path.join(data_dir, match[0], ARCHIVE_FILE))
+    ]
+    return max(found)[1] if found else None
 
 
 def make_state_directory(instead: str, environment: Mapping[str, str] = os.environ) -> str:

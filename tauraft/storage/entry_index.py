@@ -15,7 +15,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from operator import attrgetter
 
-from tauraft.core.messages import Entry, Index, Term
+from tauraft.core import Entry, Index, Term
 
 _ENTRY_BYTES = 100  # approximate size of an Entry object without its data
 _data_of = attrgetter("data")

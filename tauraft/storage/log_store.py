@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
-from tauraft.core.messages import Entry, HardState, Index, SnapshotMeta, Term
+from tauraft.core import Entry, HardState, Index, SnapshotMeta, Term
 from tauraft.errors import DataDirectoryError
 from tauraft.records import dataclass
 

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgpack
 
-from tauraft.core.messages import Member
+from tauraft.core import Member
 from tauraft.errors import DataDirectoryError
 from tauraft.records import dataclass
 from tauraft.storage.data_dir import HALTED_FILE

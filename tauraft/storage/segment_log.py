@@ -34,7 +34,7 @@ from typing import Any
 
 from crc32c import crc32c
 
-from tauraft.core.messages import Entry, EntryKind, HardState, Index, SnapshotMeta, Term
+from tauraft.core import Entry, EntryKind, HardState, Index, SnapshotMeta, Term
 from tauraft.storage.entry_index import EntryIndex, RecentEntries, runs_of
 from tauraft.storage.file_system import File, FileSystem, RealFileSystem, preallocate
 from tauraft.storage.log_store import (

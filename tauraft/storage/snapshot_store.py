@@ -30,7 +30,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from tauraft.core.messages import Index, SnapshotMeta
+from tauraft.core import Index, SnapshotMeta
 from tauraft.limits import MAX_MANIFEST_BYTES
 from tauraft.logs import get_logger
 from tauraft.records import dataclass

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgpack
 
-from tauraft.core.messages import (
+from tauraft.core import (
     HardState,
     Index,
     Member,

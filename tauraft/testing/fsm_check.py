@@ -29,13 +29,11 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, Literal, Union
 
-from tauraft.core.messages import Entry, EntryKind, SnapshotMeta
+from tauraft.core import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm import FSM, Command, Message, Ticket
 from tauraft.fsm.codec import field_codecs
 from tauraft.limits import SECOND_NS
-from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Item, encode_batch
-from tauraft.machine.registry import Registry
+from tauraft.machine import Item, Machine, Registry, encode_batch
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, Open, Tick, Withdraw
 from tauraft.records import dataclass

@@ -17,7 +17,7 @@ from typing import Any
 import msgpack
 
 from tauraft.fsm import FSM
-from tauraft.machine.registry import Registry
+from tauraft.machine import Registry
 
 SEEDS = {"1": "UTC0", "2": "EST5", "3": "IST-5:30"}  # for hashes, each with the local time zone of its process
 ROUNDS = 6  # of shortening; each takes all processes once

@@ -16,7 +16,7 @@ from dataclasses import field, replace
 from random import Random
 from typing import Protocol, TypeAlias
 
-from tauraft.core.messages import Entry, EntryKind, HardState, Index, Member, Membership, SnapshotMeta, Term
+from tauraft.core import Entry, EntryKind, HardState, Index, Member, Membership, SnapshotMeta, Term
 from tauraft.records import dataclass
 from tauraft.storage.file_system import FileSystem, MemoryFileSystem, PowerLost
 from tauraft.storage.log_store import Compacted, LogStore, Recovered

@@ -24,14 +24,15 @@ from tauraft.errors import Shutdown, TauraftError
 from tauraft.fsm import Command, Query
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.machine.registry import load_plugins
-from tauraft.node.archives import ARCHIVE_FILE, read_archive
 from tauraft.node.host import NodeHost
 from tauraft.node.namespace import Namespace
+from tauraft.node.new_cluster import read_archive
 from tauraft.protocol import Hello
 from tauraft.replica.reads import confirm_read
 from tauraft.replica.replica_config import NoEngine
 from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.simulator.world import deterministic_scheduling
+from tauraft.storage.data_dir import ARCHIVE_FILE
 from tauraft.storage.file_system import MemoryFileSystem, PowerLost, read_whole
 from tauraft.transport.memory import MemoryNetwork
 from tauraft_primitives.kv.messages import Get, Keys, Put

@@ -23,13 +23,11 @@ from typing import Any, Final
 
 import msgpack
 
-from tauraft.core.messages import Member, Membership, SnapshotMeta
+from tauraft.core import Member, Membership, SnapshotMeta
 from tauraft.errors import DataDirectoryError, PluginMissing
 from tauraft.fsm import Table
 from tauraft.fsm.tables import load_rows
-from tauraft.machine.apply import Machine
-from tauraft.machine.image import PreparedState, read_header
-from tauraft.machine.registry import Registry
+from tauraft.machine import Machine, PreparedState, Registry, read_header
 from tauraft.node import directory_swap
 from tauraft.storage.data_dir import HALTED_FILE
 from tauraft.storage.file_system import FileSystem, read_whole

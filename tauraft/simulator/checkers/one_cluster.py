@@ -5,7 +5,7 @@ Fed with each genesis that a node took up, when it did.
 
 from __future__ import annotations
 
-from tauraft.formation.genesis import Genesis
+from tauraft.formation import Genesis
 
 
 class TwoClusters(AssertionError):
