@@ -66,8 +66,8 @@ from tauraft.replica import (
 from tauraft.service.client_ends import not_served
 from tauraft.service.command_service import CommandService
 from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
-from tauraft.storage.file_system import FileSystem
-from tauraft.storage.log_store import StorageFailed, StorageFull, is_transient
+from tauraft.storage.file_system import FileSystem, is_transient
+from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.transport.local_socket import LocalStream, connect_local

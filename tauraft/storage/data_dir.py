@@ -31,14 +31,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
+import msgpack
+
 from tauraft import forks
 from tauraft.errors import DataDirectoryError
 from tauraft.records import dataclass
 from tauraft.storage import first_release, machine
-from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically, write_checked
-from tauraft.storage.log_store import is_transient
+from tauraft.storage.file_system import RealFileSystem, is_transient, read_whole, write_atomically, write_checked
 from tauraft.storage.processes import is_stopped, locks
-from tauraft.storage.state_codec import pack, unpack
 from tauraft.storage.volume import take_back
 from tauraft.typed import clean
 
@@ -341,7 +341,7 @@ class DataDirectory:
         try:
             with _refusals(self.path):
                 content = first_release.read_identity(_files, path)
-            number, machine_id, identity = unpack(content)
+            number, machine_id, identity = msgpack.unpackb(content)
             if number != FORMAT or not isinstance(machine_id, str) or not isinstance(identity, bytes):
                 raise ValueError("wrong fields")
         except FileNotFoundError:
@@ -379,7 +379,9 @@ class DataDirectory:
         if self._lock is None:
             raise ValueError("only the holder of the lock writes the identity")
         with _refusals(self.path):
-            write_checked(_files, os.path.join(self.path, "identity"), pack([FORMAT, self.machine_id, identity]))
+            write_checked(
+                _files, os.path.join(self.path, "identity"), msgpack.packb([FORMAT, self.machine_id, identity])
+            )
         self._bound_to = self.machine_id
 
     # -- lock

@@ -35,6 +35,7 @@ from tauraft.records import dataclass
 SECTOR_BYTES = 512
 _ZEROS = bytes(1 << 20)
 _NOT_SUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
+_TRY_AGAIN = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EINTR, errno.EAGAIN})
 
 
 class File(Protocol):
@@ -83,6 +84,11 @@ class FileSystem(Protocol):
     def is_directory(self, path: str) -> bool: ...
 
     def sync_directory(self, path: str) -> None: ...
+
+
+def is_transient(error: BaseException | None) -> bool:
+    """Does the error say "try again", and nothing of the disk? (A failed sync is final whatever it says: SAFETY 32.)"""
+    return isinstance(error, OSError) and error.errno in _TRY_AGAIN
 
 
 def preallocate(file: File, start: int, size: int) -> None:

@@ -10,9 +10,10 @@ import shlex
 from contextlib import suppress
 from typing import Final
 
+import msgpack
+
 from tauraft.errors import DataDirectoryError
 from tauraft.storage.file_system import FileSystem, read_checked, read_whole
-from tauraft.storage.state_codec import unpack
 
 IDENTITY_BYTES: Final = 32
 INCARNATION_BYTES: Final = 8  # with a check sum there are 12
@@ -25,7 +26,7 @@ def read_identity(files: FileSystem, path: str) -> bytes:
     except ValueError as damaged:
         whole = read_whole(files, path)
         with suppress(ValueError, TypeError):
-            _, _, identity = unpack(whole)
+            _, _, identity = msgpack.unpackb(whole)
             # One wrong bit in its length could make the check sum a part of it.
             if len(identity) == IDENTITY_BYTES:
                 return whole

@@ -21,8 +21,7 @@ from typing import Protocol
 from tauraft.core import Entry, HardState, Index, SnapshotMeta, Term
 from tauraft.errors import DataDirectoryError
 from tauraft.records import dataclass
-
-_TRY_AGAIN = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EINTR, errno.EAGAIN})
+from tauraft.storage.file_system import is_transient
 
 
 class StorageError(Exception):
@@ -86,11 +85,6 @@ def failure(path: str, error: OSError) -> StorageFull | StorageFailed:
     if is_transient(error):
         return StorageFull(path, f"the system refuses for now ({error.strerror})")
     return StorageFailed(failure_of(path, error))
-
-
-def is_transient(error: BaseException | None) -> bool:
-    """Does the error say "try again", and nothing of the disk? (A failed sync is final whatever it says: SAFETY 32.)"""
-    return isinstance(error, OSError) and error.errno in _TRY_AGAIN
 
 
 def failure_of(path: str, error: OSError) -> str:

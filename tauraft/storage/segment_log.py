@@ -36,7 +36,7 @@ from crc32c import crc32c
 
 from tauraft.core import Entry, EntryKind, HardState, Index, SnapshotMeta, Term
 from tauraft.storage.entry_index import EntryIndex, RecentEntries, runs_of
-from tauraft.storage.file_system import File, FileSystem, RealFileSystem, preallocate
+from tauraft.storage.file_system import File, FileSystem, RealFileSystem, is_transient, preallocate
 from tauraft.storage.log_store import (
     LogCorrupt,
     Recovered,
@@ -47,7 +47,6 @@ from tauraft.storage.log_store import (
     check_range,
     failure,
     failure_of,
-    is_transient,
 )
 from tauraft.storage.marked_file import MarkedFile, file_bytes_for, room_in
 from tauraft.storage.segment_format import (

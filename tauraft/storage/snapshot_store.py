@@ -34,8 +34,8 @@ from tauraft.core import Index, SnapshotMeta
 from tauraft.limits import MAX_MANIFEST_BYTES
 from tauraft.logs import get_logger
 from tauraft.records import dataclass
-from tauraft.storage.file_system import File, FileSystem, RealFileSystem, read_whole, remove_tree
-from tauraft.storage.log_store import StorageError, final_failures, is_transient
+from tauraft.storage.file_system import File, FileSystem, RealFileSystem, is_transient, read_whole, remove_tree
+from tauraft.storage.log_store import StorageError, final_failures
 from tauraft.storage.state_codec import membership_from_plain, membership_to_plain, pack, unpack
 
 FORMAT = 1

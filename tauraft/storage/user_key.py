@@ -15,8 +15,7 @@ from typing import Final
 
 from tauraft.errors import DataDirectoryError
 from tauraft.storage.data_dir import check_private, make_state_directory
-from tauraft.storage.file_system import RealFileSystem, write_atomically
-from tauraft.storage.log_store import is_transient
+from tauraft.storage.file_system import RealFileSystem, is_transient, write_atomically
 
 KEY_BYTES: Final = 32
 
