@@ -74,7 +74,10 @@ class Way(ABC):
     @staticmethod
     @abstractmethod
     def leads_elsewhere(place: str) -> bool:
-        """Does it find nodes on other hosts, which have to reach this one? Then a node that listens on loopback alone is refused."""
+        """Does it find nodes on other hosts, which have to reach this one? Then a node that listens on loopback alone is refused.
+
+        Asked without I/O, when options are checked: False if ``place`` does not tell.
+        """
 
     @abstractmethod
     def discoverer(self, place: str, namespace: str, keys: Sequence[bytes]) -> Discoverer:
