@@ -20,7 +20,7 @@ import msgpack
 
 from tauraft.config import ClusterOptions
 from tauraft.core import Entry, EntryKind, HardState, InvalidChange, Member, Membership, apply_change, decode_change
-from tauraft.engine.engine import Engine
+from tauraft.engine.engine import Engine, SystemClock
 from tauraft.errors import DataDirectoryError, InvalidOption, PluginMissing
 from tauraft.formation import CLUSTER_ID_BYTES, Genesis, Voter
 from tauraft.fsm.codec import names_of
@@ -201,11 +201,7 @@ async def read_backup(
         )
     machine = _machine(node, without)
     with directory_swap.making(_files, path) as made:
-        mover = _mover(node, made)
-        backup.copy_into(SnapshotStore(made, secret=node.snapshot_secret))
-        mover.restore_newest(machine, 0)
-    if mover.missing is not None:
-        raise mover.missing
+        _restore(backup, _store(node, made), machine)
     _forget_left_out(machine)
     return OldState(machine, str(backup.about.get("cluster_id", "")))
 
@@ -214,13 +210,17 @@ def read_archive(path: str) -> Machine:
     """The state in a backup, for queries. Raises ``InvalidArgument`` if it is damaged, and ``PluginMissing``."""
     machine = Machine(load_plugins())
     with tempfile.TemporaryDirectory() as directory:
-        store = SnapshotStore(directory)
-        BackupFile(path).copy_into(store)
-        mover = SnapshotMover(store, Engine().clock, run_at_once)
-        mover.restore_newest(machine, 0)
+        _restore(BackupFile(path), SnapshotStore(directory), machine)
+    return machine
+
+
+def _restore(backup: BackupFile, store: SnapshotStore, machine: Machine) -> None:
+    """Read ``backup`` into ``machine``, by way of ``store``, which is empty."""
+    backup.copy_into(store)
+    mover = SnapshotMover(store, SystemClock(), run_at_once)
+    mover.restore_newest(machine, 0)
     if mover.missing is not None:
         raise mover.missing
-    return machine
 
 
 async def begin_cluster(node: NodeHost, options: ClusterOptions, old: OldState) -> tuple[str, str]:
@@ -267,6 +267,10 @@ def _path(node: NodeHost, options: ClusterOptions) -> str:
 
 
 def _mover(node: NodeHost, directory: str) -> SnapshotMover:
+    return SnapshotMover(_store(node, directory), node.clock, run_at_once)
+
+
+def _store(node: NodeHost, directory: str) -> SnapshotStore:
     """``directory``: where the snapshots are."""
     node.identify()  # its snapshots are sealed with a secret of its own
-    return SnapshotMover(SnapshotStore(directory, secret=node.snapshot_secret), node.clock, run_at_once)
+    return SnapshotStore(directory, secret=node.snapshot_secret)
