@@ -9,7 +9,7 @@ Raises ``TauraftError``s that say whether anything was done.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -34,12 +34,9 @@ from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.machine import levels
 from tauraft.protocol import FORWARDED
 from tauraft.protocol.system import Resume, Retire, UseToken
-from tauraft.replica import LeaderInfo, confirm_read
+from tauraft.replica import LeaderInfo, Replica, confirm_read
 from tauraft.sql.recorder import as_of_from_wire
 from tauraft.sql.values import from_wire
-
-if TYPE_CHECKING:
-    from tauraft.replica import Replica
 
 FOR_THE_LEADER: Final = frozenset(
     {"add_voter", "remove_server", "transfer_leadership", "resume_plugin", "retire_plugin", "revoke_token"}

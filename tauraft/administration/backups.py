@@ -19,12 +19,11 @@ from tauraft.errors import InvalidArgument, Overloaded, Refused, Suspended
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.machine import read_header
 from tauraft.protocol import FORWARDED
-from tauraft.replica import LeaderInfo, confirm_read
+from tauraft.replica import LeaderInfo, Replica, confirm_read
 from tauraft.storage.file_system import FileSystem
 from tauraft.storage.snapshot_store import SnapshotNotFound, SnapshotReader
 
 if TYPE_CHECKING:
-    from tauraft.replica import Replica
     from tauraft.storage.backup_file import BackupSource
 
 IDLE_NS: Final = 60_000_000_000

@@ -5,7 +5,7 @@ One member is asked, and asks all others, over the way by which members reach ea
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import trio
 
@@ -14,11 +14,8 @@ from tauraft.administration.surroundings import Surroundings
 from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.protocol import MalformedFrame
-from tauraft.replica import LeaderInfo, name_of
+from tauraft.replica import LeaderInfo, Replica, name_of
 from tauraft.transport.transport import TransportError
-
-if TYPE_CHECKING:
-    from tauraft.replica import Replica
 
 TIMEOUT_S: Final = 5.0
 

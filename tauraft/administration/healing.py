@@ -13,7 +13,7 @@ If anything fails in between, both clusters go on, and the request can be made a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -23,10 +23,7 @@ from tauraft.errors import InvalidArgument, Refused, SplitBrain, Unavailable
 from tauraft.fsm import Message
 from tauraft.limits import RAISED_BY
 from tauraft.protocol.system import Dissolve, Keep
-from tauraft.replica import LeaderInfo, Rival
-
-if TYPE_CHECKING:
-    from tauraft.replica import Replica
+from tauraft.replica import LeaderInfo, Replica, Rival
 
 MOST_CONTACTS: Final = 8
 PROPOSE_AGAIN_S: Final = 1.0

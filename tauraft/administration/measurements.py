@@ -7,14 +7,11 @@ Those of a whole node are in ``tauraft/node/hook_calls.py``, which puts all toge
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from tauraft.administration import report
 from tauraft.core import Role
+from tauraft.replica import Replica
 from tauraft.types import Sample
-
-if TYPE_CHECKING:
-    from tauraft.replica import Replica
 
 
 def measurements(replica: Replica) -> Iterator[Sample]:

@@ -6,16 +6,13 @@ Pure functions of a replica's state; nobody else is asked. ``warnings`` are what
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tauraft.addresses import is_loopback
 from tauraft.core import Member, Role
 from tauraft.machine import Trial, TrialState, judge, levels
 from tauraft.names import SYSTEM
-from tauraft.replica import name_of, unavailable_reason
-
-if TYPE_CHECKING:
-    from tauraft.replica import Replica
+from tauraft.replica import Replica, name_of, unavailable_reason
 
 MAX_LAG: Final = 1_000  # entries
 
