@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.facade.test_facade import wait_until
+from tests.cli.test_lock import is_alive, wait_until
 
 
 @pytest.mark.middle
@@ -47,14 +47,8 @@ def test_a_demo_that_is_killed_leaves_no_node_running(tmp_path: Path) -> None:
             demo.kill()
     assert len(nodes) == 3
     try:
-        wait_until("they have ended", lambda: not any(map(is_at_work, nodes)), 30)
+        wait_until("they have ended", lambda: not any(is_alive(node.pid) for node in nodes), 30)
     finally:
-        for node in filter(is_at_work, nodes):
-            node.kill()
-
-
-def is_at_work(process: psutil.Process) -> bool:
-    try:
-        return bool(process.status() != psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return False
+        for node in nodes:
+            if is_alive(node.pid):
+                node.kill()
