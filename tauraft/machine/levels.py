@@ -21,7 +21,8 @@ RETIRES_PLUGINS: Final = 2  # the command ``Retire``
 SPREADS_TIMERS: Final = 2  # ``Timers.schedule``
 HAS_LABELS: Final = 2  # of members: ``Announce.label``
 ENDS_IN_PORTIONS: Final = 2  # what a plugin's handler of ``@session_ended`` returns
-NEWEST: Final = 2
+KEEPS_SCHEMAS: Final = 3  # the cluster stores the schema of each active plugin version
+NEWEST: Final = 3
 
 DIGEST: Final = b""  # of a level, where a plugin's version has the digest of its form
 

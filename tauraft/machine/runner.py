@@ -15,10 +15,9 @@ from typing import Any, TypeAlias, TypeVar, cast
 
 from tauraft import errors
 from tauraft.errors import InvalidCommand, PluginSuspended, Refused, TooLarge
-from tauraft.fsm import FSM, Message, Query, Table, Ticket
+from tauraft.fsm import FSM, Message, Query, Ticket
 from tauraft.fsm.codec import compile_codec, names_of
 from tauraft.fsm.payloads import check_answer, encode_answer
-from tauraft.fsm.shapes import why_not_after
 from tauraft.fsm.tables import TableSet
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import levels
@@ -28,6 +27,7 @@ from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Sessions
 from tauraft.machine.tables import System
 from tauraft.machine.timers import Timers
+from tauraft.machine.upgrades import convert_rows, share_tables
 from tauraft.machine.whole_stack import run_with_whole_stack
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
@@ -369,29 +369,14 @@ class Runner:
 
     def _take_over(self, name: str, version: int) -> None:
         fresh, old = self.registry.make(name, version), self._fsms.get(name)
-        moving: list[tuple[Table[Any, Any], Table[Any, Any]]] = []
-        if old is not None:
-            why_not = why_not_after(type(fresh), type(old))
-            if why_not:
-                raise TypeError(why_not)
-            for table, hints in fresh.table_hints.items():
-                if table not in old.table_hints or table in fresh.drops:
-                    continue
-                if hints == old.table_hints[table]:
-                    setattr(fresh, table, getattr(old, table))  # keeps all rows, without copying them
-                else:
-                    moving.append((getattr(old, table), getattr(fresh, table)))
+        conversions = [] if old is None else share_tables(fresh, old, self.level)
         self.tables.consist_of([*(table for table in self.tables if table.owner != name), *fresh.tables()])
         self._fsms[name] = fresh
         if old is None:
             return
         self.tables.writer = name
         self._context.enter(name, None, 0, self.revision, None)
-        for before, after in moving:
-            for key, row in before.rows.items():
-                after[after.key_codec.decode(before.key_codec.encode(key))] = after.row_codec.decode(
-                    before.row_codec.encode(row)
-                )
+        convert_rows(conversions)
         self._leaving = old
         fresh.upgrade(old.version, self._context)
 

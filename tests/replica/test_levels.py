@@ -25,7 +25,7 @@ def test_one_member_with_max_level_keeps_all_at_it_until_it_starts_without() -> 
     cluster.start().elect("a")
     cluster.tick(100)
     assert levels_of(cluster) == {1}
-    assert "stays at level 1, and not 2, because of c:" in report.held_back(cluster["a"])
+    assert f"stays at level 1, and not {levels.NEWEST}, because of c:" in report.held_back(cluster["a"])
     assert report.held_back(cluster["a"]) in report.warnings(cluster["b"])
     cluster.nodes["c"].max_level = None
     cluster.nodes["c"].replica.close()
