@@ -1,4 +1,5 @@
-"""One process, one seed, one run: the real node on a memory network and memory disks, under faults.
+"""A deterministic simulation of a cluster: real replicas on an in-memory network and in-memory disks, in one process.
 
-``world.py`` builds it, ``faults.py`` hurts it, ``workload.py`` uses it, ``checkers/`` judge what happened, one property a file.
+``world.py`` builds the cluster, ``clock.py`` provides its time, and ``agreement.py`` checks that the replicas agree.
+This package is internal. Users reach it through ``tauraft.testing.SimulatedCluster``.
 """

@@ -34,7 +34,7 @@ from tauraft.machine import Registry, levels, load_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
 from tauraft.replica import Replica, ReplicaConfig, SnapshotMover, Timing, Whereabouts, open_replica
 from tauraft.service.command_service import CommandService
-from tauraft.simulator.checkers.agreement import Agreement, ElectionSafety
+from tauraft.simulator.agreement import Agreement, ElectionSafety
 from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member

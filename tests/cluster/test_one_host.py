@@ -82,7 +82,7 @@ def test_members_of_one_host_are_told_apart_by_the_labels_of_their_programs(proc
 
 def test_a_standby_without_a_plugin_of_the_node_leaves_it_to_processes_that_have_it(processes: Processes) -> None:
     """Else the application could not start any more: the holder would lack its plugin."""
-    application = processes.node(plugins=["tauraft.simulator.tally:Tally"])
+    application = processes.node(plugins=["tests.simulator.chaos.tally:Tally"])
     beside = processes.node()
     assert beside.ask("cluster.state") == "standby"
     application.end()

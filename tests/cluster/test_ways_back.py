@@ -63,8 +63,8 @@ def test_a_backup_made_under_load_is_a_new_cluster_elsewhere(processes: Processe
     assert joined.ask("cluster.kv.get('kept').value.decode()") == "1"
 
 
-TALLY = ["tauraft.simulator.tally:Tally"]
-ADD = "cluster.submit(__import__('tauraft.simulator.tally', fromlist=['Add']).Add('a', 1))"
+TALLY = ["tests.simulator.chaos.tally:Tally"]
+ADD = "cluster.submit(__import__('tests.simulator.chaos.tally', fromlist=['Add']).Add('a', 1))"
 
 
 def test_a_plugin_is_retired_while_its_cluster_works_and_members_start_without_it(processes: Processes) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import tauraft
-from tauraft.simulator.history import Known, Operation
+from tests.simulator.chaos.history import Known, Operation
 
 NAMESPACE: Final = "/raft/test"
 NEW_KEYS_S: Final = 5.0  # so that each has a short history, which is quickly checked

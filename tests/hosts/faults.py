@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from tauraft.config import PRESETS
-from tauraft.simulator.checkers.linearizability import check_linearizable
-from tauraft.simulator.history import History, Known, Operation
 from tests.cluster.harness import Worker, eventually
 from tests.hosts.client import NAMESPACE, operations
 from tests.hosts.network import Host, Hosts
+from tests.simulator.chaos.checkers.linearizability import check_linearizable
+from tests.simulator.chaos.history import History, Known, Operation
 
 MEMBERS: Final = 3
 CLIENTS: Final = 5

@@ -26,12 +26,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tauraft.machine.levels import NEWEST
-from tauraft.simulator.checkers.linearizability import check_linearizable
-from tauraft.simulator.history import History, Known, Operation
 from tests.cluster.harness import ROOT, Worker, eventually
 from tests.cluster.test_two_releases import FIRST_RELEASE, SOURCES, of_tree, tree_of
 from tests.hosts.callers import NAMESPACE
 from tests.hosts.network import Host, Hosts
+from tests.simulator.chaos.checkers.linearizability import check_linearizable
+from tests.simulator.chaos.history import History, Known, Operation
 
 MEMBERS: Final = 3
 KEY: Final = "5c" * 32

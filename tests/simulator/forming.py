@@ -23,11 +23,11 @@ from tauraft.discovery.static import StaticDiscoverer
 from tauraft.formation import messages
 from tauraft.formation.decide import Options
 from tauraft.formation.driver import Formation
-from tauraft.simulator.checkers.one_cluster import OneCluster
 from tauraft.simulator.world import deterministic_scheduling
 from tauraft.transport.memory import MemoryNetwork
 from tests.formation.test_driver import Replica, Store
 from tests.simulator import two_clusters
+from tests.simulator.chaos.checkers.one_cluster import OneCluster
 
 NAMESPACE = "/raft/forming"
 

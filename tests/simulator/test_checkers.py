@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from tauraft.simulator.checkers.agreement import Agreement, Diverged, ElectionSafety, TwoLeaders
-from tauraft.simulator.checkers.exclusion import Exclusion, TwoHolders
-from tauraft.simulator.checkers.linearizability import NotLinearizable, check_linearizable
-from tauraft.simulator.history import History, Known, Operation
+from tauraft.simulator.agreement import Agreement, Diverged, ElectionSafety, TwoLeaders
+from tests.simulator.chaos.checkers.exclusion import Exclusion, TwoHolders
+from tests.simulator.chaos.checkers.linearizability import NotLinearizable, check_linearizable
+from tests.simulator.chaos.history import History, Known, Operation
 
 
 def operation(

@@ -11,12 +11,12 @@ import pytest
 import trio
 
 from tauraft.errors import Refused, SessionLost, TauraftError
-from tauraft.simulator.checkers.exclusion import Exclusion
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft.types import Owner
 from tauraft_plugins.cron import fsm as cron_fsm
 from tauraft_primitives.cron.messages import Assigned, Declare, Finish, Pause, Policy, Register, Serve, Start
 from tauraft_primitives.cron.specs import read_spec
+from tests.simulator.chaos.checkers.exclusion import Exclusion
 
 OVER = ("OK", "FAILED", "LOST", "SKIPPED")
 

@@ -14,11 +14,11 @@ import trio
 
 from tauraft.errors import TauraftError
 from tauraft.fsm import FSM, Command, Context, Table, applies
-from tauraft.simulator.faults import Nemesis
-from tauraft.simulator.runs import HAZARDS, play
-from tauraft.simulator.tally import RELEASES
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
+from tests.simulator.chaos.faults import Nemesis
+from tests.simulator.chaos.runs import HAZARDS, play
+from tests.simulator.chaos.tally import RELEASES
 
 pytestmark = pytest.mark.middle
 

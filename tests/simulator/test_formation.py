@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from tauraft.formation.genesis import Genesis, Voter
-from tauraft.simulator.checkers.one_cluster import OneCluster, TwoClusters
+from tests.simulator.chaos.checkers.one_cluster import OneCluster, TwoClusters
 from tests.simulator.forming import NAMESPACE, Forming, expected, play, windows
 
 

@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from tauraft.simulator.runs import play
+from tests.simulator.chaos.runs import play
 
 BLOCK = 10
 BLOCKS = 20
@@ -35,7 +35,7 @@ def test_a_seed_is_the_same_run_in_a_fresh_process_whatever_its_hashes() -> None
     assert here == play(7)
     for hash_seed in ("1", "2"):
         told = subprocess.run(
-            [sys.executable, "-m", "tauraft.simulator", "7"],
+            [sys.executable, "-m", "tests.simulator.chaos", "7"],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,

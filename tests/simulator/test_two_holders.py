@@ -17,9 +17,9 @@ import trio
 
 from tauraft.errors import StaleToken, TauraftError
 from tauraft.fencing import FencedResource
-from tauraft.simulator.checkers.exclusion import Exclusion
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.locks.messages import Acquire, Release, Renew
+from tests.simulator.chaos.checkers.exclusion import Exclusion
 
 SESSION_TTL_S = 2.0
 LOCK_TTL_S = 1.5

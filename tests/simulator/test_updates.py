@@ -10,8 +10,8 @@ import trio
 from tauraft.administration import report
 from tauraft.errors import Refused
 from tauraft.machine import levels
-from tauraft.simulator.tally import RELEASES, Add
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
+from tests.simulator.chaos.tally import RELEASES, Add
 
 BEFORE, NOW, NEXT = RELEASES
 

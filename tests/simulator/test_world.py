@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from tauraft.fsm import FSM, Command, Context, applies
-from tauraft.simulator import runs
-from tauraft.simulator.history import History
 from tauraft.simulator.world import SeedFailed, World, run_world
+from tests.simulator.chaos import runs
+from tests.simulator.chaos.history import History
 
 
 def test_a_world_in_which_time_stands_still_is_reported_with_its_seed() -> None:
@@ -53,7 +53,7 @@ def test_a_run_that_fails_says_how_it_is_played_again(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(runs, "check_linearizable", check)
     with pytest.raises(
-        SeedFailed, match=r"wrong.*\n.*python -m tauraft.simulator 1 --rounds 1 --only flap --hazard none"
+        SeedFailed, match=r"wrong.*\n.*python -m tests.simulator.chaos 1 --rounds 1 --only flap --hazard none"
     ):
         runs.play(1, rounds=1, only=("flap",), hazards=())
 

@@ -18,10 +18,10 @@ import trio
 from tauraft.administration.administration import Administration
 from tauraft.core import Member
 from tauraft.errors import MemberExists, TauraftError
-from tauraft.simulator.tally import Release
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.file_system import SECTOR_BYTES
 from tauraft_primitives.groups.messages import Join
+from tests.simulator.chaos.tally import Release
 
 OF_ONE = frozenset((
     "kill_one", "power_off_leader", "kill_while_writing", "cut_power_while_writing", "fail_sync", "fail_all_syncs", "fill_disk",

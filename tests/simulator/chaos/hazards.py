@@ -14,13 +14,13 @@ from tauraft.errors import TauraftError, Unavailable
 from tauraft.fsm import Command
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_PARTS, MAX_ROW_BYTES, MAX_VALUE_BYTES, MIB
 from tauraft.machine import AT_ONCE
-from tauraft.simulator.scale import MAX_OUTSTANDING
-from tauraft.simulator.unruly import FAILURES, Fail, FailToAnswer, Keep, LookAtTheClock, Mistype, Swallow, Tell
-from tauraft.simulator.workload import THINK_S, Workload
 from tauraft.simulator.world import SimulatedClient
 from tauraft_primitives.kv.messages import Delete, Get, Put
 from tauraft_primitives.kv.transaction import Transaction
 from tauraft_primitives.locks.messages import Acquire
+from tests.simulator.chaos.scale import MAX_OUTSTANDING
+from tests.simulator.chaos.unruly import FAILURES, Fail, FailToAnswer, Keep, LookAtTheClock, Mistype, Swallow, Tell
+from tests.simulator.chaos.workload import THINK_S, Workload
 
 LARGE: Final = bytes(5 * MIB)
 MAX_LOST: Final = 2  # sessions, by faults that come at that time

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from tauraft.simulator.history import History, Known, Operation
+from tests.simulator.chaos.history import History, Known, Operation
 
 _MISMATCH = object()
 

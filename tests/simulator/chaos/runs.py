@@ -1,7 +1,7 @@
 """One whole run: a cluster, clients at work, a nemesis, peace, and the verdict of every checker.
 
 The seed chooses how many members there are, how far one of them is, which faults come, and what some clients do besides that must cost
-nobody else anything (``hazards``).  ``python -m tauraft.simulator SEED [--count N]`` plays it from the command line.
+nobody else anything (``hazards``).  ``python -m tests.simulator.chaos SEED [--count N]`` plays it from the command line.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from typing import Final
 import trio
 
 from tauraft.records import dataclass
-from tauraft.simulator.checkers.linearizability import check_linearizable
-from tauraft.simulator.faults import Nemesis
-from tauraft.simulator.hazards import Hazards
-from tauraft.simulator.scale import scaled_down
-from tauraft.simulator.tally import RELEASES
-from tauraft.simulator.unruly import FICKLE, Fickle, Unruly
-from tauraft.simulator.workload import Work, Workload
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Info
+from tests.simulator.chaos.checkers.linearizability import check_linearizable
+from tests.simulator.chaos.faults import Nemesis
+from tests.simulator.chaos.hazards import Hazards
+from tests.simulator.chaos.scale import scaled_down
+from tests.simulator.chaos.tally import RELEASES
+from tests.simulator.chaos.unruly import FICKLE, Fickle, Unruly
+from tests.simulator.chaos.workload import Work, Workload
 
 PEACE_S = 60.0  # how soon after the last fault all must work again
 NEAR_ENTRIES = 30  # behind the leader, under load, is who has caught up
@@ -76,7 +76,7 @@ def play(seed: int, *, rounds: int = 4, only: Sequence[str] = (), hazards: Seque
         if hazards is not None:
             options += [f" --hazard {name}" for name in hazards or ("none",)]
         raise SeedFailed(
-            f"{failed}\nthe same run: python -m tauraft.simulator {seed}{''.join(options)}"
+            f"{failed}\nthe same run: python -m tests.simulator.chaos {seed}{''.join(options)}"
         ) from failed.__cause__
     return found[0]
 

@@ -1,4 +1,4 @@
-"""``python -m tauraft.simulator SEED [--count N]``: play seeds, one line each.
+"""``python -m tests.simulator.chaos SEED [--count N]``: play seeds, one line each.
 
 Without ``--go-on`` the first that fails ends it, with its traceback.
 """
@@ -9,8 +9,8 @@ import sys
 
 import click
 
-from tauraft.simulator.runs import HAZARDS, play
 from tauraft.simulator.world import SeedFailed
+from tests.simulator.chaos.runs import HAZARDS, play
 
 
 @click.command()

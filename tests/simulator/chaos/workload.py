@@ -15,14 +15,14 @@ from typing import Any, TypeAlias
 import trio
 
 from tauraft.errors import TauraftError
-from tauraft.simulator.checkers.exclusion import Exclusion
-from tauraft.simulator.history import History, Known, Operation
-from tauraft.simulator.tally import Add, AddWithNote
 from tauraft.simulator.world import SimulatedClient, World
 from tauraft_primitives.counters.messages import Add as Count
 from tauraft_primitives.kv.messages import CompareAndSet, Get, Put
 from tauraft_primitives.kv.transaction import Transaction
 from tauraft_primitives.locks.messages import Acquire, Release
+from tests.simulator.chaos.checkers.exclusion import Exclusion
+from tests.simulator.chaos.history import History, Known, Operation
+from tests.simulator.chaos.tally import Add, AddWithNote
 
 Work: TypeAlias = Callable[[SimulatedClient, Random], Awaitable[None]]
 THINK_S = 0.3
