@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, TypeVar
 
 from tauraft.fsm import session_ended
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.types import instant
 from tauraft_plugins.portions import portion
 from tauraft_primitives.locks.messages import Grant, QueuePosition, WouldWait
@@ -47,7 +48,7 @@ A = TypeVar("A", bound=Asked)
 H = TypeVar("H", bound=Hold)
 
 
-class GivenInTurn(Generic[A, H]):
+class GivenInTurn(IssuesTokens, Generic[A, H]):
     """A part of a state machine, which declares the tables."""
 
     if TYPE_CHECKING:  # declared here in earnest, they would come before the machine's other tables, and be stored so
@@ -76,7 +77,7 @@ class GivenInTurn(Generic[A, H]):
     # ---- what is the same for all ----
 
     def is_held(self, token: int) -> bool:
-        """For ``tauraft.fencing``: whether the hold with that token is in force."""
+        """Return whether the hold with that token is in force."""
         return token in self.tokens
 
     @session_ended

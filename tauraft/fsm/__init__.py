@@ -262,6 +262,12 @@ class Context(Protocol):
     def read(self, fsm: type[G]) -> G:
         """Another FSM named in ``reads=``, for reading only."""
 
+    def is_held(self, token: int) -> bool:
+        """Return whether the hold with this fencing token is in force, whichever plugin issued it.
+
+        This asks the active state machines that inherit from ``tauraft.fsm.holds.IssuesTokens``.
+        """
+
     def run(self, part: bytes) -> bytes:
         """Run an encoded command or query of any active plugin as part of this command, and return its encoded answer.
 

@@ -96,6 +96,9 @@ class CommandContext:
     def read(self, fsm: type[F]) -> F:
         return self._machine.read_for(self.fsm, fsm)
 
+    def is_held(self, token: int) -> bool:
+        return self._machine.is_held(token)
+
     def run(self, part: bytes) -> bytes:
         if self.message is None:
             raise TypeError("parts are run by the handlers of commands")

@@ -13,6 +13,7 @@ from typing import Any, cast
 from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing
 from tauraft.fsm import FSM, Command, Message, answer_hint, why_not_both
 from tauraft.fsm.codec import CodecError, ValueCodec, limit_elements, message_codec, optional_fields, unpack_bytes
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import encode_message
 from tauraft.fsm.shapes import shape, view_name
 from tauraft.limits import MAX_ELEMENTS, MAX_PART_DEPTH, MAX_PARTS
@@ -217,5 +218,7 @@ def _decides_results(fsm: type[FSM]) -> bytes:
         f"{kind.tag} -> {shape(answer_hint(kind)) if issubclass(kind, Command) else ''}" for kind in fsm.messages()
     )
     story += [f"teardown {fsm.teardown}"]
+    if issubclass(fsm, IssuesTokens) and not fsm.fsm_name.startswith("tauraft."):
+        story += ["issues tokens"]  # for bundled plugins, the cluster's level determines this
     story += [str(item) for item in getattr(fsm, "decided_by", ())]
     return sha256(repr(story).encode()).digest()[:16]

@@ -17,6 +17,7 @@ from tauraft import errors
 from tauraft.errors import InvalidCommand, PluginSuspended, Refused, TooLarge
 from tauraft.fsm import FSM, Message, Query, Ticket
 from tauraft.fsm.codec import compile_codec, names_of
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import check_answer, encode_answer
 from tauraft.fsm.tables import TableSet
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
@@ -136,6 +137,24 @@ class Runner:
             )
             raise Refused("not-active", f"{fsm.fsm_name} {why}")
         return found
+
+    def is_held(self, token: int) -> bool:
+        """Return whether an active plugin vouches for this fencing token. Call it only while a command runs."""
+        for name, fsm in self._fsms.items():
+            if not isinstance(fsm, IssuesTokens):
+                continue
+            if self.level < levels.FENCES_ANY_PLUGIN:
+                if not name.startswith("tauraft."):
+                    continue
+            elif self._why_suspended(name) is not None:
+                continue  # its rows may differ between replicas, and that must not spread to the fenced write
+            answer = self._attempt(_vouches, fsm, token)
+            if isinstance(answer, Raised):
+                continue  # a bug in one plugin must not break the fencing of the others
+            self.tables.commit()
+            if answer:
+                return True
+        return False
 
     def _why_suspended(self, fsm: str) -> PluginSuspended | None:
         row = self.system.manifest.rows.get(fsm)
@@ -406,6 +425,10 @@ def _failure(message: Message[Any], error: BaseException) -> bytes:
             f"{message.fsm}/{message.tag} failed with {type(error).__name__}: a bug in the plugin's handler; nothing changed"
         )
     )
+
+
+def _vouches(issuer: IssuesTokens, token: int) -> bool:
+    return bool(issuer.is_held(token))  # bool() may run code of the plugin, too
 
 
 def _unless_due(stamp_ns: int, clock_ns: int, deadline_ns: int | None) -> int:

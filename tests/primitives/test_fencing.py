@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import pytest
 
 from tauraft.errors import InvalidArgument, NotHolder
-from tauraft.fsm import Command
-from tauraft.protocol.system import Transaction
+from tauraft.fsm import FSM, Command, Context, Table, applies
+from tauraft.fsm.holds import IssuesTokens
+from tauraft.machine import Registry, levels
+from tauraft.protocol.system import Resume, Suspend, Transaction
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
@@ -56,7 +60,7 @@ def test_what_is_not_active_holds_nothing() -> None:
 
 def test_every_kind_of_hold_of_this_package_is_asked() -> None:
     assert set(HOLDERS) >= {Locks, Semaphores, RwLocks}
-    assert all(hasattr(kind, "is_held") for kind in HOLDERS)
+    assert all(issubclass(kind, IssuesTokens) for kind in HOLDERS)
 
 
 def test_a_token_is_a_number_above_zero() -> None:
@@ -64,3 +68,113 @@ def test_a_token_is_a_number_above_zero() -> None:
         CheckHold("7")  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument):
         CheckHold(0)
+
+
+# ---- tokens of third-party plugins ----
+
+
+@dataclass(frozen=True, slots=True)
+class Book(Command[int], fsm="acme.seats"):
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class Cancel(Command[None], fsm="acme.seats"):
+    token: int
+
+
+class SeatHandlers:
+    tokens: Table[int, None]
+
+    @applies(Book)
+    def book(self, command: Book, context: Context) -> int:
+        token = context.new_revision()
+        self.tokens[token] = None
+        return token
+
+    @applies(Cancel)
+    def cancel(self, command: Cancel, context: Context) -> None:
+        del self.tokens[command.token]
+
+    def is_held(self, token: int) -> bool:
+        return token in self.tokens
+
+
+class Seats(SeatHandlers, IssuesTokens, FSM, name="acme.seats"):
+    pass
+
+
+class SeatsWithoutTheMixin(SeatHandlers, FSM, name="acme.seats"):
+    pass
+
+
+def is_accepted(replica: Harness, token: int) -> bool:
+    try:
+        _ = replica.open().run(CheckHold(token)).value
+    except NotHolder:
+        return False
+    return True
+
+
+def test_the_token_of_a_third_party_plugin_is_accepted_until_its_hold_ends() -> None:
+    replica = Harness(Seats, Fencing)
+    alice = replica.open()
+    token = alice.run(Book()).value
+    assert is_accepted(replica, token)
+    alice.run(Cancel(token))
+    assert not is_accepted(replica, token)
+
+
+def test_an_older_cluster_level_accepts_only_the_tokens_of_bundled_plugins() -> None:
+    replica = Harness(Seats, Fencing, level=levels.FENCES_ANY_PLUGIN - 1)
+    alice = replica.open()
+    assert not is_accepted(replica, alice.run(Book()).value)
+    assert is_accepted(replica, alice.run(Acquire("x")).value.token)
+
+
+def test_a_method_that_happens_to_be_named_is_held_is_not_asked() -> None:
+    replica = Harness(SeatsWithoutTheMixin, Fencing)
+    assert not is_accepted(replica, replica.open().run(Book()).value)
+
+
+def test_replicas_cannot_disagree_about_whether_a_plugin_issues_tokens() -> None:
+    assert Registry([Seats]).supported() != Registry([SeatsWithoutTheMixin]).supported()
+
+
+def test_a_suspended_plugin_vouches_for_no_token() -> None:
+    replica = Harness(Seats, Fencing)
+    token = replica.open().run(Book()).value
+    replica.system(Suspend("acme.seats", 1, "it differs"))
+    assert not is_accepted(replica, token)
+    replica.system(Resume("acme.seats"))
+    assert is_accepted(replica, token)
+
+
+@pytest.mark.parametrize("mistake", ["raises", "exits", "recurses", "writes"])
+def test_a_broken_is_held_is_reported_and_does_not_affect_other_plugins(mistake: str) -> None:
+    class Broken(IssuesTokens, FSM, name="acme.broken"):
+        asked: Table[int, None]
+
+        def is_held(self, token: int) -> bool:
+            if mistake == "writes":
+                self.asked[token] = None
+                return True
+            if mistake == "recurses":
+                return self.is_held(token)
+            raise SystemExit if mistake == "exits" else KeyError(token)
+
+    replica = Harness(Broken, Fencing)
+    token = replica.open().run(Acquire("x")).value.token
+    assert is_accepted(replica, token)
+    reported: list[object] = []
+    replica.machine.on_plugin_error = lambda error, *about: reported.append(error)
+    assert not is_accepted(replica, token + 1_000)
+    assert len(reported) == 1
+    assert not replica.fsm(Broken).asked
+
+
+def test_a_token_issuer_without_is_held_is_refused_when_it_is_defined() -> None:
+    with pytest.raises(TypeError, match="must define is_held"):
+
+        class Forgetful(FSM, IssuesTokens, name="acme.forgetful"):
+            pass

@@ -28,6 +28,7 @@ from typing import Any, ClassVar, Final, Literal
 
 from tauraft.errors import InvalidCommand, NotHolder, Refused
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.types import NOBODY, JobInfo, Owner, Sample, TickRow
 from tauraft_plugins.cron.calendar import micros, moment, zone_of
 from tauraft_plugins.cron.due import MAX_CAUGHT_UP, advanced, grace_us, jitter_us, next_undecided, set_back, what_is_due
@@ -79,7 +80,7 @@ _ENDS_RUNS_WITHOUT_THEIR_TIMEOUT: Final = 2  # their job was deleted, or declare
 Key = tuple[str, datetime]
 
 
-class Cron(FSM, name=CRON, version=1):
+class Cron(IssuesTokens, FSM, name=CRON, version=1):
     teardown: ClassVar[int] = 20  # as for claims of queues
     sql_views: ClassVar[Mapping[str, str]] = {
         "cron_ticks": "SELECT key_0 AS job, key_1 AS scheduled_at, state FROM tauraft_cron_ticks"
@@ -106,7 +107,7 @@ class Cron(FSM, name=CRON, version=1):
     stops: Table[tuple[int, int], Ticket[None]]  # (token, revision)
 
     def is_held(self, token: int) -> bool:
-        """For ``tauraft.fencing``: whether the run with that token is in force."""
+        """Return whether the run with that token is in force."""
         return token in self.runs
 
     # ---- jobs ----

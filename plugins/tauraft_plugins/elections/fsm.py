@@ -16,6 +16,7 @@ from typing import ClassVar
 
 from tauraft.errors import NoCandidate, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.records import dataclass
 from tauraft.types import ElectionInfo, Leader, Owner, instant
 from tauraft_plugins.portions import portion
@@ -52,7 +53,7 @@ class Candidate:
     attempt: int
 
 
-class Elections(FSM, name=ELECTIONS, version=1):
+class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
     teardown: ClassVar[int] = 30
     sql_views: ClassVar[Mapping[str, str]] = {
         "elections": "SELECT key AS name, token, session, value FROM tauraft_elections_terms"
@@ -139,7 +140,7 @@ class Elections(FSM, name=ELECTIONS, version=1):
     # ---- looking ----
 
     def is_held(self, token: int) -> bool:
-        """For ``tauraft.fencing``: whether the term with that token is in force."""
+        """Return whether the term with that token is in force."""
         return token in self.tokens
 
     @answers(GetLeader)

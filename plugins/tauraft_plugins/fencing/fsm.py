@@ -1,14 +1,12 @@
-"""``CheckHold(token)`` asks whether a hold of any kind is in force. In a transaction, it makes all of it depend on that.
+"""``CheckHold(token)`` fails unless the hold with that token is in force. In a transaction, it fences the other parts.
 
-This state machine has no state. It reads all state machines that give out tokens, which are unique in a namespace. To add one, give it a
-method ``is_held(token)`` and name it in ``HOLDERS``.
+This state machine has no state. ``context.is_held`` asks every state machine that inherits from
+``tauraft.fsm.holds.IssuesTokens``, bundled or not.
 """
 
 from __future__ import annotations
 
-from typing import Protocol, cast
-
-from tauraft.errors import NotHolder, Refused
+from tauraft.errors import NotHolder
 from tauraft.fsm import FSM, Context, applies
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.elections.fsm import Elections
@@ -22,6 +20,8 @@ from tauraft_plugins.rwlocks.fsm import RwLocks
 from tauraft_plugins.semaphores.fsm import Semaphores
 from tauraft_primitives.fencing.messages import FENCING, CheckHold
 
+# Loading this plugin also loads these, and clusters that were started without autoloading rely on that. The list has no
+# bearing on which tokens are accepted, so a new state machine does not belong in it.
 HOLDERS: tuple[type[FSM], ...] = (
     Locks,
     Semaphores,
@@ -36,18 +36,8 @@ HOLDERS: tuple[type[FSM], ...] = (
 )
 
 
-class _Holder(Protocol):
-    def is_held(self, token: int) -> bool: ...
-
-
 class Fencing(FSM, name=FENCING, version=1, reads=HOLDERS):
     @applies(CheckHold)
     def check_hold(self, command: CheckHold, context: Context) -> None:
-        for kind in HOLDERS:
-            try:
-                holder = cast(_Holder, context.read(kind))
-            except Refused:
-                continue  # this cluster does not run it
-            if holder.is_held(command.token):
-                return
-        raise NotHolder(f"token {command.token} holds nothing any more; nothing changed")
+        if not context.is_held(command.token):
+            raise NotHolder(f"token {command.token} holds nothing any more; nothing changed")

@@ -11,6 +11,7 @@ from typing import ClassVar
 
 from tauraft.errors import MemberExists, NotHolder
 from tauraft.fsm import FSM, Context, Table, answers, applies, session_ended
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.types import GroupMember
 from tauraft_plugins.portions import portion
 from tauraft_primitives.groups.messages import (
@@ -29,7 +30,7 @@ from tauraft_primitives.groups.messages import (
 )
 
 
-class Groups(FSM, name=GROUPS, version=1):
+class Groups(IssuesTokens, FSM, name=GROUPS, version=1):
     teardown: ClassVar[int] = 50
     sql_views: ClassVar[Mapping[str, str]] = {
         "group_members": "SELECT key_0 AS name, key_1 AS id, token, metadata FROM tauraft_groups_members"
@@ -86,7 +87,7 @@ class Groups(FSM, name=GROUPS, version=1):
     # ---- looking ----
 
     def is_held(self, token: int) -> bool:
-        """For ``tauraft.fencing``: whether the member with that token is still there."""
+        """Return whether the member with that token is still there."""
         return token in self.tokens
 
     @answers(ListMembers)

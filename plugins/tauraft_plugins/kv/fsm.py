@@ -22,6 +22,7 @@ from typing import Any, ClassVar
 
 from tauraft.errors import CompareFailed, InvalidCommand, NotHolder, TooLarge
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.limits import PAGE_BYTES
 from tauraft.records import dataclass
 from tauraft.types import Compare, Entry, LeaseInfo, Page, PutResult
@@ -65,7 +66,7 @@ class Lease:
     ttl_ns: int
 
 
-class KeyValue(FSM, name=KV, version=1):
+class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     teardown: ClassVar[int] = 90
     kv: Table[str, Row]
     attached: Table[tuple[int, str], None]  # (lease or session, key)

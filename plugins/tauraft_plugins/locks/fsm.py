@@ -27,6 +27,7 @@ from typing import ClassVar
 
 from tauraft.errors import Deadlock, NotHolder
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.types import LockBreak, LockInfo, Sample, instant
 from tauraft_plugins.locks.deadlock import Edge, find_cycle
 from tauraft_plugins.portions import portion
@@ -62,7 +63,7 @@ MAX_OTHER_WAITS = 16  # of one party, that are looked at after it was granted so
 MAX_BREAKS = 1_000  # the newest breaks that are kept here; the history has all
 
 
-class Locks(FSM, name=LOCKS, version=1):
+class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
     teardown: ClassVar[int] = 10
     holds: Table[str, Hold]
     requests: Table[int, Request]  # those that wait, by the revision of their command
@@ -205,7 +206,7 @@ class Locks(FSM, name=LOCKS, version=1):
     # ---- looking ----
 
     def is_held(self, token: int) -> bool:
-        """For ``tauraft.fencing``: whether the hold with that token is in force."""
+        """Return whether the hold with that token is in force."""
         name = self.tokens.get(token)
         return name is not None and not self.holds[name].is_broken
 

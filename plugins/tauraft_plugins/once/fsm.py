@@ -13,6 +13,7 @@ from typing import ClassVar, Literal
 
 from tauraft.errors import NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.records import dataclass
 from tauraft.types import OnceInfo, Owner, instant
 from tauraft_plugins.portions import portion
@@ -51,7 +52,7 @@ class Run:
     result: bytes = b""
 
 
-class Once(FSM, name=ONCE, version=1):
+class Once(IssuesTokens, FSM, name=ONCE, version=1):
     teardown: ClassVar[int] = 20  # as for claims of queues
     sql_views: ClassVar[Mapping[str, str]] = {"once": "SELECT key AS name, state, token, result FROM tauraft_once_runs"}
     runs: Table[str, Run]
@@ -123,7 +124,7 @@ class Once(FSM, name=ONCE, version=1):
     # ---- looking ----
 
     def is_held(self, token: int) -> bool:
-        """For ``tauraft.fencing``: whether the turn with that token is in force."""
+        """Return whether the turn with that token is in force."""
         return token in self.tokens
 
     @answers(HasTurn)

@@ -16,6 +16,7 @@ from typing import ClassVar
 
 from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.records import dataclass
 from tauraft.types import Owner, PartitionInfo, PartitionsInfo
 from tauraft_primitives.locks.messages import WouldWait
@@ -58,7 +59,7 @@ class PartitionRow:
     attempt: int = 0
 
 
-class Partitions(FSM, name=PARTITIONS, version=1):
+class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
     teardown: ClassVar[int] = 50
     sql_views: ClassVar[Mapping[str, str]] = {
         "partitions": "SELECT key_0 AS name, key_1 AS number, target, holder, token FROM tauraft_partitions_assigned"
@@ -178,7 +179,7 @@ class Partitions(FSM, name=PARTITIONS, version=1):
     # ---- looking ----
 
     def is_held(self, token: int) -> bool:
-        """For ``tauraft.fencing``: whether the hold with that token is in force."""
+        """Return whether the hold with that token is in force."""
         return token in self.tokens
 
     @answers(HoldsPartition)

@@ -27,6 +27,7 @@ from typing import Any, ClassVar, Final
 
 from tauraft.errors import StaleClaim
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.limits import PAGE_BYTES
 from tauraft.types import Enqueued, Item, QueueStats, Sample
 from tauraft_plugins.portions import portion
@@ -77,7 +78,7 @@ NOTHING: Final = QueueRow()
 END: Final = (1 << 63) - 1
 
 
-class Queues(FSM, name=QUEUES, version=1):
+class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     teardown: ClassVar[int] = 20
     sql_views: ClassVar[Mapping[str, str]] = {
         "queue_items": "SELECT key_0 AS queue, key_1 AS id, state FROM tauraft_queues_items "
@@ -97,7 +98,7 @@ class Queues(FSM, name=QUEUES, version=1):
     wanted: Table[tuple[str, str, int], None]  # (queue, group, revision of the claim)
 
     def is_held(self, token: int) -> bool:
-        """For ``tauraft.fencing``: whether the claim with that token is in force."""
+        """Return whether the claim with that token is in force."""
         return token in self.claims
 
     # ---- into the queue ----

@@ -1,0 +1,44 @@
+"""Building blocks for state machines that grant holds: locks, permits, leaderships and the like.
+
+``tauraft.holds`` has the matching helpers for their handles.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tauraft.fsm import FSM
+
+__all__ = ["IssuesTokens"]
+
+
+class IssuesTokens:
+    """A mixin for a state machine whose tokens ``cluster.fenced(token)`` and ``CheckHold(token)`` should accept.
+
+        class Seats(IssuesTokens, FSM, name="acme.seats", version=1):
+            tokens: Table[int, str]
+
+            def is_held(self, token: int) -> bool:
+                return token in self.tokens
+
+    Take every token from ``context.new_revision()``. Revisions are unique in a namespace, so no token of yours can be
+    mistaken for another plugin's. With a counter of your own, you would vouch for the stale tokens of other plugins.
+
+    The mixin changes what log entries do, so it is part of the plugin's digest: to add it to a plugin that a cluster
+    already runs, make a new version. It takes effect from cluster level 3 on.
+    """
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if issubclass(cls, FSM) and cls.is_held is IssuesTokens.is_held:
+            raise TypeError(
+                f"{cls.__name__} inherits from IssuesTokens, so it must define is_held(self, token) -> bool"
+            )
+
+    def is_held(self, token: int) -> bool:
+        """Return whether this state machine issued ``token`` and the hold is still in force.
+
+        Every replica calls this for fenced commands, also with the tokens of other plugins. It must be deterministic
+        and fast, and may only read. If it raises, the error is logged and the answer counts as False.
+        """
+        raise NotImplementedError
