@@ -34,9 +34,10 @@ def commands(group: click.Group, name: str) -> Iterator[tuple[str, click.Command
 
 class CliReference(Directive):
     def run(self) -> list[nodes.Node]:
-        from tauraft.cli.main import root, shared_options
+        from tauraft.cli.main import root
+        from tauraft.cli.target import global_options
 
-        shared = {option for one in shared_options(lambda: None).__click_params__ for option in one.opts}
+        shared = {option for one in global_options(lambda: None).__click_params__ for option in one.opts}
         found: list[nodes.Node] = []
         for name, command in commands(root, "tauraft"):
             section = nodes.section(ids=[nodes.make_id(name)], names=[name])

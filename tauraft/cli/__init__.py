@@ -1,1 +1,34 @@
-"""The command line: `tauraft ...`. Each command's module, and what it needs, is imported only when it runs."""
+"""The `tauraft` command line, and what a plugin needs to add commands to it.
+
+A command is an ordinary click command. ``pass_client`` gives it the global options and a connected client:
+
+    import click
+    import tauraft
+    from tauraft.cli import Output, pass_client
+
+    @click.command()
+    @click.argument("name")
+    @pass_client
+    def hits(client: tauraft.Client, name: str) -> Output:
+        "Print the counter NAME."
+        value = client.counter(name).get()
+        return {"name": name, "value": value}, str(value)
+
+The plugin registers it in the hook ``tauraft_cli``. Use ``pass_target`` for a command that waits or prints more than
+once, ``paginated`` for a long list, and ``watch_table`` for a stream of changes. To fail, raise a ``TauraftError``: it
+is printed as text or as JSON, and sets the exit code.
+
+The names in ``__all__`` are public. The modules inside this package are not.
+"""
+
+from tauraft.cli.holding import run_while_held
+from tauraft.cli.listing import Fetch, Listing, fetch_all, fetch_by_name, fetch_rows, paginated
+from tauraft.cli.output import bytes_to_json, format_table, print_error, print_notice, to_json
+from tauraft.cli.target import Output, Seconds, Target, pass_client, pass_target
+from tauraft.cli.watching import Line, row_lines, since_option, state_line, watch_table
+
+__all__ = [
+    "Fetch", "Line", "Listing", "Output", "Seconds", "Target", "bytes_to_json", "fetch_all", "fetch_by_name",
+    "fetch_rows", "format_table", "paginated", "pass_client", "pass_target", "print_error", "print_notice", "row_lines",
+    "run_while_held", "since_option", "state_line", "to_json", "watch_table",
+]  # fmt: skip

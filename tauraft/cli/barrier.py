@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli.cluster import plain
-from tauraft.cli.main import Client, Output, Target, asking, targeted
-from tauraft.cli.watching import Line, follow, one_row, since_option
+from tauraft.cli import Line, Output, Target, pass_client, pass_target, row_lines, since_option, to_json, watch_table
+
+if TYPE_CHECKING:
+    from tauraft import Client
 
 KINDS = ("gate", "latch", "double", "cyclic")
 
@@ -20,7 +21,7 @@ def barrier() -> None:
 
 @barrier.command("open")
 @click.argument("name")
-@asking
+@pass_client
 def open_(client: Client, name: str) -> Output:
     """Open the gate NAME: all who wait pass."""
     client.gate(name).open()
@@ -29,7 +30,7 @@ def open_(client: Client, name: str) -> Output:
 
 @barrier.command()
 @click.argument("name")
-@asking
+@pass_client
 def close(client: Client, name: str) -> Output:
     """Close the gate NAME: whoever comes waits."""
     client.gate(name).close()
@@ -38,7 +39,7 @@ def close(client: Client, name: str) -> Output:
 
 @barrier.command()
 @click.argument("name")
-@targeted
+@pass_target
 def wait(target: Target, name: str) -> None:
     """Wait until the gate NAME is open; exits with 124 when --timeout runs out first."""
     with target.client(waits=True) as client:
@@ -50,7 +51,7 @@ def wait(target: Target, name: str) -> None:
 @click.argument("name")
 @click.argument("count", type=int)
 @click.option("--by", default=1, help="Count so many; 1 by default.")
-@asking
+@pass_client
 def count_down(client: Client, name: str, count: int, by: int) -> Output:
     """Count the latch NAME down, which is made with COUNT; prints what is left."""
     left = client.latch(name, count).count_down(by)
@@ -59,7 +60,7 @@ def count_down(client: Client, name: str, count: int, by: int) -> Output:
 
 @barrier.command()
 @click.argument("name")
-@asking
+@pass_client
 def info(client: Client, name: str) -> Output:
     """What there is of that NAME, of every kind, and who waits."""
     from tauraft_primitives.barriers.messages import AskCyclic, AskDouble, AskLatch
@@ -77,13 +78,13 @@ def info(client: Client, name: str) -> Output:
         if found is not None:
             state = "is broken" if found.broken else f"has {found.arrived} of {found.parties} parties"
             lines.append(f"{kind} {name} {state}, round {found.generation}")
-    told = {"gate": plain(gate), "latch": plain(latch), "double": plain(double), "cyclic": plain(cyclic)}
+    told = {"gate": to_json(gate), "latch": to_json(latch), "double": to_json(double), "cyclic": to_json(cyclic)}
     return {"name": name, **told}, "\n".join(lines)
 
 
 @barrier.command()
 @click.argument("name")
-@asking
+@pass_client
 def abort(client: Client, name: str) -> Output:
     """Break the cyclic barrier NAME for all, until it is reset. Exits with 1 where there is none."""
     from tauraft_primitives.barriers.messages import Abort, AskCyclic
@@ -101,7 +102,7 @@ def abort(client: Client, name: str) -> Output:
 @barrier.command()
 @click.argument("name")
 @click.option("--latch", is_flag=True, help="The latch of that name instead.")
-@asking
+@pass_client
 def reset(client: Client, name: str, latch: bool) -> Output:
     """Make the cyclic barrier (or latch) NAME new; who waits is told. Exits with 1 where there is none."""
     from tauraft_primitives.barriers.messages import AskCyclic, Reset, ResetLatch
@@ -118,7 +119,7 @@ def reset(client: Client, name: str, latch: bool) -> Output:
 @click.argument("name")
 @click.option("--kind", type=click.Choice(KINDS), default="cyclic", help="Of which kind; cyclic by default.")
 @since_option
-@targeted
+@pass_target
 def watch(target: Target, name: str, kind: str, since: int | None) -> None:
     """Say how the barrier NAME stands, and each change of it, until interrupted. With --json: one object a line.
 
@@ -135,11 +136,11 @@ def watch(target: Target, name: str, kind: str, since: int | None) -> None:
     }
 
     def line_of(revision: int, row: Any) -> Line:
-        state = {"is_open": row is not None} if kind == "gate" else {"barrier": plain(row)}
+        state = {"is_open": row is not None} if kind == "gate" else {"barrier": to_json(row)}
         line = {"name": name, "kind": kind, "revision": revision, **state}
         return line, f"{revision} {kind} {name}: {_row_in_words(kind, row)}"
 
-    follow(target, tables[kind], one_row(line_of), since=since, key=name)
+    watch_table(target, tables[kind], row_lines(line_of), since=since, key=name)
 
 
 def _row_in_words(kind: str, row: Any) -> str:

@@ -2,57 +2,36 @@
 
 from __future__ import annotations
 
-import base64
-import dataclasses
-import sys
-from collections.abc import Mapping
-from datetime import datetime
-from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli.files import written
-from tauraft.cli.main import Client, Output, Target, asking, targeted
+from tauraft.cli import Output, Target, format_table, pass_client, pass_target, to_json
 from tauraft.facade.status import status_of
 
-
-def plain(value: Any) -> Any:
-    """A data class of tauraft, or an SQL value, in types that JSON has."""
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
-    if isinstance(value, datetime):
-        return value.isoformat()
-    if isinstance(value, bytes):
-        try:
-            return value.decode()
-        except UnicodeDecodeError:
-            return base64.b64encode(value).decode()
-    if isinstance(value, (list, tuple)):
-        return [plain(item) for item in value]
-    if isinstance(value, Mapping):
-        return {str(plain(key)): plain(item) for key, item in value.items()}
-    if value is None or isinstance(value, (bool, int, float, str)):
-        return value
-    from decimal import Decimal
-
-    return f"{value:f}" if isinstance(value, Decimal) else str(value)
+if TYPE_CHECKING:
+    from tauraft import Client
 
 
-def shown_bytes(value: bytes, name: str = "value") -> dict[str, str | None]:
-    """Bytes for JSON: as text, or None if they are not UTF-8, and in base64."""
-    try:
-        text: str | None = value.decode()
-    except UnicodeDecodeError:
-        text = None
-    return {name: text, f"{name}_base64": base64.b64encode(value).decode()}
+def _ask_local_node(target: Target, method: str) -> Any:
+    """Call this host's node without starting a client. Return None if it does not answer or another node is meant."""
+    from tauraft.client.one_call import ask_node
+    from tauraft.config import client_options
+    from tauraft.storage.data_dir import default_data_directory
+
+    namespace = target.required_namespace()
+    options = client_options(namespace, {"data_dir": target.data_dir} if target.data_dir else {})
+    if target.addresses or options.addresses:
+        return None
+    directory = options.data_dir or default_data_directory(namespace)
+    return ask_node(directory, namespace, method, "tauraft cli", target.timeout)
 
 
 @click.command()
-@targeted
+@pass_target
 def status(target: Target) -> None:
     """What the node knows of its cluster."""
-    if (told := target.ask_node("status")) is not None:
+    if (told := _ask_local_node(target, "status")) is not None:
         found = status_of(told)
     else:
         with target.client(stale=True) as client:
@@ -67,22 +46,22 @@ def status(target: Target) -> None:
         *([f"plugins   {theirs}"] if theirs else []),
         *(f"warning   {warning}" for warning in found.warnings),
     ]
-    target.show(plain(found), "\n".join(lines))
+    target.show(to_json(found), "\n".join(lines))
 
 
 @click.command()
-@partial(asking, stale=True)
+@pass_client(stale=True)
 def metrics(client: Client) -> Output:
     """What the node measures, in Prometheus' text format."""
     from tauraft.http.answers import exposition
 
     found = client.metrics()
-    told = [plain(sample) | {"labels": dict(sample.labels)} for sample in found]
+    told = [to_json(sample) | {"labels": dict(sample.labels)} for sample in found]
     return {"metrics": told}, exposition(found).rstrip()
 
 
 @click.command()
-@partial(asking, stale=True)
+@pass_client(stale=True)
 def members(client: Client) -> Output:
     """Who belongs to the cluster."""
     found = client.members()
@@ -93,12 +72,12 @@ def members(client: Client) -> Output:
         f"{' '.join(address.partition('/p2p/')[0] for address in member.addresses)}"
         for member in found
     ]
-    return {"members": [plain(member) for member in found]}, "\n".join(lines)
+    return {"members": [to_json(member) for member in found]}, "\n".join(lines)
 
 
 @click.command("remove-member")
 @click.argument("peer_id")
-@asking
+@pass_client
 def remove_member(client: Client, peer_id: str) -> Output:
     """Take a member out of the cluster: a host that is gone for good. PEER_ID as `members` has it, or its end."""
     from tauraft.errors import Refused
@@ -113,7 +92,7 @@ def remove_member(client: Client, peer_id: str) -> Output:
 
 @click.command("transfer-leadership")
 @click.argument("peer_id", required=False)
-@asking
+@pass_client
 def transfer_leadership(client: Client, peer_id: str | None) -> Output:
     """Have another member lead: PEER_ID, or whoever is most up to date."""
     client.transfer_leadership(peer_id)
@@ -122,7 +101,7 @@ def transfer_leadership(client: Client, peer_id: str | None) -> Output:
 
 @click.command("resume-plugin")
 @click.argument("name")
-@asking
+@pass_client
 def resume_plugin(client: Client, name: str) -> Output:
     """Let a suspended plugin run again, as it is."""
     client.resume_plugin(name)
@@ -133,12 +112,14 @@ def resume_plugin(client: Client, name: str) -> Output:
 @click.argument("name")
 @click.option("--backup", "file", metavar="FILE", help="Write a backup there first.")
 @click.option("--no-backup", is_flag=True, help="There is one already, or none is needed.")
-@asking
+@pass_client
 def retire_plugin(client: Client, name: str, file: str | None, no_backup: bool) -> Output:
     """Drop a plugin that is not needed any more, with all its data, so that members can start without it.
 
     Where no member starts for want of the plugin: `tauraft recover --without NAME`.
     """
+    from tauraft.cli.files import written
+
     if (file is None) is not no_backup:
         raise click.UsageError(f"the data of {name} will be gone; nothing was done: give --backup FILE, or --no-backup")
     if file is not None:
@@ -151,7 +132,7 @@ def retire_plugin(client: Client, name: str, file: str | None, no_backup: bool) 
 
 
 @click.command()
-@asking
+@pass_client
 def snapshot(client: Client) -> Output:
     """Have the node write a snapshot now; prints the index it reaches."""
     index = client.snapshot()
@@ -160,21 +141,10 @@ def snapshot(client: Client) -> Output:
 
 @click.command()
 @click.argument("query")
-@targeted
+@pass_target
 def sql(target: Target, query: str) -> None:
     """Run QUERY on the cluster's state and history, and print its rows."""
     with target.client() as client:
         rows = client.sql(query)
-    if target.as_json:
-        target.show(
-            {"columns": list(rows.columns), "rows": [plain(row) for row in rows], "applied_index": rows.applied_index},
-            "",
-        )
-        return
-    from rich.console import Console
-    from rich.table import Column, Table
-
-    table = Table(*(Column(name, overflow="fold") for name in rows.columns))
-    for row in rows:
-        table.add_row(*(str(plain(cell)) for cell in row))
-    Console(markup=False, emoji=False, width=None if sys.stdout.isatty() else sys.maxsize).print(table, crop=False)
+    value = {"columns": rows.columns, "rows": rows.rows, "applied_index": rows.applied_index}
+    target.show(value, "" if target.as_json else format_table(rows.columns, rows))

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from tauraft.cli.main import Client, Output, asking
+from tauraft.cli import Output, pass_client
 
 if TYPE_CHECKING:
+    from tauraft import Client
     from tauraft.types import Owner
     from tauraft_primitives.console.messages import Serving
 
@@ -26,7 +27,7 @@ CONNECT_TIMEOUT_S: Final = 2.0
 @click.command()
 @click.option("--read-only", is_flag=True, help="Sign in as somebody who only looks.")
 @click.option("--no-browser", is_flag=True, help="Only print the address.")
-@asking
+@pass_client
 def console(client: Client, read_only: bool, no_browser: bool) -> Output:
     """Open the console of a cluster, signed in.
 

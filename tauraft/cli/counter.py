@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import click
 
-from tauraft.cli.main import Client, Output, asking
+from tauraft.cli import Output, pass_client
+
+if TYPE_CHECKING:
+    from tauraft import Client
 
 
 @click.group()
@@ -16,7 +21,7 @@ def counter() -> None:
 @counter.command(context_settings={"ignore_unknown_options": True})
 @click.argument("name")
 @click.argument("by", type=int, default=1)
-@asking
+@pass_client
 def add(client: Client, name: str, by: int) -> Output:
     """Add BY (1 by default, may be negative) to NAME, and print the sum."""
     value = client.counter(name).add(by)
@@ -25,7 +30,7 @@ def add(client: Client, name: str, by: int) -> Output:
 
 @counter.command()
 @click.argument("name")
-@asking
+@pass_client
 def get(client: Client, name: str) -> Output:
     """Print NAME; 0 when nobody has added to it."""
     value = client.counter(name).get()

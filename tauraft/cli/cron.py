@@ -8,13 +8,26 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli.cluster import plain
-from tauraft.cli.listing import Listing, by_name, gather, listing, of_table
-from tauraft.cli.main import Client, Output, Seconds, Target, asking, targeted
-from tauraft.cli.watching import Line, follow, since_option
+from tauraft.cli import (
+    Line,
+    Listing,
+    Output,
+    Seconds,
+    Target,
+    fetch_all,
+    fetch_by_name,
+    fetch_rows,
+    paginated,
+    pass_client,
+    pass_target,
+    since_option,
+    to_json,
+    watch_table,
+)
 from tauraft.types import Owner
 
 if TYPE_CHECKING:
+    from tauraft import Client
     from tauraft.handle import Frame
     from tauraft.types import JobInfo, TickRow
 
@@ -38,20 +51,20 @@ def jobs_without_process(client: Client) -> dict[str, str]:
 
 
 def _rows(client: Client, table: str) -> list[Mapping[str, Any]]:
-    return gather(of_table(client, table, longest=512), None, "")[0]
+    return fetch_all(fetch_rows(client, table, longest=512))[0]
 
 
 @cron.command("list")
-@listing
+@paginated
 def list_(client: Client) -> Listing[JobInfo]:
     """All jobs, and when each is due next."""
     from tauraft_primitives.cron.messages import ListJobs
 
-    fetch = by_name(lambda after, most: client.query(ListJobs(after, most)))
+    fetch = fetch_by_name(lambda after, most: client.query(ListJobs(after, most)))
     idle = jobs_without_process(client)
 
     def told(job: JobInfo) -> dict[str, Any]:
-        return {**plain(job), "has_process": job.name not in idle}
+        return {**to_json(job), "has_process": job.name not in idle}
 
     def in_words(job: JobInfo) -> str:
         return job_in_words(job) + (f"  NO PROCESS RUNS IT  {idle[job.name]}".rstrip() if job.name in idle else "")
@@ -61,13 +74,13 @@ def list_(client: Client) -> Listing[JobInfo]:
 
 @cron.command()
 @click.argument("name")
-@asking
+@pass_client
 def show(client: Client, name: str) -> Output:
     """The job NAME; exit code 1 when there is none."""
     job = client.schedules.get(name)
     if job is None:
         raise _unknown(name)
-    return plain(job), job_in_words(job)
+    return to_json(job), job_in_words(job)
 
 
 @cron.command()
@@ -79,8 +92,8 @@ def show(client: Client, name: str) -> Output:
 @click.option("--retries", default=0, help="How often a failed tick is tried again.")
 @click.option("--run-on", default="leader", help="leader, any, all, or the label of those that may.")
 @click.option("--run-timeout", type=Seconds(), default=None, help="Seconds after which a run has failed.")
-@asking
-def put(client: Client, name: str, spec: str, **options: Any) -> Output:
+@pass_client
+def put(client: Client, /, name: str, spec: str, **options: Any) -> Output:
     """Declare the job NAME: SPEC is a cron line, @daily and the like, @every 30s, or a moment in ISO 8601 with its offset.
 
     It is run by processes that have cluster.cron(None, name=NAME).
@@ -90,13 +103,13 @@ def put(client: Client, name: str, spec: str, **options: Any) -> Output:
     was = (
         "" if before is None or before.version == job.version else f" (changed; it was {before.spec} {before.timezone})"
     )
-    return plain(job), job_in_words(job) + was
+    return to_json(job), job_in_words(job) + was
 
 
 @cron.command("next")
 @click.argument("name")
 @click.argument("n", type=click.IntRange(1, 1_000), default=5)
-@asking
+@pass_client
 def next_(client: Client, name: str, n: int) -> Output:
     """When the job NAME is due next, N times."""
     moments = client.schedules.next(name, n)
@@ -106,25 +119,25 @@ def next_(client: Client, name: str, n: int) -> Output:
 @cron.command()
 @click.argument("name")
 @click.option("--limit", type=click.IntRange(1), default=20, help="At most so many.")
-@asking
+@pass_client
 def history(client: Client, name: str, limit: int) -> Output:
     """What became of the last ticks of the job NAME, newest first."""
     rows = client.schedules.history(name, limit)
-    return {"ticks": [plain(row) for row in rows]}, "\n".join(map(tick_in_words, rows)) or "there were no ticks"
+    return {"ticks": [to_json(row) for row in rows]}, "\n".join(map(tick_in_words, rows)) or "there were no ticks"
 
 
 @cron.command()
 @click.argument("name")
-@asking
+@pass_client
 def trigger(client: Client, name: str) -> Output:
     """Run the job NAME once, now, besides its schedule."""
     row = client.schedules.trigger(name)
-    return plain(row), tick_in_words(row)
+    return to_json(row), tick_in_words(row)
 
 
 @cron.command()
 @click.argument("name")
-@asking
+@pass_client
 def pause(client: Client, name: str) -> Output:
     """Let nothing of NAME be due until it is resumed."""
     client.schedules.pause(name)
@@ -133,7 +146,7 @@ def pause(client: Client, name: str) -> Output:
 
 @cron.command()
 @click.argument("name")
-@asking
+@pass_client
 def resume(client: Client, name: str) -> Output:
     """Let NAME be due again; what it missed is not made up for."""
     client.schedules.resume(name)
@@ -142,7 +155,7 @@ def resume(client: Client, name: str) -> Output:
 
 @cron.command()
 @click.argument("name")
-@asking
+@pass_client
 def delete(client: Client, name: str) -> Output:
     """Forget the job NAME; exit code 1 when there is none. Its history stays."""
     was_there = client.schedules.delete(name)
@@ -156,7 +169,7 @@ def delete(client: Client, name: str) -> Output:
 @cron.command()
 @click.argument("name", required=False)
 @since_option
-@targeted
+@pass_target
 def watch(target: Target, name: str | None, since: int | None) -> None:
     """Say what becomes of each tick (of the job NAME) from now on, until interrupted. With --json: one object a line.
 
@@ -172,10 +185,10 @@ def watch(target: Target, name: str | None, since: int | None) -> None:
         for (job, at), tick in changes:
             if tick is not None:  # old ticks that are forgotten are left out
                 row = as_row(job, at, tick)
-                yield {"revision": frame.revision, **plain(row)}, f"{frame.revision} {row.job} {tick_in_words(row)}"
+                yield {"revision": frame.revision, **to_json(row)}, f"{frame.revision} {row.job} {tick_in_words(row)}"
 
     bounds: dict[str, Any] = {} if name is None else ticks_of(name)
-    follow(target, TICKS, lines, since=since, is_state_first=False, **bounds)
+    watch_table(target, TICKS, lines, since=since, is_state_first=False, **bounds)
 
 
 def job_in_words(job: JobInfo) -> str:

@@ -14,16 +14,17 @@ import sys
 import tarfile
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 from importlib import metadata
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from tauraft.cli.cluster import plain
-from tauraft.cli.main import Client, Output, asking
+from tauraft.cli import Output, pass_client, to_json
 from tauraft.errors import Refused
+
+if TYPE_CHECKING:
+    from tauraft import Client
 
 TOLD_LABELS: Final = ("state", "le")  # of measurements, whose values are no names of the user's
 _IP: Final = re.compile(r"\b(?!127\.)\d{1,3}(?:\.\d{1,3}){3}\b|(?<=/ip6/)[0-9a-f:.]+")
@@ -48,7 +49,7 @@ class Disguise:
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path), default="tauraft-debug.tar.gz")
-@partial(asking, stale=True)
+@pass_client(stale=True)
 def debug(client: Client, file: Path) -> Output:
     """Write FILE for a bug report: what the nodes say of themselves, without names, addresses and values.
 
@@ -79,8 +80,8 @@ def _collected(client: Client, disguise: Disguise) -> Iterator[tuple[str, str]]:
         "versions.json",
         _json({"python": sys.version, "platform": platform.platform(), "packages": dict(_versions())}),
     )
-    yield "status.json", _json(plain(status))
-    yield "doctor.json", _json(plain(client.examine()))
+    yield "status.json", _json(to_json(status))
+    yield "doctor.json", _json(to_json(client.examine()))
     yield "tables.json", _json({table.name: table.rows for table in client.tables()})
     from tauraft.http.answers import exposition
 

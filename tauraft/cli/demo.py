@@ -25,7 +25,7 @@ from typing import Any
 
 import click
 
-from tauraft.cli.main import Target, targeted
+from tauraft.cli import Target, pass_target
 from tauraft.records import dataclass
 
 NAMESPACE = "/raft/demo"
@@ -323,7 +323,7 @@ def story(verdict: Verdict) -> str:
 
 @click.command()
 @click.option("--seconds", type=click.FloatRange(3, 300), default=18.0, show_default=True, help="How long to write.")
-@targeted
+@pass_target
 def demo(target: Target, seconds: float) -> int:
     """Three nodes on this machine, one killed, nothing lost."""
     directory = tempfile.mkdtemp(prefix="tauraft-demo-")

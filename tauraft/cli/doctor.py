@@ -5,23 +5,24 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
-from tauraft.cli.cluster import plain
+from tauraft.cli import Output, pass_client, to_json
 from tauraft.cli.cron import jobs_without_process
-from tauraft.cli.main import Client, Output, asking
 from tauraft.errors import TauraftError
 from tauraft.types import Examination, Finding, MemberHealth
+
+if TYPE_CHECKING:
+    from tauraft import Client
 
 MAX_NAMED: Final = 10  # jobs
 AGAIN_S: Final = 3.0
 
 
 @click.command()
-@partial(asking, stale=True)
+@pass_client(stale=True)
 def doctor(client: Client) -> Output:
     """Ask every member how it is, and say what to do.
 
@@ -36,7 +37,7 @@ def doctor(client: Client) -> Output:
         lines += [f"    {finding.advice}"] * bool(finding.advice)
     if not found.findings:
         lines += ["", "nothing is wrong"]
-    return plain(found), "\n".join(lines), int(any(finding.is_urgent for finding in found.findings))
+    return to_json(found), "\n".join(lines), int(any(finding.is_urgent for finding in found.findings))
 
 
 def _examined(client: Client) -> Examination:

@@ -7,15 +7,26 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli.cluster import plain, shown_bytes
-from tauraft.cli.listing import Listing, listing
-from tauraft.cli.lock import run_while_held, say_what_is_waited_for
-from tauraft.cli.main import Client, Output, Seconds, Target, asking, targeted
-from tauraft.cli.under_lock import CommandUnderLock
-from tauraft.cli.watching import Line, follow, one_row, since_option
+from tauraft.cli import (
+    Line,
+    Listing,
+    Output,
+    Seconds,
+    Target,
+    bytes_to_json,
+    paginated,
+    pass_client,
+    pass_target,
+    row_lines,
+    run_while_held,
+    since_option,
+    to_json,
+    watch_table,
+)
+from tauraft.cli.lock import say_what_is_waited_for
 
 if TYPE_CHECKING:
-    from tauraft import ElectionInfo, Leader
+    from tauraft import Client, ElectionInfo, Leader
 
 
 @click.group()
@@ -30,7 +41,7 @@ def election() -> None:
 @click.option("--priority", default=0, help="Higher is elected first.")
 @click.option("--min-tenure", type=Seconds(0), default=0.0, help="Seconds from this election to the next.")
 @click.option("--grace", type=Seconds(0), default=5.0, help="Seconds from SIGTERM to SIGKILL; 5 by default.")
-@targeted
+@pass_target
 def run(
     target: Target, name: str, command: tuple[str, ...], value: str, priority: int, min_tenure: float, grace: float
 ) -> int:
@@ -43,13 +54,12 @@ def run(
     with target.client(waits=True) as client:
         standing = client.election(name, min_tenure=min_tenure)
         term = standing.campaign(value, priority=priority, timeout=target.wait_timeout)
-        under_term = CommandUnderLock(command, term.token, grace)
-        return run_while_held(under_term, term, command, f"the leadership of {name!r}")
+        return run_while_held(term, command, what=f"the leadership of {name!r}", grace_s=grace)
 
 
 @election.command()
 @click.argument("name")
-@asking
+@pass_client
 def info(client: Client, name: str) -> Output:
     """Who leads NAME, since when, and who stands. Exits with 1 when nobody leads."""
     found = client.election(name).info()
@@ -57,7 +67,7 @@ def info(client: Client, name: str) -> Output:
 
 
 @election.command("list")
-@listing
+@paginated
 def list_(client: Client) -> Listing[ElectionInfo]:
     """All elections that have a leader."""
     from tauraft_primitives.elections.messages import ListElections
@@ -72,7 +82,7 @@ def list_(client: Client) -> Listing[ElectionInfo]:
 @election.command()
 @click.argument("name")
 @since_option
-@targeted
+@pass_target
 def watch(target: Target, name: str, since: int | None) -> None:
     """Say who leads NAME, and each change of it from now on, until interrupted. With --json: one object a line.
 
@@ -88,15 +98,15 @@ def watch(target: Target, name: str, since: int | None) -> None:
         line = {"name": name, "revision": revision, "leader": leader_shown(leader)}
         return line, f"{revision} {words} {name}{more}"
 
-    follow(target, TERMS, one_row(line_of), since=since, key=name)
+    watch_table(target, TERMS, row_lines(line_of), since=since, key=name)
 
 
 def shown(info: ElectionInfo) -> dict[str, Any]:
-    return {"name": info.name, "leader": leader_shown(info.leader), "candidates": plain(info.candidates)}
+    return {"name": info.name, "leader": leader_shown(info.leader), "candidates": to_json(info.candidates)}
 
 
 def leader_shown(leader: Leader | None) -> dict[str, Any] | None:
-    return None if leader is None else {**plain(leader), **shown_bytes(leader.value)}
+    return None if leader is None else {**to_json(leader), **bytes_to_json(leader.value)}
 
 
 def in_words(info: ElectionInfo) -> str:

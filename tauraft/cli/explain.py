@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 import click
 
-from tauraft.cli.cluster import plain
+from tauraft.cli import Output, pass_client, to_json
 from tauraft.cli.lock import in_words
-from tauraft.cli.main import Client, Output, asking
+
+if TYPE_CHECKING:
+    from tauraft import Client
 
 
 @click.group()
@@ -18,7 +21,7 @@ def explain() -> None:
 
 @explain.command()
 @click.argument("name")
-@asking
+@pass_client
 def lock(client: Client, name: str) -> Output:
     """Who holds the lock NAME, since when, who waits and for how long, and what ends the hold."""
     from tauraft.handle import how_long_since
@@ -40,7 +43,7 @@ def lock(client: Client, name: str) -> Output:
     last = found.info.last_break
     if last is not None:
         lines.append(f"  last broken {clock(last.at)} by {last.by} ({last.reason!r}), taken from {last.holder}")
-    return plain(found), "\n".join(lines)
+    return to_json(found), "\n".join(lines)
 
 
 def clock(instant: datetime) -> str:

@@ -7,15 +7,26 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli.cluster import plain, shown_bytes
-from tauraft.cli.listing import Listing, listing
-from tauraft.cli.lock import run_while_held, say_what_is_waited_for
-from tauraft.cli.main import Client, Output, Seconds, Target, asking, targeted
-from tauraft.cli.under_lock import CommandUnderLock
-from tauraft.cli.watching import Line, follow, since_option, state_line
+from tauraft.cli import (
+    Line,
+    Listing,
+    Output,
+    Seconds,
+    Target,
+    bytes_to_json,
+    paginated,
+    pass_client,
+    pass_target,
+    run_while_held,
+    since_option,
+    state_line,
+    to_json,
+    watch_table,
+)
+from tauraft.cli.lock import say_what_is_waited_for
 
 if TYPE_CHECKING:
-    from tauraft import GroupMember
+    from tauraft import Client, GroupMember
     from tauraft.handle import Frame, State
     from tauraft_primitives.groups.messages import MemberRow
 
@@ -31,7 +42,7 @@ def group() -> None:
 @click.option("--id", "id_", default=None, help="The member's id; one is made by default.")
 @click.option("--metadata", default="", help="Text that the others see.")
 @click.option("--grace", type=Seconds(0), default=5.0, help="Seconds from SIGTERM to SIGKILL; 5 by default.")
-@targeted
+@pass_target
 def join(target: Target, name: str, command: tuple[str, ...], id_: str | None, metadata: str, grace: float) -> int:
     """Be a member of NAME while COMMAND runs; its exit code is passed on, 125 when the membership was lost.
 
@@ -41,14 +52,12 @@ def join(target: Target, name: str, command: tuple[str, ...], id_: str | None, m
     say_what_is_waited_for()
     with target.client(waits=True) as client:
         member = client.group(name).join(metadata, id=id_, timeout=target.wait_timeout)
-        return run_while_held(
-            CommandUnderLock(command, member.token, grace), member, command, f"the membership of {name!r}"
-        )
+        return run_while_held(member, command, what=f"the membership of {name!r}", grace_s=grace)
 
 
 @group.command()
 @click.argument("name")
-@listing
+@paginated
 def members(client: Client, name: str) -> Listing[GroupMember]:
     """Who is in the group NAME, with their metadata."""
     from tauraft.handle import check_name
@@ -66,7 +75,7 @@ def members(client: Client, name: str) -> Listing[GroupMember]:
 @group.command()
 @click.argument("name")
 @since_option
-@targeted
+@pass_target
 def watch(target: Target, name: str, since: int | None) -> None:
     """Say who is in the group NAME, then who joined, left or said something else of itself, until interrupted.
 
@@ -78,12 +87,12 @@ def watch(target: Target, name: str, since: int | None) -> None:
     from tauraft_primitives.groups.messages import MEMBERS, members_of
 
     low, high = members_of(check_name(name))
-    follow(target, MEMBERS, MemberLines(name), since=since, low=low, high=high)
+    watch_table(target, MEMBERS, MemberLines(name), since=since, low=low, high=high)
 
 
 @group.command()
 @click.argument("name")
-@asking
+@pass_client
 def partitions(client: Client, name: str) -> Output:
     """Who has which partition of NAME, and which are to change hands. Exits with 1 when there is no worker."""
     found = client.partitioner(name, 1).info()
@@ -91,7 +100,7 @@ def partitions(client: Client, name: str) -> Output:
     for part in found.partitions:
         holder = "nobody" if part.holder is None else f"{part.holder}, token {part.token}"
         lines.append(f"  {part.partition}: {holder}" + ("" if part.next is None else f", then {part.next}"))
-    return plain(found), "\n".join(lines), int(not found.workers)
+    return to_json(found), "\n".join(lines), int(not found.workers)
 
 
 class MemberLines:
@@ -128,7 +137,7 @@ def _what_became(old: MemberRow | None, new: MemberRow | None) -> list[tuple[str
 
 
 def shown(member: GroupMember) -> dict[str, Any]:
-    return {**plain(member), **shown_bytes(member.metadata, "metadata")}
+    return {**to_json(member), **bytes_to_json(member.metadata, "metadata")}
 
 
 def in_words(member: GroupMember) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from tauraft.cli.main import Target, targeted
+from tauraft.cli import Target, pass_target
 
 LOOK_AGAIN_S = 0.2
 PAGE = 500
@@ -16,7 +16,7 @@ PAGE = 500
 @click.command()
 @click.option("--keep", default="", metavar="ID", help="The cluster that stays: its id, or the beginning of it.")
 @click.option("--import-missing-keys", is_flag=True, help="Then add the keys that only the dissolved cluster had.")
-@targeted
+@pass_target
 def heal(target: Target, keep: str, import_missing_keys: bool) -> None:
     """Of two clusters of one name that both have data, keep the one with the id ID. `tauraft status` has both ids.
 

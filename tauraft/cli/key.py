@@ -7,13 +7,15 @@ import stat
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli.cluster import plain
-from tauraft.cli.main import Client, Output, Target, asking, targeted
+from tauraft.cli import Output, Target, pass_client, pass_target, to_json
 from tauraft.keys import KEY_BYTES, Invitation, Key, Rank, read_key_file
+
+if TYPE_CHECKING:
+    from tauraft import Client
 
 
 @click.group()
@@ -59,7 +61,7 @@ def show(file: str) -> None:
 
 
 @key.command()
-@asking
+@pass_client
 def members(client: Client) -> Output:
     """Say which keys each member accepts. An old key may be dropped when all accept the new one; then this exits with 0, else with 1."""
     found = client.member_keys()
@@ -67,13 +69,13 @@ def members(client: Client) -> Output:
     lines = [f"{one.peer_id}  {one.host}  {' '.join(one.keys) or one.problem or 'no key'}" for one in found]
     lines.append(f"all accept {' '.join(sorted(common)) or 'no key in common'}")
     is_settled = all(set(one.keys) == common for one in found)
-    value = {"members": plain(found), "common": sorted(common), "same_everywhere": is_settled}
+    value = {"members": to_json(found), "common": sorted(common), "same_everywhere": is_settled}
     return value, "\n".join(lines), 0 if is_settled else 1
 
 
 @key.command()
 @click.argument("file")
-@targeted
+@pass_target
 def rotate(target: Target, file: str) -> None:
     """Change the members' key in FILE, in two steps, while the cluster works. Copy FILE to all hosts after each.
 
@@ -116,7 +118,7 @@ def rotate(target: Target, file: str) -> None:
     "--peer", "peers", multiple=True, help="The peer id of a node that may use it; may be repeated. Any by default."
 )
 @click.option("--learner", is_flag=True, help="The node gets all data, and never votes by itself.")
-@targeted
+@pass_target
 def invite(target: Target, file: str, uses: int, hours: float, peers: tuple[str, ...], learner: bool) -> None:
     """Make a join token from the members' key in FILE: a node with `join_token=` gets that key when it joins.
 
@@ -134,7 +136,7 @@ def invite(target: Target, file: str, uses: int, hours: float, peers: tuple[str,
 
 @key.command()
 @click.argument("token")
-@asking
+@pass_client
 def revoke(client: Client, token: str) -> Output:
     """Let nobody join with the join token TOKEN any more. Nodes that have joined with it remain members, and have the members' key."""
     client.revoke_token(token)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli.cluster import shown_bytes
-from tauraft.cli.main import Client, Output, Seconds, Target, asking, targeted
-from tauraft.cli.watching import since_option
+from tauraft.cli import Output, Seconds, Target, bytes_to_json, pass_client, pass_target, since_option
+
+if TYPE_CHECKING:
+    from tauraft import Client
 
 
 @click.group()
@@ -23,7 +24,7 @@ def kv() -> None:
 @click.option("--ttl", type=Seconds(), default=None, help="Seconds after which it goes.")
 @click.option("--if-revision", type=int, default=None, help="Only over this revision; 0: only if it is not there.")
 @click.option("--if-absent", is_flag=True, help="Only if it is not there.")
-@asking
+@pass_client
 def put(client: Client, key: str, value: str, ttl: float | None, if_revision: int | None, if_absent: bool) -> Output:
     """Set KEY to VALUE."""
     revision = client.kv.put(key, value, ttl=ttl, if_revision=if_revision, if_absent=if_absent)
@@ -36,7 +37,7 @@ def put(client: Client, key: str, value: str, ttl: float | None, if_revision: in
     "--consistency", type=click.Choice(["linearizable", "lease", "stale"]), default="linearizable", help="Of the read."
 )
 @click.option("--at-revision", type=int, default=None, help="As it was at that revision.")
-@targeted
+@pass_target
 def get(target: Target, key: str, consistency: Any, at_revision: int | None) -> None:
     """Print the value of KEY; exit code 1 when it is not there."""
     from tauraft.errors import Refused
@@ -45,7 +46,7 @@ def get(target: Target, key: str, consistency: Any, at_revision: int | None) -> 
         entry = client.kv.get(key, consistency=consistency, at_revision=at_revision)
     if entry is None:
         raise Refused("no-such-key", f"there is no key {key!r}")
-    value = {"key": key, **shown_bytes(entry.value), "revision": entry.revision, "version": entry.version}
+    value = {"key": key, **bytes_to_json(entry.value), "revision": entry.revision, "version": entry.version}
     target.show(value, entry.value)
 
 
@@ -55,7 +56,7 @@ def get(target: Target, key: str, consistency: Any, at_revision: int | None) -> 
 @click.option("--range", "bounds", nargs=2, default=None, help="LOW HIGH: delete LOW <= key < HIGH instead.")
 @click.option("--all", "everything", is_flag=True, help="Delete every key instead.")
 @click.option("--in-parts", is_flag=True, help="A thousand keys at a time: others have their turn in between.")
-@targeted
+@pass_target
 def delete(
     target: Target,
     key: str | None,
@@ -80,7 +81,7 @@ def delete(
 @click.argument("prefix", default="")
 @click.option("--limit", type=int, default=None, help="At most so many; the cursor of the rest is in the JSON.")
 @click.option("--cursor", default=None, help="Of the page before.")
-@asking
+@pass_client
 def keys(client: Client, prefix: str, limit: int | None, cursor: str | None) -> Output:
     """List the keys that start with PREFIX, sorted, all at one revision."""
     page = client.kv.keys(prefix, limit=limit, cursor=cursor)
@@ -94,7 +95,7 @@ def keys(client: Client, prefix: str, limit: int | None, cursor: str | None) -> 
 @click.argument("prefix", default="")
 @click.option("--key", default=None, help="That one key instead of a prefix.")
 @since_option
-@targeted
+@pass_target
 def watch(target: Target, prefix: str, key: str | None, since: int | None) -> None:
     """Print what changes under PREFIX, one JSON object a line, until interrupted.
 
@@ -117,7 +118,7 @@ def watch(target: Target, prefix: str, key: str | None, since: int | None) -> No
         try:
             for event in watched:
                 if isinstance(event, events.Resync):
-                    entries = [{"key": e.key, **shown_bytes(e.value), "revision": e.revision} for e in event.entries]
+                    entries = [{"key": e.key, **bytes_to_json(e.value), "revision": e.revision} for e in event.entries]
                     say(event="resync", revision=event.revision, entries=entries)
                     continue
                 line: dict[str, Any] = {
@@ -126,7 +127,7 @@ def watch(target: Target, prefix: str, key: str | None, since: int | None) -> No
                     "revision": event.revision,
                 }
                 if isinstance(event, events.Put):
-                    line |= shown_bytes(event.entry.value) | {"version": event.entry.version}
+                    line |= bytes_to_json(event.entry.value) | {"version": event.entry.version}
                 if event.previous is not None:
                     line["previous_revision"] = event.previous.revision
                 say(**line)

@@ -1,6 +1,6 @@
-"""Commands that list things of which there may be very many: ``--limit`` and ``--cursor``, and a word about the rest.
+"""Pagination for commands that list things: the options ``--limit`` and ``--cursor``.
 
-Without ``--limit``, a terminal gets the first ``ON_A_TERMINAL``. Programs, which read JSON or a pipe, get all.
+Without ``--limit``, a terminal gets the first ``ON_A_TERMINAL`` items. A pipe and ``--json`` get all of them.
 """
 
 from __future__ import annotations
@@ -9,76 +9,86 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import field as field_of
 from functools import wraps
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
 import click
 
-from tauraft.cli.main import Client, Target, remark, targeted
+from tauraft.cli.output import print_notice
+from tauraft.cli.target import Target, pass_target
 from tauraft.records import dataclass
 
+if TYPE_CHECKING:
+    from tauraft import Client
+
+P = ParamSpec("P")
 T = TypeVar("T")
 
 ON_A_TERMINAL: Final = 100
-A_PAGE: Final = 500  # asked for at once
+PAGE_SIZE: Final = 500
 
-# (after, how many) -> (those, from where to go on; None: that was all)
+# Takes a cursor (empty at the start) and a page size. Returns a page and the next cursor, which is None at the end.
 Fetch: TypeAlias = Callable[[str, int], tuple[Sequence[T], str | None]]
 
 
 @dataclass(frozen=True, slots=True)
 class Listing(Generic[T]):
-    """What a command lists: ``field`` of the JSON, beside ``others``; and what to say if there is ``nothing``."""
+    """What a ``paginated`` command lists.
+
+    ``fetch`` reads one page of items. With ``--json``, the items are converted by ``as_json`` and printed in the field
+    named ``field``, beside the fields in ``others``. Otherwise ``as_text`` makes one line of each, and ``empty`` is
+    printed if there are none.
+    """
 
     field: str
     fetch: Fetch[T]
     as_json: Callable[[T], Any]
-    in_words: Callable[[T], str]
-    nothing: str
+    as_text: Callable[[T], str]
+    empty: str
     others: Mapping[str, Any] = field_of(default_factory=dict)
 
 
-def listing(function: Any) -> Any:
-    """Decorate a command that takes a started client, and returns a ``Listing``."""
+def paginated(function: Callable[Concatenate[Client, P], Listing[Any]]) -> Callable[..., int | None]:
+    """Like ``pass_client``, for a command that returns a ``Listing``. Adds the options ``--limit`` and ``--cursor``."""
 
     @click.option(
-        "--limit", type=click.IntRange(1), default=None, help="At most so many; on a terminal 100 by default."
+        "--limit", type=click.IntRange(1), default=None, help="List at most this many; 100 by default on a terminal."
     )
-    @click.option("--cursor", default="", help="Go on after this one: the cursor of the list before.")
-    @targeted
+    @click.option("--cursor", default="", help="Continue after the cursor that the previous list printed.")
+    @pass_target
     @wraps(function)
-    def command(target: Target, limit: int | None, cursor: str, *arguments: Any, **options: Any) -> None:
-        if limit is None and is_for_people() and not target.as_json:
+    def command(target: Target, /, limit: int | None, cursor: str, *arguments: Any, **options: Any) -> None:
+        if limit is None and is_terminal() and not target.as_json:
             limit = ON_A_TERMINAL
         with target.client() as client:
-            wanted: Listing[Any] = function(client, *arguments, **options)
-            found, rest = gather(wanted.fetch, limit, cursor)
+            wanted = function(client, *arguments, **options)
+            found, rest = fetch_all(wanted.fetch, limit, cursor)
         value = {**wanted.others, wanted.field: [wanted.as_json(one) for one in found]}
-        text = "\n".join(map(wanted.in_words, found)) or wanted.nothing
+        text = "\n".join(map(wanted.as_text, found)) or wanted.empty
         target.show(value if rest is None else value | {"cursor": rest}, text)
         if rest is not None and not target.as_json:
-            remark(f"there are more: go on with --cursor {rest!r}, or give a higher --limit")
+            print_notice(f"there are more: continue with --cursor {rest!r}, or raise --limit")
 
     return command
 
 
-def is_for_people() -> bool:
+def is_terminal() -> bool:
     return sys.stdout.isatty()
 
 
-def gather(fetch: Fetch[T], limit: int | None, cursor: str) -> tuple[list[T], str | None]:
-    """At most ``limit`` things after ``cursor``, and from where to go on."""
+def fetch_all(fetch: Fetch[T], limit: int | None = None, cursor: str = "") -> tuple[list[T], str | None]:
+    """Read up to ``limit`` items after ``cursor``. Return them and the next cursor, which is None at the end."""
     found: list[T] = []
     after: str | None = cursor
     while after is not None and (limit is None or len(found) < limit):
-        page, after = fetch(after, A_PAGE if limit is None else min(A_PAGE, limit - len(found)))
+        page, after = fetch(after, PAGE_SIZE if limit is None else min(PAGE_SIZE, limit - len(found)))
         found += page
     if after is not None and not fetch(after, 1)[0]:
         after = None
     return found, after
 
 
-def of_table(client: Client, table: str, **options: Any) -> Fetch[Mapping[str, Any]]:
-    """Of the rows of a table, as ``browse`` gives them."""
+def fetch_rows(client: Client, table: str, **options: Any) -> Fetch[Mapping[str, Any]]:
+    """Return a ``Fetch`` for the rows of a table. ``table`` and ``options`` are passed to ``client.browse``."""
 
     def fetch(cursor: str, most: int) -> tuple[Sequence[Mapping[str, Any]], str | None]:
         page = client.browse(table, limit=most, cursor=cursor or None, **options)
@@ -87,11 +97,11 @@ def of_table(client: Client, table: str, **options: Any) -> Fetch[Mapping[str, A
     return fetch
 
 
-def by_name(ask: Callable[[str, int], Sequence[T]]) -> Fetch[T]:
-    """Of a query for the things after a name."""
+def fetch_by_name(query: Callable[[str, int], Sequence[T]]) -> Fetch[T]:
+    """Return a ``Fetch`` for ``query(after, limit)``, which returns items sorted by their attribute ``name``."""
 
     def fetch(after: str, most: int) -> tuple[Sequence[T], str | None]:
-        page: Sequence[Any] = ask(after, most)
+        page: Sequence[Any] = query(after, most)
         return page, None if len(page) < most else page[-1].name
 
     return fetch

@@ -7,17 +7,28 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tauraft.cli.cluster import plain
-from tauraft.cli.listing import Listing, by_name, listing
-from tauraft.cli.main import Client, Output, Seconds, Target, asking, complain, targeted
-from tauraft.cli.under_lock import NOT_EXECUTABLE, NOT_FOUND, CommandUnderLock
-from tauraft.cli.watching import Line, follow, one_row, since_option
+from tauraft.cli import (
+    Line,
+    Listing,
+    Output,
+    Seconds,
+    Target,
+    fetch_by_name,
+    paginated,
+    pass_client,
+    pass_target,
+    row_lines,
+    run_while_held,
+    since_option,
+    to_json,
+    watch_table,
+)
 from tauraft.types import LockInfo
 
 if TYPE_CHECKING:
-    import tauraft
+    from tauraft import Client
 
-LOST = 125
+
 SAY_AFTER_S = 1.0  # seconds after which ``break`` says whose answer it waits for
 
 
@@ -31,7 +42,7 @@ def lock() -> None:
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--reason", default=None, help="Why; shown to those who wait.")
 @click.option("--grace", type=Seconds(0), default=5.0, help="Seconds from SIGTERM to SIGKILL; 5 by default.")
-@targeted
+@pass_target
 def run(target: Target, name: str, command: tuple[str, ...], reason: str | None, grace: float) -> int:
     """Run COMMAND while holding the lock NAME; its exit code is passed on, 125 when the lock was lost.
 
@@ -41,37 +52,12 @@ def run(target: Target, name: str, command: tuple[str, ...], reason: str | None,
     say_what_is_waited_for()
     with target.client(waits=True) as client:
         hold = client.lock(name, reason=reason).acquire(timeout=target.wait_timeout)
-        under_lock = CommandUnderLock(command, hold.token, grace)
-        return run_while_held(under_lock, hold, command, f"the lock {name!r}")
-
-
-def run_while_held(under_lock: CommandUnderLock, hold: tauraft.Hold, command: tuple[str, ...], what: str) -> int:
-    """Run the command, then release ``hold``. Returns the command's exit code, or 125 if ``what`` was lost."""
-    from tauraft.errors import TauraftError
-
-    hold.lost.add_callback(under_lock.lose)
-    try:
-        code = under_lock.run()
-    except FileNotFoundError as error:
-        complain("no-such-command", f"{command[0]}: {error.strerror}")
-        code = NOT_FOUND
-    except OSError as error:
-        complain("cannot-run", f"{command[0]}: {error.strerror}")
-        code = NOT_EXECUTABLE
-    if under_lock.is_lost:
-        complain("lock-lost", f"{what} was lost; the command was ended", "applied")
-        return LOST
-    try:
-        hold.release()
-    except TauraftError as error:
-        complain(error.code, str(error), error.outcome)
-        return LOST
-    return code
+        return run_while_held(hold, command, what=f"the lock {name!r}", grace_s=grace)
 
 
 @lock.command()
 @click.argument("name")
-@asking
+@pass_client
 def info(client: Client, name: str) -> Output:
     """Who holds the lock NAME, since when, and who waits."""
     found = client.lock(name).info()
@@ -79,23 +65,23 @@ def info(client: Client, name: str) -> Output:
     if found.last_break is not None:
         last = found.last_break
         lines.append(f"last broken {last.at:%Y-%m-%d %H:%M:%S} UTC by {last.by} ({last.reason!r})")
-    return plain(found), "\n".join(lines)
+    return to_json(found), "\n".join(lines)
 
 
 @lock.command("list")
-@listing
+@paginated
 def list_(client: Client) -> Listing[LockInfo]:
     """All locks that are held."""
     from tauraft_primitives.locks.messages import ListLocks
 
-    fetch = by_name(lambda after, most: client.query(ListLocks(after, most)))
-    return Listing("locks", fetch, plain, in_words, "no lock is held")
+    fetch = fetch_by_name(lambda after, most: client.query(ListLocks(after, most)))
+    return Listing("locks", fetch, to_json, in_words, "no lock is held")
 
 
 @lock.command("break")
 @click.argument("name")
 @click.option("--reason", required=True, help="Why; it stays on record with who did it.")
-@targeted
+@pass_target
 def break_(target: Target, name: str, reason: str) -> int:
     """Take the lock NAME from whoever holds it. Exits with 1 when nobody does.
 
@@ -122,7 +108,7 @@ def break_(target: Target, name: str, reason: str) -> int:
 @lock.command()
 @click.argument("name")
 @since_option
-@targeted
+@pass_target
 def watch(target: Target, name: str, since: int | None) -> None:
     """Say who holds the lock NAME, and each change of it from now on, until interrupted. With --json: one object a line.
 
@@ -135,7 +121,7 @@ def watch(target: Target, name: str, since: int | None) -> None:
             "name": name,
             "revision": revision,
             "token": None if hold is None else hold.token,
-            "holder": None if hold is None else plain(hold.request.owner),
+            "holder": None if hold is None else to_json(hold.request.owner),
             "reason": None if hold is None else hold.request.reason,
         }
         if hold is None:
@@ -146,7 +132,7 @@ def watch(target: Target, name: str, since: int | None) -> None:
     def is_news(old: Hold | None, new: Hold | None) -> bool:  # renewals are left out
         return (old and old.token) != (new and new.token)
 
-    follow(target, HOLDS, one_row(line_of, is_news), since=since, key=name)
+    watch_table(target, HOLDS, row_lines(line_of, is_news), since=since, key=name)
 
 
 def in_words(info: LockInfo) -> str:

@@ -9,12 +9,24 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli.cluster import shown_bytes
-from tauraft.cli.listing import Listing, listing, of_table
-from tauraft.cli.main import Client, Output, Seconds, Target, asking, targeted
-from tauraft.cli.watching import Line, follow, since_option, state_line
+from tauraft.cli import (
+    Line,
+    Listing,
+    Output,
+    Seconds,
+    Target,
+    bytes_to_json,
+    fetch_rows,
+    paginated,
+    pass_client,
+    pass_target,
+    since_option,
+    state_line,
+    watch_table,
+)
 
 if TYPE_CHECKING:
+    from tauraft import Client
     from tauraft.handle import Frame, State
     from tauraft.types import Item
     from tauraft_primitives.queues.messages import ItemRow
@@ -35,15 +47,15 @@ def queue() -> None:
 @click.option("--delay", default=0.0, help="Seconds before it can be claimed.")
 @click.option("--group", default=None, help="Items of a group are claimed one at a time, in order.")
 @click.option("--ttl", default=None, type=Seconds(), help="Seconds after which it is gone, unclaimed.")
-@asking
-def put(client: Client, name: str, body: str, **options: Any) -> Output:
+@pass_client
+def put(client: Client, /, name: str, body: str, **options: Any) -> Output:
     """Put BODY into the queue NAME."""
     done = client.queue(name).put(body, **options)
     return asdict(done), f"{done.id} {'is there already' if done.duplicate else f'at revision {done.revision}'}"
 
 
 @queue.command("list")
-@listing
+@paginated
 def list_(client: Client) -> Listing[Mapping[str, Any]]:
     """All queues that have items, and how many."""
 
@@ -54,12 +66,12 @@ def list_(client: Client) -> Listing[Mapping[str, Any]]:
         counts = ", ".join(f"{row[state]} {state}" for state in PRESENT)
         return f"{row['key']}: {counts}{'; paused' if row['is_paused'] else ''}"
 
-    return Listing("queues", of_table(client, "tauraft_queues_queues"), shown, in_words, "no queue has items")
+    return Listing("queues", fetch_rows(client, "tauraft_queues_queues"), shown, in_words, "no queue has items")
 
 
 @queue.command()
 @click.argument("name")
-@asking
+@pass_client
 def stats(client: Client, name: str) -> Output:
     """How many items of NAME are ready, delayed, claimed and dead."""
     found = client.queue(name).stats()
@@ -70,7 +82,7 @@ def stats(client: Client, name: str) -> Output:
 
 @queue.command()
 @click.argument("name")
-@asking
+@pass_client
 def peek(client: Client, name: str) -> Output:
     """Print what would be claimed next; exit code 1 when there is nothing."""
     item = client.queue(name).peek()
@@ -80,7 +92,7 @@ def peek(client: Client, name: str) -> Output:
 @queue.command()
 @click.argument("name")
 @click.option("--limit", default=100, help="At most so many.")
-@asking
+@pass_client
 def dead(client: Client, name: str, limit: int) -> Output:
     """List the dead items of NAME, and why they are dead."""
     items = client.queue(name).dead(limit)
@@ -94,7 +106,7 @@ def dead(client: Client, name: str, limit: int) -> Output:
 @queue.command()
 @click.argument("name")
 @click.argument("n", type=int, required=False)
-@asking
+@pass_client
 def redrive(client: Client, name: str, n: int | None) -> Output:
     """Put N dead items of NAME again, or all of them."""
     count = client.queue(name).redrive(n)
@@ -104,7 +116,7 @@ def redrive(client: Client, name: str, n: int | None) -> Output:
 @queue.command()
 @click.argument("name")
 @click.option("--dead", is_flag=True, help="The dead items instead.")
-@asking
+@pass_client
 def purge(client: Client, name: str, dead: bool) -> Output:
     """Drop all items of NAME that are ready or delayed."""
     count = client.queue(name).purge(dead=dead)
@@ -113,7 +125,7 @@ def purge(client: Client, name: str, dead: bool) -> Output:
 
 @queue.command()
 @click.argument("name")
-@asking
+@pass_client
 def pause(client: Client, name: str) -> Output:
     """Let nothing of NAME be claimed until it is resumed."""
     client.queue(name).pause()
@@ -122,7 +134,7 @@ def pause(client: Client, name: str) -> Output:
 
 @queue.command()
 @click.argument("name")
-@asking
+@pass_client
 def resume(client: Client, name: str) -> Output:
     """Let NAME be claimed from again."""
     client.queue(name).resume()
@@ -132,7 +144,7 @@ def resume(client: Client, name: str) -> Output:
 @queue.command()
 @click.argument("name")
 @since_option
-@targeted
+@pass_target
 def watch(target: Target, name: str, since: int | None) -> None:
     """Say how many items are in the queue NAME, then what becomes of each, until interrupted. Bodies are not told.
 
@@ -144,7 +156,7 @@ def watch(target: Target, name: str, since: int | None) -> None:
     from tauraft_primitives.queues.messages import ITEMS, items_of
 
     low, high = items_of(check_name(name))
-    follow(target, ITEMS, ItemLines(name), since=since, low=low, high=high)
+    watch_table(target, ITEMS, ItemLines(name), since=since, low=low, high=high)
 
 
 class ItemLines:
@@ -222,7 +234,7 @@ def _row_shown(id_: str, row: ItemRow) -> dict[str, Any]:
 def _shown(item: Item) -> dict[str, Any]:
     return {
         "id": item.id,
-        **shown_bytes(item.body),
+        **bytes_to_json(item.body),
         "headers": dict(item.headers),
         "group": item.group,
         "attempts": item.attempts,

@@ -24,7 +24,6 @@ from tauraft.storage.processes import states_of_group
 
 FORWARDED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 LOOK_AGAIN_S: Final = 0.02  # another process's child cannot be waited for, only looked for
-NOT_FOUND, NOT_EXECUTABLE = 127, 126
 
 # A process of its own, since a thread of this one would die with it.
 _GUARD: Final = """

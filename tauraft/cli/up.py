@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli.main import Target, targeted, write_to_nobody
+from tauraft.cli import Target, pass_target
+from tauraft.cli.output import discard_output
 from tauraft.cli.plugins import loaded, plugin_option
 from tauraft.cli.signals import ended_by_signals
 from tauraft.cli.supervisor import supervised
@@ -48,9 +49,9 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h of g
 @click.option(
     "--http", metavar="HOST:PORT", help="Serve the console, /livez, /readyz and /metrics there. Needs tauraft[http]."
 )
-@targeted
+@pass_target
 def up(
-    target: Target, namespace_argument: str | None, plugins: tuple[str, ...], http: str | None, **options: Any
+    target: Target, /, namespace_argument: str | None, plugins: tuple[str, ...], http: str | None, **options: Any
 ) -> None:
     """Run a node of NAMESPACE until SIGTERM or SIGINT; a second one ends it at once."""
     say_what_is_logged(target.as_json)
@@ -85,7 +86,7 @@ def up(
             try:
                 target.show(ready, f"{cluster.namespace} is up: {cluster.state}, {where}; Ctrl-C ends it")
             except OSError:  # a full disk, or no reader: the node runs on
-                write_to_nobody(sys.stdout)
+                discard_output(sys.stdout)
             # Modules stay loaded: the garbage collector need not look at them in each of its passes, which stop all threads.
             gc.freeze()
             gc.set_threshold(COLLECT_AFTER)

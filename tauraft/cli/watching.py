@@ -1,10 +1,8 @@
-"""What all `watch` commands share: the option ``--since``, and a line for each change in a table, until interrupted.
+"""What all `watch` commands share: the option ``--since``, and a line of output for each change in a table.
 
-A *line* has an object for ``--json`` and a text. All lines of one revision are written at once. So whoever has read one of them can go on
-after that revision with ``--since`` and misses nothing.
-
-Without ``--since`` the present state comes first, unless a command wants changes only. If changes are no longer remembered, the state
-comes in their place; that is a *resync*.
+All lines of one revision are written at once, so a reader can resume after that revision with ``--since`` and miss
+nothing. Without ``--since`` the current state comes first, unless the command wants only changes. If the requested
+changes are no longer kept, the current state is printed in their place. That is called a *resync*.
 """
 
 from __future__ import annotations
@@ -16,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import click
 
-from tauraft.cli.main import Target
+from tauraft.cli.output import to_json
+from tauraft.cli.target import Target
 
 if TYPE_CHECKING:
     from tauraft.fsm import TableName
@@ -25,15 +24,16 @@ if TYPE_CHECKING:
 K = TypeVar("K")
 V = TypeVar("V")
 
+# One line of output: the object for --json, and the text for people.
 Line: TypeAlias = tuple[dict[str, Any], str]
 RESYNC: Final = " (resync: what changed before is gone)"
 
 since_option = click.option(
-    "--since", type=click.IntRange(0), default=None, help="Go on after this revision: the last one printed."
+    "--since", type=click.IntRange(0), default=None, help="Resume after this revision, the last one printed."
 )
 
 
-def follow(
+def watch_table(
     target: Target,
     table: TableName[K, V],
     lines_of: Callable[[Frame[K, V] | State[K, V], bool], Iterable[Line]],
@@ -44,26 +44,30 @@ def follow(
     low: K | None = None,
     high: K | None = None,
 ) -> None:
-    """Print the lines that ``lines_of(frame or state, is_resync)`` returns, until interrupted."""
+    """Watch ``table`` and print what ``lines_of(frame or state, is_resync)`` returns, until the user interrupts.
+
+    ``since`` is the value of ``since_option``. With ``is_state_first`` and without ``since``, the current state is
+    printed first. ``key``, or ``low`` and ``high``, select the rows as they do in ``client.watch``.
+    """
     begins_with_state = is_state_first and since is None
     with (
         target.client() as client,
         client.watch(table, key=key, low=low, high=high, since_revision=since, with_state=begins_with_state) as watch,
     ):
         try:
-            for lines in told(watch, lines_of, begins_with_state=begins_with_state):
-                click.echo("\n".join(json.dumps(line) if target.as_json else text for line, text in lines))
+            for lines in lines_by_revision(watch, lines_of, begins_with_state=begins_with_state):
+                click.echo("\n".join(json.dumps(to_json(line)) if target.as_json else text for line, text in lines))
         except KeyboardInterrupt:
-            pass  # how it is meant to end
+            pass  # This is the normal way to end a watch.
 
 
-def told(
+def lines_by_revision(
     watch: Iterable[Frame[K, V] | State[K, V]],
     lines_of: Callable[[Frame[K, V] | State[K, V], bool], Iterable[Line]],
     *,
     begins_with_state: bool,
 ) -> Iterator[list[Line]]:
-    """The lines of each revision that has any."""
+    """Yield the lines of each revision that has any."""
     from tauraft.handle import State
 
     is_asked_for = begins_with_state
@@ -75,15 +79,19 @@ def told(
 
 
 def state_line(name: str, revision: int, is_resync: bool, present: dict[str, Any], words: str) -> Line:
-    """The line for the whole state of ``name``, at the beginning or after a gap."""
+    """Make the line for the whole state of ``name``: ``present`` has its JSON fields, and ``words`` its text."""
     line = {"event": "resync" if is_resync else "state", "name": name, "revision": revision}
     return line | present, f"{revision} {name}{RESYNC if is_resync else ''}: {words}"
 
 
-def one_row(
+def row_lines(
     line_of: Callable[[int, V | None], Line], is_news: Callable[[V | None, V | None], bool] = operator.ne
 ) -> Callable[[Frame[K, V] | State[K, V], bool], Iterator[Line]]:
-    """For a watch of one key. ``line_of(revision, row)`` makes the line; ``row`` is None if the key has none."""
+    """Return a ``lines_of`` function for a watch of a single key.
+
+    ``line_of(revision, row)`` makes each line; ``row`` is None if the key does not exist. A change is left out if
+    ``is_news(old, new)`` is false.
+    """
 
     def lines(frame: Frame[K, V] | State[K, V], _: bool) -> Iterator[Line]:
         from tauraft.handle import State

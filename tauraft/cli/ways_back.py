@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
+from tauraft.cli import Target, pass_target
 from tauraft.cli.files import on_this_host, written
-from tauraft.cli.main import Target, targeted
 from tauraft.cli.plugins import loaded, plugin_option
 from tauraft.config import ClusterOptions
 from tauraft.errors import DataDirectoryError
@@ -20,7 +20,7 @@ from tauraft.types import instant
 
 @click.command()
 @click.argument("file")
-@targeted
+@pass_target
 def backup(target: Target, file: str) -> None:
     """Write the whole state to FILE, at one revision, while the cluster works.
 
@@ -48,7 +48,7 @@ _without = click.option(
 @click.argument("file")
 @_without
 @plugin_option
-@targeted
+@pass_target
 def restore(target: Target, file: str, without: tuple[str, ...], plugins: tuple[str, ...]) -> None:
     """Begin a new cluster from the backup FILE (a path or a URL, as of `backup`), on this host.
 
@@ -81,7 +81,7 @@ def restore(target: Target, file: str, without: tuple[str, ...], plugins: tuple[
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @_without
 @plugin_option
-@targeted
+@pass_target
 def recover(target: Target, dry_run: bool, yes: bool, without: tuple[str, ...], plugins: tuple[str, ...]) -> None:
     """Begin a new cluster from this node's disk, after most of the voters, or a plugin, are lost for good.
 
@@ -106,7 +106,7 @@ def recover(target: Target, dry_run: bool, yes: bool, without: tuple[str, ...], 
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @plugin_option
 @click.option("--snapshot-dir", help="The snapshot_dir of the old cluster, if it had one.")
-@targeted
+@pass_target
 def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], snapshot_dir: str | None) -> None:
     """Go on with the data of the first release of tauraft (816798e).
 
@@ -181,7 +181,7 @@ def _said(found: dict[str, Any], last: datetime, advice: str) -> str:
 
 
 @click.command("set-aside")
-@targeted
+@pass_target
 def set_aside(target: Target) -> None:
     """Put this node's data of a namespace aside, so that its next start joins the cluster as a new member. Nothing is deleted."""
     from tauraft.node import new_cluster
@@ -197,7 +197,7 @@ def set_aside(target: Target) -> None:
 
 
 @click.command()
-@targeted
+@pass_target
 def adopt(target: Target) -> None:
     """Let this machine run the node of a data directory that was made on another one. All its data stay.
 

@@ -252,7 +252,7 @@ def test_with_json_every_error_is_an_object(shell: Shell, arguments: list[str], 
 def test_an_error_is_said_in_one_way() -> None:
     """Elsewhere it would be plain text whatever was asked for."""
     for path in (Path(__file__).parents[2] / "tauraft/cli").glob("*.py"):
-        if path.name != "main.py":
+        if path.name != "output.py":
             assert "err=True" not in path.read_text(encoding="utf-8"), path
 
 

@@ -10,12 +10,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from tauraft.cli import listing
+from tauraft.cli import Target, listing
 from tauraft.cli.cron import cron
 from tauraft.cli.election import election
 from tauraft.cli.group import group
 from tauraft.cli.lock import lock
-from tauraft.cli.main import Target
 from tauraft.cli.queue import queue
 from tauraft.testing import MemoryCluster
 
@@ -63,9 +62,9 @@ def test_a_list_has_pages_on_a_terminal_and_is_whole_elsewhere(
     rest = json.loads(run("--json", "--cursor", first["cursor"]).stdout)
     assert (names_in(first), names_in(rest)) == (names[:3], names[3:])
     assert "cursor" not in rest and "cursor" not in json.loads(run("--json", "--limit", str(COUNT)).stdout)
-    monkeypatch.setattr(listing, "is_for_people", lambda: True)
+    monkeypatch.setattr(listing, "is_terminal", lambda: True)
     monkeypatch.setattr(listing, "ON_A_TERMINAL", 5)
     shown = run()
     assert len(shown.stdout.splitlines()) == 5
-    assert "there are more: go on with --cursor" in shown.stderr
+    assert "there are more: continue with --cursor" in shown.stderr
     assert len(json.loads(run("--json").stdout)[field]) == COUNT

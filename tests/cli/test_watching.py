@@ -12,7 +12,7 @@ import pytest
 from tauraft.cli.group import MemberLines
 from tauraft.cli.main import main
 from tauraft.cli.queue import ItemLines
-from tauraft.cli.watching import Line, told
+from tauraft.cli.watching import Line, lines_by_revision
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_primitives.groups.messages import MEMBERS, Join, LeaveGroup, members_of
@@ -42,7 +42,7 @@ def watched(
     table, (low, high) = (ITEMS, items_of("x")) if isinstance(lines_of, ItemLines) else (MEMBERS, members_of("x"))
     found: list[list[Line]] = []
     with cluster.watch(table, low=low, high=high, since_revision=since, with_state=since is None) as watch:  # type: ignore[arg-type]
-        for lines in told(watch, lines_of, begins_with_state=since is None):  # type: ignore[arg-type]
+        for lines in lines_by_revision(watch, lines_of, begins_with_state=since is None):  # type: ignore[arg-type]
             found.append(lines)
             if lines[0][0]["revision"] >= until:
                 break

@@ -16,7 +16,11 @@ import time
 from typing import Any
 
 import tauraft
-from tauraft.cli.cluster import plain
+
+try:
+    from tauraft.cli import to_json
+except ImportError:  # This file also runs with the code of earlier releases.
+    from tauraft.cli.cluster import plain as to_json
 
 
 class Writes:
@@ -102,7 +106,7 @@ def main(kind: str, namespace: str, options: str) -> None:
             except Exception as error:
                 say({"error": [type(error).__name__, str(error)]})
             else:
-                say({"value": value if isinstance(value, dict) else plain(value)})
+                say({"value": value if isinstance(value, dict) else to_json(value)})
     finally:
         cluster.close()
 

@@ -12,7 +12,7 @@ from click import BadParameter
 
 from tauraft import Client, Cluster, InvalidNamespace, InvalidOption
 from tauraft.addresses import normal
-from tauraft.cli.main import Seconds, Target
+from tauraft.cli import Seconds, Target
 from tauraft.config import is_set_outside
 from tauraft.keys import Invitation, Key, Rank, parse_keys, read_key_file
 from tauraft.typed import boolean, clean, decode, listed, meant, seconds, whole

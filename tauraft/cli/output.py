@@ -1,0 +1,97 @@
+"""Formats what commands print: JSON values and tables for stdout, and errors and notices for stderr."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import json
+import os
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from enum import Enum
+from typing import Any, Final, TextIO
+
+import click
+
+AS_JSON: Final = "tauraft.as_json"  # the key in click's ``Context.meta`` that records whether --json was passed
+
+
+def to_json(value: Any) -> Any:
+    """Convert a result, a row or an SQL value to the types that ``json.dumps`` accepts.
+
+    Dataclasses become objects, enums their values, and datetimes ISO 8601 strings. Bytes become text, or base64 if
+    they are not UTF-8. Any other type that JSON lacks, such as Decimal or UUID, becomes a string.
+    """
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return {field.name: to_json(getattr(value, field.name)) for field in dataclasses.fields(value)}
+    if isinstance(value, Enum):
+        return to_json(value.value)
+    if isinstance(value, datetime):
+        return value.isoformat()
+    if isinstance(value, bytes):
+        try:
+            return value.decode()
+        except UnicodeDecodeError:
+            return base64.b64encode(value).decode()
+    if isinstance(value, (list, tuple)):
+        return [to_json(item) for item in value]
+    if isinstance(value, (set, frozenset)):
+        return sorted(map(to_json, value), key=json.dumps)
+    if isinstance(value, Mapping):
+        return {str(to_json(key)): to_json(item) for key, item in value.items()}
+    if value is None or isinstance(value, (bool, int, float, str)):
+        return value
+    from decimal import Decimal
+
+    return f"{value:f}" if isinstance(value, Decimal) else str(value)
+
+
+def bytes_to_json(value: bytes, name: str = "value") -> dict[str, str | None]:
+    """Return two JSON fields for ``value``: ``name`` has its text (None unless it is UTF-8), ``name_base64`` its bytes."""
+    try:
+        text: str | None = value.decode()
+    except UnicodeDecodeError:
+        text = None
+    return {name: text, f"{name}_base64": base64.b64encode(value).decode()}
+
+
+def format_table(columns: Sequence[str], rows: Iterable[Iterable[object]]) -> str:
+    """Format rows as a text table. Long cells are wrapped on a terminal, and are never cut off."""
+    from rich.console import Console
+    from rich.table import Column, Table
+
+    table = Table(*(Column(name, overflow="fold") for name in columns))
+    for row in rows:
+        table.add_row(*(str(to_json(cell)) for cell in row))
+    console = Console(markup=False, emoji=False, width=None if sys.stdout.isatty() else sys.maxsize)
+    with console.capture() as captured:
+        console.print(table, crop=False)
+    return captured.get().removesuffix("\n")
+
+
+def print_error(code: str, message: str, outcome: str = "not-applied", as_json: bool | None = None) -> None:
+    """Print an error on stderr without ending the command. To end the command as well, raise a ``TauraftError``.
+
+    ``code`` and ``outcome`` have the same meaning as in ``TauraftError``. ``as_json`` defaults to whether the running
+    command was given ``--json``.
+    """
+    if as_json is None:
+        as_json = click.get_current_context().meta.get(AS_JSON, False)
+    error = {"code": code, "message": message, "outcome": outcome}
+    print_notice(json.dumps({"error": error}) if as_json else f"tauraft: {message}")
+
+
+def print_notice(text: str) -> None:
+    """Print a line on stderr, where it does not mix with the command's output."""
+    try:
+        click.echo(text, err=True)
+    except OSError:  # The disk is full or the reader is gone. The exit code still reports the result.
+        discard_output(sys.stderr)
+
+
+def discard_output(stream: TextIO) -> None:
+    """Drop what ``stream`` could not write. Otherwise the interpreter fails to flush it and changes the exit code."""
+    nowhere = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(nowhere, stream.fileno())
+    os.close(nowhere)

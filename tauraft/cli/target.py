@@ -1,0 +1,179 @@
+"""The global options, and the decorators that pass them, or a client made from them, to a command."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import fields
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeAlias, TypeVar, overload
+
+import click
+
+from tauraft.cli.output import AS_JSON, to_json
+from tauraft.records import dataclass
+from tauraft.typed import clean, seconds
+
+if TYPE_CHECKING:
+    from tauraft import Client
+
+F = TypeVar("F", bound=Callable[..., Any])
+P = ParamSpec("P")
+
+DEFAULT_TIMEOUT_S: Final = 10.0
+
+# What a ``pass_client`` command returns: the object for --json, the text for people, and optionally an exit code.
+Output: TypeAlias = tuple[Mapping[str, Any], str | bytes] | tuple[Mapping[str, Any], str | bytes, int]
+
+
+class Seconds(click.FloatRange):
+    """A click parameter type for a duration such as ``90``, ``90s`` or ``1.5m``. The command receives seconds."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse the duration and check its range."""
+        try:
+            value = seconds(value) if isinstance(value, str) else value
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        return super().convert(value, param, ctx)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The global options: which cluster a command addresses, how long it waits, and how it prints.
+
+    ``wait_timeout`` is ``--timeout`` as it was given. Pass it to calls that wait, such as acquiring a lock, where None
+    means no limit. ``timeout`` is the limit for every other call.
+    """
+
+    namespace: str | None = None
+    data_dir: str | None = None
+    addresses: tuple[str, ...] = ()
+    key_file: str | None = None
+    wait_timeout: float | None = None
+    as_json: bool = False
+    stale: bool = False
+
+    @property
+    def timeout(self) -> float:
+        """The limit, in seconds, for a call that does not wait: ``--timeout``, or 10."""
+        return self.wait_timeout or DEFAULT_TIMEOUT_S
+
+    def required_namespace(self) -> str:
+        """Return the namespace, or raise a usage error if none was given."""
+        if not self.namespace:
+            raise click.UsageError("name the cluster: -n /raft/NAME, or set TAURAFT_NAMESPACE")
+        return clean(self.namespace)
+
+    def keys(self) -> dict[str, Any]:
+        """Return ``--key-file`` as keyword arguments. They are empty without it, so that a configured key applies."""
+        return {} if self.key_file is None else {"key_file": self.key_file}
+
+    @contextmanager
+    def client(self, *, stale: bool = False, waits: bool = False) -> Iterator[Client]:
+        """Connect to the cluster for the length of a ``with`` block. Raises ``NoLeader`` after ``timeout``.
+
+        With ``stale``, the client only reads, from one node's own state, and needs no leader. Set ``waits`` if the
+        command uses ``wait_timeout``: a very short ``--timeout`` then still leaves time to connect.
+        """
+        import tauraft
+
+        timeout = max(self.timeout, DEFAULT_TIMEOUT_S) if waits else self.timeout
+        client = tauraft.Client(
+            self.required_namespace(),
+            self.addresses,
+            data_dir=self.data_dir,
+            **self.keys(),
+            stale=stale or self.stale,
+            timeout=min(timeout, 60.0),
+            label="tauraft cli",
+        )
+        client.start(timeout=timeout)
+        try:
+            yield client
+        finally:
+            client.close()
+
+    def show(self, value: Mapping[str, Any], text: str | bytes) -> None:
+        """Print one result on stdout: ``value``, converted by ``to_json``, with ``--json``, and ``text`` without."""
+        click.echo(json.dumps(to_json(value)) if self.as_json else text)
+
+
+def pass_target(function: Callable[Concatenate[Target, P], int | None]) -> Callable[..., int | None]:
+    """Give a command the global options, and pass them to it as a ``Target`` in its first argument.
+
+    The command prints its own output, and may return an exit code.
+    """
+
+    @click.pass_context
+    @wraps(function)
+    def command(context: click.Context, /, *arguments: Any, **options: Any) -> int | None:
+        given = dict(context.find_root().obj or {})
+        for field in fields(Target):
+            value = options.pop(field.name)
+            if value:
+                given[field.name] = value
+        context.meta[AS_JSON] = given.get("as_json", False)
+        return function(Target(**given), *arguments, **options)
+
+    return global_options(command)
+
+
+@overload
+def pass_client(function: Callable[Concatenate[Client, P], Output], /) -> Callable[..., int | None]: ...
+
+
+@overload
+def pass_client(*, stale: bool) -> Callable[[Callable[Concatenate[Client, P], Output]], Callable[..., int | None]]: ...
+
+
+def pass_client(function: Any = None, /, *, stale: bool = False) -> Any:
+    """Give a command the global options, pass it a connected client, and print the ``Output`` that it returns.
+
+    With ``@pass_client(stale=True)`` the command only reads, and also works while the cluster has no leader.
+    """
+    if function is None:
+        return partial(pass_client, stale=stale)
+
+    @pass_target
+    @wraps(function)
+    def command(target: Target, /, *arguments: Any, **options: Any) -> int:
+        with target.client(stale=stale) as client:
+            output = function(client, *arguments, **options)
+        match output:
+            case (Mapping() as value, str() | bytes() as text, *code) if len(code) <= 1:
+                target.show(value, text)
+                return int(code[0]) if code else 0
+        # Not a TypeError, which would be reported as the user's mistake and as "not applied".
+        raise RuntimeError(
+            f"the command {function.__name__} must return (dict, text) or (dict, text, exit code), got {output!r:.100}"
+        )
+
+    return command
+
+
+def global_options(function: F, *, of_root: bool = False) -> F:
+    """Add the options that become a ``Target``. An option after the command's name overrides the one before it."""
+    for option in (
+        click.option("--json", "as_json", is_flag=True, default=None, help="Print one JSON object on stdout."),
+        click.option(
+            "--stale", is_flag=True, default=None, help="Read the node's own state, even while there is no leader."
+        ),
+        click.option(
+            "--timeout", "wait_timeout", type=Seconds(0, min_open=True), help="Timeout in seconds; 10 by default."
+        ),
+        click.option("--key-file", help="File with the shared key (`tauraft key new`)."),
+        click.option("--address", "addresses", multiple=True, help="A node's HOST:PORT; may be repeated."),
+        click.option(
+            "--data-dir", envvar="TAURAFT_DATA_DIR" if of_root else None, help="The node's data directory on this host."
+        ),
+        click.option(
+            "-n",
+            "--namespace",
+            envvar="TAURAFT_NAMESPACE" if of_root else None,
+            help="The cluster: /raft/NAME. [TAURAFT_NAMESPACE]",
+        ),
+    ):
+        function = option(function)
+    return function
