@@ -1,6 +1,7 @@
-"""Raft without I/O: no clocks, no logging, no async, no imports outside this package.
+"""The Raft algorithm without I/O: this package has no clocks, no logging and no async code.
 
-Its driver (``tauraft.replica``) tells a ``Raft`` what happened, by ``tick``, ``step`` and ``propose``, and then does what that says::
+The *driver* (``tauraft.replica``) reports events to a ``Raft`` object by calling ``tick``, ``step`` and ``propose``. It
+then performs the work that the object returns::
 
     while raft.has_ready():
         ready = raft.ready()
@@ -13,8 +14,9 @@ Its driver (``tauraft.replica``) tells a ``Raft`` what happened, by ``tick``, ``
             apply(entry)
             raft.applied(entry.index)
 
-``messages.py`` has all that goes in and out, ``raft.py`` what the roles share, ``roles/`` what each of them does. tests/scenarios shows a
-cluster message by message.
+``messages.py`` defines the inputs and outputs, ``raft.py`` holds the logic that all roles share, and ``roles/`` holds
+the follower, candidate and leader. The files in tests/scenarios trace a cluster message by message. "Thesis" in this
+package means Diego Ongaro's Raft dissertation (2014).
 """
 
 from tauraft.core.log import AcknowledgedEntriesLost, Compacted, HardStateLost

@@ -1,18 +1,19 @@
-"""The replicated log as the core sees it: the entries on disk, and the tail that is being written.
+"""The Raft log as the core sees it: the entries on disk plus an in-memory tail.
 
-``LogView`` reads the log on disk. ``RaftLog`` adds the tail in memory: entries whose write has not been reported yet,
-and a few recent ones, so that the usual case never reads the disk.
+``LogView`` reads the log on disk. ``RaftLog`` adds the tail, which holds the entries that are not yet reported as
+written. The tail also caches recent entries, so that normal operation never reads the disk.
 
-It keeps four indexes. ``applied <= handed <= commit`` and ``handed <= stable`` always hold:
+``RaftLog`` tracks four indexes. ``applied <= handed <= commit`` and ``handed <= stable`` always hold:
 
-    stable    on disk here, and not overwritten since
-    commit    decided by a majority (may be ahead of ``stable``: thesis 10.2.1)
-    handed    given to the driver to apply
-    applied   reported applied
+    stable    the last entry that is on the local disk and has not been overwritten since
+    commit    the last entry stored by a majority (may be ahead of ``stable``: thesis 10.2.1)
+    handed    the last entry passed to the driver to apply
+    applied   the last entry that the driver has reported as applied
 
-Several writes may be under way. If entries are replaced while their write is under way, the end of that write must not
-make their replacements stable, even where index and term agree again later (the ABA race). So each write remembers up
-to which index it still counts, and truncating the tail lowers that index in all of them.
+Several writes may be in flight. If entries are replaced while they are being written, the completion of that write must
+not mark their replacements as stable, even if index and term happen to match again later (an ABA race). Each write
+therefore records the highest index for which it is still valid, and truncating the tail lowers that index in all
+writes.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _CACHED_BYTES = 8 << 20
 
 
 class Compacted(Exception):
-    """The entry is no longer in the log: a snapshot covers it."""
+    """The requested entry was removed from the log because a snapshot covers it."""
 
     def __init__(self, index: Index) -> None:
         super().__init__(f"entry {index} is compacted")
@@ -36,7 +37,7 @@ class Compacted(Exception):
 
 
 class Unavailable(Exception):
-    """The entry is beyond the end of the log."""
+    """The requested entry is beyond the end of the log."""
 
     def __init__(self, index: Index) -> None:
         super().__init__(f"entry {index} is beyond the end of the log")
@@ -44,7 +45,10 @@ class Unavailable(Exception):
 
 
 class CommittedEntryConflict(Exception):
-    """A leader contradicts an entry that was committed. Correct Raft never does this: stop the node."""
+    """A leader sent an entry that conflicts with a committed one.
+
+    This never happens in correct Raft, so the node must stop.
+    """
 
     def __init__(self, index: Index, commit: Index) -> None:
         super().__init__(f"a leader sent another entry {index}, though {commit} is committed here")
@@ -53,7 +57,10 @@ class CommittedEntryConflict(Exception):
 
 
 class AcknowledgedEntriesLost(Exception):
-    """This disk lacks entries that this member had acknowledged. Stop the node; the member must be replaced (SAFETY 14)."""
+    """The local log lacks entries that this member acknowledged earlier.
+
+    The node must stop, and the member must be replaced (SAFETY 14).
+    """
 
     def __init__(self, index: Index, last_index: Index) -> None:
         super().__init__(f"entry {index} was acknowledged from here and is committed, but the log ends at {last_index}")
@@ -62,7 +69,10 @@ class AcknowledgedEntriesLost(Exception):
 
 
 class HardStateLost(Exception):
-    """The log has entries of a later term than the hard state: this member's vote in that term is lost. Do not start it."""
+    """The log has entries from a later term than the stored term, so the member's vote in that term may be lost.
+
+    The member must not start, because it could vote twice in that term.
+    """
 
     def __init__(self, log_term: Term, term: Term) -> None:
         super().__init__(f"the log ends with an entry of term {log_term}, but the hard state is of term {term}")
@@ -71,27 +81,31 @@ class HardStateLost(Exception):
 
 
 class LogView(Protocol):
-    """What the core reads of the log on disk. Called only while a method of ``Raft`` runs."""
+    """Read-only access to the log on disk. The core calls these methods only from within a method of ``Raft``."""
 
     def first_index(self) -> Index:
-        """The index of the first entry; ``last_index() + 1`` if there is none."""
+        """Return the index of the first entry, or ``last_index() + 1`` if the log is empty."""
 
     def last_index(self) -> Index: ...
 
     def term(self, index: Index) -> Term:
-        """Also known for ``first_index() - 1``. Raises ``Compacted`` below that."""
+        """Return the term of the entry at ``index``.
+
+        The term is also available for ``first_index() - 1``. Lower indexes raise ``Compacted``.
+        """
 
     def entries(self, low: Index, high: Index, max_bytes: int) -> Sequence[Entry]:
-        """``low <= index < high``, cut to ``max_bytes`` of data but at least one; none if they cannot be read now, but later. Raises
-        ``Compacted``.
+        """Return the entries with ``low <= index < high``, limited to ``max_bytes`` of data but at least one entry.
+
+        Return no entries if the disk is temporarily unreadable. Raise ``Compacted`` if ``low`` is no longer in the log.
         """
 
     def snapshot_meta(self) -> SnapshotMeta:
-        """The newest snapshot that can be sent to another member."""
+        """Return the metadata of the newest snapshot that can be sent to another member."""
 
 
 class _Write:
-    """A Ready that is being written: when that is done, the log is stable up to ``stable_to``."""
+    """A disk write that is in flight. When it completes, the log is durable up to index ``stable_to``."""
 
     __slots__ = ("number", "snapshot", "stable_to")
 
@@ -102,7 +116,7 @@ class _Write:
 
 
 class RaftLog:
-    """The log on disk and its tail in memory, as one. Only ``Raft`` and its roles use it."""
+    """A single view of the log on disk and its in-memory tail. Only ``Raft`` and its roles use this class."""
 
     __slots__ = (
         "_cannot_read",
@@ -137,7 +151,7 @@ class RaftLog:
         self.commit: Index = max(commit, applied)
         self.pending_snapshot: SnapshotMeta | None = None
         self._is_snapshot_given = False
-        self._cannot_read = False  # at the last attempt: the next one comes with the next tick
+        self._cannot_read = False  # the last read from disk failed; it is retried at the next tick
         self.given: Index = last
         self._tail: list[Entry] = []
         self._tail_first: Index = last + 1
@@ -156,7 +170,10 @@ class RaftLog:
         return self._view.snapshot_meta()
 
     def term(self, index: Index) -> Term:
-        """Raises ``Compacted``, ``Unavailable``."""
+        """Return the term of the entry at ``index``.
+
+        Raise ``Compacted`` or ``Unavailable`` if the index is before or after the log.
+        """
         if index == self.last_index:
             return self.last_term
         if index > self.last_index:
@@ -179,11 +196,15 @@ class RaftLog:
             return False
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
-        """Is a log that ends so at least as up-to-date as this one (thesis 3.6.1)?"""
+        """Return whether a log ending at this index and term is at least as up to date as ours (Raft thesis 3.6.1)."""
         return last_term > self.last_term or (last_term == self.last_term and last_index >= self.last_index)
 
     def entries(self, low: Index, high: Index, max_bytes: int) -> Sequence[Entry]:
-        """``low <= index < high``, possibly fewer than asked for; none only if the disk cannot be read now. Raises ``Compacted``."""
+        """Return the entries with ``low <= index < high``, or only the first of them.
+
+        The result is empty only if the disk is temporarily unreadable. Raise ``Compacted`` if ``low`` is no longer in
+        the log.
+        """
         offset = low - self._tail_first
         if offset >= 0:
             chunk = self._tail[offset : high - self._tail_first]
@@ -200,9 +221,10 @@ class RaftLog:
         return self._view.entries(low, min(high, self._tail_first), max_bytes)
 
     def last_match_below(self, index: Index, term: Term) -> tuple[Index, Term]:
-        """The last entry at or below ``index`` whose term is at most ``term``: nothing above it can match.
+        """Return the index and term of the last entry at or below ``index`` whose term is at most ``term``.
 
-        The term is 0 if the log no longer has it.
+        No later entry can match the other replica's log, so the search for a common prefix can skip them. The returned
+        term is 0 if the entry is no longer in the log.
         """
         while index > 0:
             try:
@@ -215,19 +237,19 @@ class RaftLog:
         return 0, 0
 
     def has_unapplied_config(self) -> bool:
-        """Is there a membership change that is committed and not applied yet (SAFETY 25)?"""
+        """Return whether a membership change is committed but not yet applied (SAFETY 25)."""
         low = max(self.applied + 1, self.first_index)
         while low <= self.commit:
             chunk = self.entries(low, self.commit + 1, _CACHED_BYTES)
             if not chunk or any(entry.kind is EntryKind.CONFIG for entry in chunk):
-                return True  # also if it cannot be known now
+                return True  # also assume so if the log is temporarily unreadable
             low += len(chunk)
         return False
 
     # Appending.
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append ``entries``, which follow the last one."""
+        """Append ``entries``, which must directly follow the last entry of the log."""
         self._tail.extend(entries)
         last = entries[-1]
         self.last_index = last.index
@@ -236,9 +258,10 @@ class RaftLog:
             self._tail_bytes += len(entry.data)
 
     def append_after(self, prev_index: Index, prev_term: Term, entries: Sequence[Entry]) -> Index | None:
-        """Append what a leader sent. Returns the last index that now agrees with its log; None if ``prev_index`` does not match.
+        """Append entries from a leader, replacing any conflicting entries.
 
-        Raises ``CommittedEntryConflict``.
+        Return the last index that now matches the leader's log, or None if this log has no entry with ``prev_index``
+        and ``prev_term``. Raise ``CommittedEntryConflict`` if a committed entry would be replaced.
         """
         is_at_end = prev_index == self.last_index and prev_term == self.last_term
         if not is_at_end and not self.matches(prev_index, prev_term):
@@ -247,7 +270,7 @@ class RaftLog:
             if entry.index > self.last_index:
                 self.append(entries[position:])
                 break
-            # Entries that match are kept: a late, shorter Append must not cut off what a newer one brought.
+            # Keep matching entries: a delayed, shorter Append must not truncate what a newer one added.
             if not self.matches(entry.index, entry.term):
                 if entry.index <= self.commit:
                     raise CommittedEntryConflict(entry.index, self.commit)
@@ -272,7 +295,7 @@ class RaftLog:
             write.stable_to = min(write.stable_to, keep)
 
     def commit_to(self, index: Index) -> bool:
-        """True if the commit index advanced."""
+        """Advance the commit index to ``index``, but not beyond the log. Return True if it advanced."""
         index = min(index, self.last_index)
         if index <= self.commit:
             return False
@@ -280,7 +303,7 @@ class RaftLog:
         return True
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Replace the whole log by a snapshot, which the driver is to install."""
+        """Discard the whole log in favour of a snapshot, which the driver must then install."""
         self._tail.clear()
         self._tail_bytes = 0
         self._tail_first = meta.index + 1
@@ -289,7 +312,7 @@ class RaftLog:
         self.last_index, self.last_term = meta.index, meta.term
         self.commit = meta.index
         self.given = meta.index
-        # Neither what is on disk nor what is being written belongs to the new log.
+        # Neither the entries on disk nor the writes in flight belong to the new log.
         self.stable = min(self.stable, self.handed)
         for write in self._writes:
             write.stable_to = 0
@@ -301,7 +324,7 @@ class RaftLog:
         return self.pending_snapshot is not None and not self._is_snapshot_given
 
     def next_write(self, number: int) -> tuple[tuple[Entry, ...], SnapshotMeta | None]:
-        """The entries and the snapshot that the Ready of this number writes."""
+        """Return the entries and snapshot that still need writing, and record them as the write of Ready ``number``."""
         snapshot = None
         if self.pending_snapshot is not None and not self._is_snapshot_given:
             snapshot = self.pending_snapshot
@@ -315,7 +338,7 @@ class RaftLog:
         return entries, snapshot
 
     def persisted(self, number: int) -> None:
-        """The Readies up to ``number`` are on disk."""
+        """Record that the writes of all ``Ready`` batches up to ``number`` are on disk."""
         writes = self._writes
         while writes and writes[0].number <= number:
             write = writes.popleft()
@@ -330,7 +353,10 @@ class RaftLog:
             self._trim()
 
     def _trim(self) -> None:
-        """Drop from memory what is on disk and handed out: many entries at a time, since each call copies the rest."""
+        """Evict cached entries that are on disk and have been passed to the driver to apply.
+
+        Entries are evicted in large batches, because each eviction copies the rest of the list.
+        """
         spare = min(self.stable, self.handed) + 1 - self._tail_first
         if spare * 2 > len(self._tail) or (spare > 0 and self._tail_bytes > _CACHED_BYTES):
             dropped = self._tail[:spare]
@@ -349,11 +375,11 @@ class RaftLog:
         )
 
     def read_again(self) -> None:
-        """Some time has passed: what could not be read may be readable now."""
+        """Allow another attempt to read committed entries after a failed disk read. Called at each tick."""
         self._cannot_read = False
 
     def next_committed(self, max_bytes: int) -> tuple[Entry, ...]:
-        """The next entries to apply: committed *and* persisted here (SAFETY 12)."""
+        """Return the next entries to apply, which are both committed and on the local disk (SAFETY 12)."""
         if not self.has_committed():
             return ()
         entries = tuple(self.entries(self.handed + 1, min(self.commit, self.stable) + 1, max_bytes))

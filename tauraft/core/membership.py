@@ -1,10 +1,12 @@
-"""Changing who votes: simple changes one at a time, larger ones through a joint configuration (thesis 4.1, 4.3).
+"""Membership changes: simple changes of one voter, and larger ones by joint consensus (Raft thesis 4.1, 4.3).
 
-A simple change alters at most one voter, so any majority before it and any after it share a member. Every other change
-takes two entries: one enters the joint configuration, in which a majority of the old and of the new voters must agree,
-and one leaves it. A voter that is to become a learner stays an outgoing voter until then (``learners_next``).
+A simple change adds or removes at most one voter, so any old majority overlaps any new majority. Every other change
+takes two entries. The first enters a joint configuration, in which decisions need a majority of both the old and the
+new voters. The second leaves it. A voter that is being demoted to a learner stays an outgoing voter until then
+(``learners_next``).
 
-A change is data in a CONFIG entry; ``apply_change`` is pure and runs when the entry is applied, the same on every replica.
+A change is stored in a CONFIG entry. ``apply_change`` is a pure function that runs when the entry is applied, so it has
+the same result on every replica.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ _STEP = struct.Struct("!BHQ")
 
 
 class InvalidChange(Exception):
-    """The change does not fit the membership. ``args[0]`` says why; nothing was altered."""
+    """A membership change cannot be applied to the current membership. The message says why; nothing was changed."""
 
 
 class StepKind(IntEnum):
@@ -31,9 +33,9 @@ class StepKind(IntEnum):
 
 
 class Transition(IntEnum):
-    AUTO = 0  # simple if possible, else like JOINT_IMPLICIT
-    JOINT_IMPLICIT = 1  # joint; the leader proposes to leave it
-    JOINT_EXPLICIT = 2  # joint, until a change without steps is proposed
+    AUTO = 0  # a simple change if possible, otherwise like JOINT_IMPLICIT
+    JOINT_IMPLICIT = 1  # enter a joint configuration, which the leader leaves automatically
+    JOINT_EXPLICIT = 2  # enter a joint configuration, and stay until a change without steps is proposed
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,10 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """``steps`` take effect in order. A change without steps leaves the joint configuration."""
+    """A membership change, whose ``steps`` take effect in order.
+
+    A change without steps leaves the joint configuration.
+    """
 
     steps: tuple[Step, ...] = ()
     transition: Transition = Transition.AUTO
@@ -55,7 +60,7 @@ class MembershipChange:
 
 
 def apply_change(membership: Membership, change: MembershipChange) -> Membership:
-    """The membership after the change. Raises ``InvalidChange``."""
+    """Return the membership that results from ``change``. Raise ``InvalidChange`` if the change cannot be applied."""
     if change.leaves_joint:
         return _leave_joint(membership)
     if membership.is_joint:
@@ -108,7 +113,7 @@ def encode_change(change: MembershipChange) -> bytes:
 
 
 def decode_change(data: bytes) -> MembershipChange:
-    """Raises ``ValueError`` for anything ``encode_change`` did not make."""
+    """Decode a membership change. Raise ``ValueError`` if ``data`` was not produced by ``encode_change``."""
     try:
         form, transition, count = _HEAD.unpack_from(data)
         if form != FORMAT:

@@ -1,8 +1,9 @@
 """Log entries, membership and the messages between replicas, as plain values.
 
-Everything here is immutable and compares by value. A message names its sender and receiver as *members* (peer id and
-incarnation): a peer whose disk was emptied is a new member, and its old votes are not taken for the new one's. It also
-has the id of the cluster, so that two clusters of one name never mix. ``tauraft/replica/wire.py`` encodes messages.
+All values here are treated as immutable and compare by value. A message identifies its sender and receiver as
+*members*, by peer id and incarnation. A peer whose disk was wiped is therefore a new member, and its old votes are not
+attributed to the new one. A message also carries the cluster id, so that two clusters with the same name never mix.
+``tauraft/replica/wire.py`` encodes the messages.
 
 Sources: Raft (Ongaro, thesis 2014) 3, 4.3 (joint consensus), 6.4 (ReadIndex), 9.6 (pre-vote).
 """
@@ -19,7 +20,10 @@ Term: TypeAlias = int
 
 
 class Member(NamedTuple):
-    """One incarnation of one peer: a peer that has lost its disk comes back as another member."""
+    """The identity of a cluster member: its peer id plus a random *incarnation* number created with its log.
+
+    A peer that has lost its disk gets a new incarnation, so it rejoins as a different member.
+    """
 
     peer_id: str
     incarnation: int
@@ -41,7 +45,10 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What must be on disk before other members hear of it. ``vote`` None: no vote given in this term."""
+    """The Raft state that must be on disk before other members learn of it.
+
+    ``vote`` is None if the member has not voted in this term.
+    """
 
     term: Term = 0
     vote: Member | None = None
@@ -50,12 +57,16 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Who votes, and who only follows. A joint configuration has ``outgoing`` voters, too (thesis 4.3)."""
+    """The voters and the non-voting learners of a cluster.
+
+    During a joint configuration, ``outgoing`` holds the old set of voters (Raft thesis 4.3).
+    """
 
     voters: frozenset[Member] = frozenset()
     outgoing: frozenset[Member] = frozenset()
     learners: frozenset[Member] = frozenset()
-    learners_next: frozenset[Member] = frozenset()  # outgoing voters that become learners on leaving
+    # Outgoing voters that become learners when the joint configuration ends.
+    learners_next: frozenset[Member] = frozenset()
     auto_leave: bool = False
 
     @property
@@ -68,7 +79,10 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """Up to which entry a snapshot reaches. ``id`` is the hash of its manifest; the core only passes it on."""
+    """The index, term and membership at the last entry that a snapshot covers.
+
+    ``id`` is the hash of the snapshot's manifest. The core only passes it through.
+    """
 
     index: Index
     term: Term
@@ -86,17 +100,23 @@ class Message:
 
 @transient
 class VoteRequest(Message):
-    """Thesis 3.4. With ``is_pre_vote`` (9.6), ``term`` is the one in which the sender would campaign."""
+    """A request for a vote (Raft thesis 3.4).
+
+    In a pre-vote (thesis 9.6), ``term`` is the term in which the sender would campaign.
+    """
 
     last_index: Index
     last_term: Term
     is_pre_vote: bool = False
-    is_transfer: bool = False  # sent because of TimeoutNow: voters skip the leader-is-alive check
+    is_transfer: bool = False  # triggered by TimeoutNow, so voters do not check whether the leader is alive
 
 
 @transient
 class VoteReply(Message):
-    """A refusal carries the voter's commit index, so that a candidate learns of a committed membership change."""
+    """The reply to a vote request.
+
+    A rejection carries the voter's commit index, so that the candidate learns of any committed membership change.
+    """
 
     granted: bool
     is_pre_vote: bool = False
@@ -115,8 +135,11 @@ class Append(Message):
 
 @transient
 class AppendReply(Message):
-    """If ``ok``, the logs agree up to ``match``. If not, ``match`` is the refused ``prev_index``, and the logs can agree only
-    up to ``hint_index``, which has the term ``hint_term``: so the leader skips a whole diverging term at once.
+    """A follower's reply to an ``Append`` or to a snapshot.
+
+    If ``ok`` is true, the logs match up to index ``match``. Otherwise ``match`` is the rejected ``prev_index``, and the
+    logs can match only up to ``hint_index``, whose term is ``hint_term``. The hint lets the leader skip a whole
+    conflicting term at once.
     """
 
     ok: bool
@@ -128,7 +151,11 @@ class AppendReply(Message):
 
 @transient
 class Heartbeat(Message):
-    """``payload`` is for the node (clocks, digests); the core does not read it. The same is true of the reply."""
+    """A leader's heartbeat.
+
+    ``payload`` carries the replica's own data, such as clocks and state digests. The Raft core does not read it, here
+    or in the reply.
+    """
 
     commit: Index
     read_context: int = 0
@@ -143,7 +170,10 @@ class HeartbeatReply(Message):
 
 @transient
 class InstallSnapshot(Message):
-    """Offers a snapshot. It never has ``data`` here: the node transfers the files itself, in chunks."""
+    """A leader's offer of a snapshot.
+
+    ``data`` is always empty, because the replica transfers the files separately, in chunks.
+    """
 
     meta: SnapshotMeta
     offset: int = 0
@@ -153,19 +183,25 @@ class InstallSnapshot(Message):
 
 @transient
 class TimeoutNow(Message):
-    """Campaign at once: leadership is handed to you (thesis 3.10)."""
+    """A leader's request that the receiver start an election at once, to transfer leadership (Raft thesis 3.10)."""
 
 
 @transient
 class ReadIndexRequest(Message):
-    """A follower asks for an index it may read at. ``context`` is its own number for the read."""
+    """A follower's request for the index that it must apply before it can serve a linearizable read.
+
+    ``context`` is the follower's own id for the read.
+    """
 
     context: int
 
 
 @transient
 class ReadIndexReply(Message):
-    """``payload`` is for the node, as in a heartbeat: the driver adds it when it sends the reply."""
+    """The leader's reply to a ``ReadIndexRequest``.
+
+    The Raft core does not use ``payload``. The replica fills it in when it sends the reply.
+    """
 
     context: int
     index: Index
@@ -189,7 +225,7 @@ class Role(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class RoleChange:
-    """``leader`` None: unknown."""
+    """A notification that the role, term or leader has changed. ``leader`` is None if no leader is known."""
 
     role: Role
     term: Term
@@ -198,19 +234,23 @@ class RoleChange:
 
 @transient
 class Ready:
-    """All that the driver has to do now, and in which order.
+    """A batch of work that the Raft core asks its driver (the replica) to perform, in this order.
 
-    ``messages_now`` may be sent at once, while the disk still writes. ``entries``, ``hard_state`` and ``snapshot`` are
-    written to disk (``must_sync``: there is any); after that ``messages_after_persist`` are sent and ``Raft.persisted(number)`` is called,
-    which a Ready with nothing to write does not need. Readies are persisted in their order; several may be under way. ``committed`` are to be applied in order; they are always
-    persisted here already (SAFETY 12). ``Raft.applied(index)`` reports that they are applied.
-    When a ``snapshot`` comes, the driver drops committed entries that it has not applied yet: the snapshot has them.
+    1. Send ``messages_now``. They need not wait for the disk.
+    2. If ``must_sync`` is true, write ``snapshot``, ``entries`` and ``hard_state`` to disk, and then call
+       ``Raft.persisted(number)``. Several batches may be in flight, but they must be persisted in order.
+    3. Send ``messages_after_persist``.
+    4. Apply ``committed`` in order, and report progress with ``Raft.applied(index)``. These entries are always on the
+       local disk already (SAFETY 12).
+
+    If there is a ``snapshot``, the driver drops the committed entries that it has not applied yet, because the snapshot
+    covers them.
     """
 
     number: int
-    hard_state: HardState | None = None  # None: unchanged
+    hard_state: HardState | None = None  # None if unchanged
     entries: tuple[Entry, ...] = ()
-    snapshot: SnapshotMeta | None = None  # to install before ``entries``: the log is reset at it
+    snapshot: SnapshotMeta | None = None  # install this before ``entries``; the log restarts after it
     must_sync: bool = False
     messages_now: tuple[Message, ...] = ()
     messages_after_persist: tuple[Message, ...] = ()

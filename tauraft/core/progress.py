@@ -1,16 +1,15 @@
-"""What a leader knows of one member's log, and how much it may send before it gets an answer.
+"""The leader's record of one member's replication progress, with flow control.
 
-    PROBE      the leader guesses where the logs agree: one Append at a time, until one is accepted
-    REPLICATE  they agree: Appends are pipelined, within a window of messages and bytes
-    SNAPSHOT   the member needs entries that were compacted: no Appends until the snapshot has arrived
+    PROBE      the leader searches for the point where the logs match, one Append at a time
+    REPLICATE  the logs match, so Appends are pipelined within a window of messages and bytes
+    SNAPSHOT   the member needs compacted entries, so it gets no Appends until the snapshot has arrived
 
-The member has acknowledged ``match`` in this term and is sent ``next_index`` next; ``match < next_index`` always.
-The leader notices a lost message by a rejection, by ``unreachable``, or by a heartbeat reply while it is paused. Then it
-goes back to PROBE, or sends one more message.
+``match`` is the last index that the member has acknowledged in this term, and ``next_index`` is the next index to send.
+``match < next_index`` always holds. The leader detects a lost message through a rejection, a report that the member is
+unreachable, or a heartbeat reply while sending is paused. It then returns to PROBE or sends one more message.
 
-If a member refuses entries that it had acknowledged, in answer to an Append sent after the acknowledgement, it has lost
-part of its disk. It is *distrusted*: while this leadership lasts, it gets heartbeats only and counts for no quorum
-(SAFETY 14).
+A member has lost data if it rejects entries that it acknowledged before the rejected Append was sent. Such a member is
+*distrusted*: for the rest of this leadership it gets only heartbeats and does not count towards any quorum (SAFETY 14).
 """
 
 from __future__ import annotations
@@ -57,15 +56,13 @@ class Progress:
         self.next_index = next_index
         self.is_paused = False
         self.is_recently_active = True
-        self.is_spare = (
-            False  # the last majority came about without it: what is new may be withheld from it for a while
-        )
-        self.must_send = False  # send it an Append even if there are no entries for it
+        self.is_spare = False  # not needed for the last majority, so new entries may be deferred
+        self.must_send = False  # send an Append even if there are no new entries
         self.pending_snapshot: Index = 0
-        self.offered: SnapshotMeta | None = None  # in SNAPSHOT: the one it was offered
+        self.offered: SnapshotMeta | None = None  # the snapshot that was offered, in state SNAPSHOT
         self.sent_commit: Index = 0
-        self.sequence_at_match = 0  # the number of the newest Append that had been sent when ``match`` last grew
-        self.ignored_up_to = 0  # replies to Appends up to this number are ignored
+        self.sequence_at_match = 0  # the sequence number of the newest Append when ``match`` last advanced
+        self.ignored_up_to = 0  # replies to Appends up to this sequence number are ignored
         self.is_distrusted = False
         self._max_inflight = max_inflight
         self._max_inflight_bytes = max_inflight_bytes
@@ -84,7 +81,7 @@ class Progress:
         self._reset(ProgressState.PROBE, next_index)
 
     def start_over(self, last_index: Index) -> None:
-        """Forget what the member acknowledged, and probe from the end of the log down, as for a new member."""
+        """Forget what the member acknowledged, and probe backwards from the end of the log as for a new member."""
         self.match = 0
         self.is_distrusted = False
         self._reset(ProgressState.PROBE, last_index + 1)
@@ -110,7 +107,7 @@ class Progress:
         self.is_window_full = False
 
     def sent(self, count: int, size_bytes: int, commit: Index) -> None:
-        """An Append with ``count`` entries was sent."""
+        """Record that an Append with ``count`` entries was sent, and pause sending if no more may be in flight."""
         self.sent_commit = commit
         if not count:
             return
@@ -125,7 +122,7 @@ class Progress:
             self.is_paused = True
 
     def acknowledged(self, index: Index) -> bool:
-        """The member has the log up to ``index``. True if that was not known."""
+        """Record that the member has the log up to ``index``. Return True if this is new information."""
         if index <= self.match:
             return False
         self.match = index
@@ -143,7 +140,10 @@ class Progress:
         )
 
     def rejected(self, index: Index, hint: Index) -> bool:
-        """The member refused an Append with ``prev_index == index``. False if that reply is outdated."""
+        """Handle the member's rejection of an Append with ``prev_index == index``.
+
+        Return False if the reply is stale.
+        """
         if self.state is ProgressState.REPLICATE:
             if index <= self.match:
                 return False

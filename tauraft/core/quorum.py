@@ -1,7 +1,7 @@
-"""Majorities: of the voters, and in a joint configuration of the old and of the new voters (thesis 4.3).
+"""Quorum calculations, as pure functions.
 
-Pure functions of values. An empty set of voters agrees to everything: outside a joint configuration there are no
-outgoing voters, and they must not hold up a decision.
+A joint configuration needs a majority of both the old and the new voters (Raft thesis 4.3). An empty set of voters
+agrees to everything, so the empty set of outgoing voters outside a joint configuration never blocks a decision.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class VoteResult(IntEnum):
 
 
 def committed_index(voters: Collection[Member], match: Callable[[Member], int]) -> int:
-    """The highest index that a majority of ``voters`` has."""
+    """Return the highest index that a majority of ``voters`` has stored."""
     count = len(voters)
     if count == 1:
         (only,) = voters
@@ -55,7 +55,7 @@ def vote_result(voters: Collection[Member], votes: Mapping[Member, bool]) -> Vot
 
 
 def joint_vote_result(membership: Membership, votes: Mapping[Member, bool]) -> VoteResult:
-    """In a joint configuration, both halves must be won."""
+    """Return the result of an election. In a joint configuration, a win needs both the old and the new majority."""
     incoming, outgoing = vote_result(membership.voters, votes), vote_result(membership.outgoing, votes)
     if VoteResult.LOST in (incoming, outgoing):
         return VoteResult.LOST

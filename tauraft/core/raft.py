@@ -1,23 +1,26 @@
-"""One replica's Raft: what happened goes in, what must be done comes out as a ``Ready``.
+"""The Raft state of one replica: events go in, and the work to perform comes out as a ``Ready``.
 
-In:  ``tick`` (time, in ticks), ``step`` (a message), ``propose``, ``change_membership``, ``read_index``,
-     ``transfer`` and the driver's reports (``persisted``, ``applied``, ``report_unreachable``, ``report_snapshot``).
-Out: ``ready()``, and nothing else: no I/O, no clock, no logging. Randomness is the ``Random`` it was given, so
-     the same calls always give the same Readies.
+The inputs are ``tick`` (elapsed time), ``step`` (a message), ``propose``, ``change_membership``, ``read_index``,
+``transfer`` and the reports of the driver (``persisted``, ``applied``, ``report_unreachable``, ``report_snapshot``).
+The only output is ``ready()``: there is no I/O, clock or logging. All randomness comes from the ``Random`` that is
+passed in, so the same calls always produce the same output.
 
-This module has what all roles share: term and vote, who leads, the log, which messages are accepted, and how a Ready is
-made. ``roles/`` has what each role does with a tick or a message.
+This module holds what all roles share: the term, the vote, the current leader, the log, the filtering of messages and
+the construction of a ``Ready``. ``roles/`` defines how each role handles ticks and messages.
 
-What must be on disk before others hear of it (thesis 3.8): the term, every vote (also the one for itself) and accepted
-entries. A candidate's vote requests wait as well: they name the end of a log that is still being written, and votes
-granted for entries that a crash then loses would be wrong. A leader's Appends do not wait (10.2.1).
-A commit index that advances alone causes no write: it goes to disk with the next entries or the next vote
-(SAFETY 25), and a restarted replica learns it again from its leader. A membership change is the exception: the commit
-index that covers it is on disk before it is applied, because after a restart the members that could tell of it may be
-those that it removed.
+The term, every vote (including a candidate's own) and accepted entries must be on disk before other members learn of
+them (Raft thesis 3.8). A candidate's vote requests also wait for the disk. They describe a log that may still be being
+written, and votes granted for entries that a crash then loses would be wrong. A leader's Appends do not wait (thesis
+10.2.1).
 
-All calls come from one thread, that of the driver (``tauraft/replica``). No message makes a method raise, except
-``CommittedEntryConflict`` and ``AcknowledgedEntriesLost``, which mean that a promise was already broken.
+Advancing the commit index does not by itself cause a write. The index is written with the next entries or vote
+(SAFETY 25), and a restarted replica learns it again from its leader. Membership changes are the exception: the commit
+index that covers one is written before the change is applied. Otherwise, after a restart, the only members that know of
+the commit might be the ones that the change removed.
+
+All calls come from the thread of the driver (``tauraft/replica``). An incoming message can raise only
+``CommittedEntryConflict`` or ``AcknowledgedEntriesLost``. Both mean that one of Raft's guarantees has already been
+violated.
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ UNANIMOUS_TICKS = 3  # an idle leader sends a heartbeat only every second tick
 
 
 class ProposalDropped(Exception):
-    """The proposal was not appended, and has no effect. Try again later, or at the leader."""
+    """The proposal was not appended to the log and has no effect. Retry it later, or on the leader."""
 
     def __init__(self, reason: Literal["not-leader", "transferring", "overloaded"]) -> None:
         super().__init__(f"the proposal was dropped: {reason}")
@@ -75,7 +78,10 @@ class ProposalDropped(Exception):
 
 
 class MembershipChangeRefused(Exception):
-    """The change was not proposed. ``reason``: not-leader, transferring, pending, joint, not-joint or invalid."""
+    """The membership change was not proposed.
+
+    ``reason`` is "not-leader", "transferring", "pending", "joint", "not-joint" or "invalid".
+    """
 
     def __init__(
         self,
@@ -87,7 +93,7 @@ class MembershipChangeRefused(Exception):
 
 
 class TransferRefused(Exception):
-    """Leadership was not offered. ``reason``: not-leader or not-a-voter."""
+    """The leadership transfer was not started. ``reason`` is "not-leader" or "not-a-voter"."""
 
     def __init__(self, reason: Literal["not-leader", "not-a-voter"]) -> None:
         super().__init__(f"the transfer of leadership was refused: {reason}")
@@ -96,16 +102,19 @@ class TransferRefused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """How one replica runs. The driver decides how long a tick is; sizes in bytes count the entries' data."""
+    """The Raft settings of one replica.
+
+    The caller decides how long a tick lasts. Sizes in bytes count only entry data.
+    """
 
     me: Member
     cluster_id: bytes
-    election_ticks: int = 10  # time-outs are drawn from [election_ticks, 2 * election_ticks)
+    election_ticks: int = 10  # timeouts are drawn from [election_ticks, 2 * election_ticks)
     heartbeat_ticks: int = 1
     pre_vote: bool = True
     check_quorum: bool = True
     max_append_bytes: int = 256 << 10
-    max_inflight: int = 256  # Appends under way to one member
+    max_inflight: int = 256  # unacknowledged Appends per member
     max_inflight_bytes: int = 16 << 20
     max_uncommitted_bytes: int = 64 << 20
     max_committed_bytes_per_ready: int = 16 << 10
@@ -120,7 +129,7 @@ class RaftConfig:
 
 @dataclass(frozen=True, slots=True)
 class MemberProgress:
-    """What the leader knows of one member."""
+    """The replication progress of one member, as the leader sees it."""
 
     state: ProgressState
     match: Index
@@ -134,7 +143,10 @@ class MemberProgress:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A copy of the state, for people and for the node's decisions. It costs more than the properties of ``Raft``."""
+    """A copy of the Raft state, for status reports and maintenance decisions.
+
+    Building it costs more than reading the properties of ``Raft``.
+    """
 
     me: Member
     role: Role
@@ -152,10 +164,11 @@ class Status:
 
 
 class Raft:
-    """One replica's Raft; the module's docstring says how it is used.
+    """The Raft algorithm for one replica. The module docstring explains how to drive it.
 
-    ``hard_state`` and ``log`` come from the disk; ``membership`` and ``applied`` from the state machine.
-    Committed entries after ``applied`` are given out again. Raises ``HardStateLost``.
+    ``hard_state`` and ``log`` come from the disk, and ``membership`` and ``applied`` come from the state machine.
+    Committed entries after ``applied`` are delivered again. The constructor raises ``HardStateLost`` if the log has
+    entries from a later term than ``hard_state``.
     """
 
     def __init__(
@@ -176,28 +189,30 @@ class Raft:
         self.membership = membership
         self._all_members = membership.all_members()
         self.log = RaftLog(log, hard_state.commit, applied)
-        # A term is written before its entries. If it is missing, this member may have voted in it, and could vote again.
+        # A term is written before its entries. If the term is missing, this member may have voted in it and could vote
+        # again.
         if self.log.last_term > hard_state.term:
             raise HardStateLost(self.log.last_term, hard_state.term)
         self.election_elapsed = 0
         self.reply_payload = b""  # for the reply to the message being handled
         self.may_vote = True
-        self.may_lead = True  # False: it cannot apply the entries; it still votes and persists
+        self.may_lead = True  # False if this replica cannot apply entries; it still votes and stores them
         self.prompt_peers: frozenset[str] | None = None  # see ``withhold_from_all_but``
         self._random = random
         self._election_timeout = 0
-        self._may_have_news = True  # in role, term or leader, since the last ``RoleChange``
+        self._may_have_news = True  # the role, term or leader may have changed since the last ``RoleChange``
         self._enter_role(Follower(self))
         self._messages_now: list[Message] = []
         self._messages_after_persist: list[Message] = []
-        # What the roles send with: the lists' own methods, since these are called for every message.
+        # The roles send through the lists' bound methods, which saves one call for every message.
         self.send_now = self._messages_now.append
         self.send_after_persist = self._messages_after_persist.append
         self._reads: list[ReadState] = []
         self._forwarded_reads: dict[int, int] = {}
-        # Start at random, so that a late answer to an earlier process never matches: it would make a stale read.
+        # Start at a random id. A late reply to an earlier process must never match, because it would allow a stale
+        # read.
         self._next_forwarded = random.getrandbits(62)
-        # the term in which leadership was offered; it campaigns when a pending membership change is applied
+        # The term in which leadership was offered. The campaign starts once a pending membership change is applied.
         self._delayed_campaign: Term | None = None
         self._ready_number = 0
         self._persisted = 0
@@ -214,7 +229,10 @@ class Raft:
 
     @property
     def is_promotable(self) -> bool:
-        """May this member lead? Not as a learner, not once removed, and not while it installs a snapshot."""
+        """Return whether this member may become leader.
+
+        It may not if it is a learner, has been removed, is installing a snapshot, or is barred from voting or leading.
+        """
         return (
             self.may_vote
             and self.may_lead
@@ -224,12 +242,12 @@ class Raft:
 
     @property
     def last_index(self) -> Index:
-        """The end of the log. Entries up to here may be uncommitted."""
+        """Return the index of the last log entry, which may be uncommitted."""
         return self.log.last_index
 
     @property
     def has_pending_change(self) -> bool:
-        """True for a leader while a membership change is not applied yet: it refuses another until then."""
+        """Return whether this is a leader with a possibly unapplied membership change, which blocks further changes."""
         state = self._state
         return isinstance(state, Leader) and state.pending_config_index > self.log.applied
 
@@ -266,18 +284,21 @@ class Raft:
             progress=progress,
         )
 
-    # What the driver calls.
+    # Methods for the driver.
 
     def tick(self, ticks: int = 1) -> None:
-        """``ticks`` have passed since the last call: a driver that had nothing to do may have slept for several."""
+        """Advance Raft's timers by ``ticks``.
+
+        An idle caller may sleep for several ticks and report them in one call.
+        """
         self.log.read_again()
         self._state.tick(ticks)
 
     def propose(self, data: bytes | Sequence[bytes], kind: EntryKind = EntryKind.BATCH) -> tuple[Index, Term]:
-        """Append one entry, or several. Returns the index of the first, and the term they were appended in.
+        """Append one or more entries to the leader's log. Return the index of the first entry and the current term.
 
-        They may still be overwritten. An entry is committed when ``Ready.committed`` has one of this index *and term*.
-        Raises ``ProposalDropped``.
+        A later leader may still overwrite the entries. An entry is committed only when ``Ready.committed`` contains one
+        with the same index *and* term. Raise ``ProposalDropped`` if the entries cannot be appended now.
         """
         state = self._state
         if not isinstance(state, Leader) or not self._is_voter():
@@ -290,7 +311,10 @@ class Raft:
         return first, self.term
 
     def change_membership(self, change: MembershipChange) -> Index:
-        """Propose a change; it takes effect when its entry is applied. Raises ``MembershipChangeRefused``."""
+        """Propose a membership change and return the index of its entry.
+
+        The change takes effect when the entry is applied. Raise ``MembershipChangeRefused`` if it cannot be proposed.
+        """
         state = self._state
         if not isinstance(state, Leader) or not self._is_voter():
             raise MembershipChangeRefused("not-leader", "only a leader that votes changes the membership")
@@ -315,31 +339,38 @@ class Raft:
         return index
 
     def apply_membership(self, change: MembershipChange) -> Membership:
-        """The driver applies a CONFIG entry. A change that does not fit the membership has no effect, on any replica."""
+        """Apply the change from a committed CONFIG entry, and return the new membership.
+
+        An invalid change has no effect on any replica.
+        """
         try:
             self._adopt(apply_change(self.membership, change))
         except InvalidChange:
-            # Every replica holds the same membership at this entry, so all of them refuse.
+            # Every replica has the same membership at this entry, so all of them ignore the change.
             return self.membership
         return self.membership
 
     def read_index(self, context: int) -> None:
-        """Ask for an index to read at. It comes in ``Ready.reads`` with ``context``; if the leader is lost, it never comes."""
+        """Request the log index that must be applied before a linearizable read can be served.
+
+        The index arrives in ``Ready.reads``, tagged with ``context``. It never arrives if the leader is lost first.
+        """
         state = self._state
         if isinstance(state, Leader):
             state.ask_read(AskedRead(None, context))
         elif self.leader is not None:
             if len(self._forwarded_reads) >= _MAX_FORWARDED_READS:
-                # The oldest request was probably lost: its caller asks again.
+                # The oldest request was probably lost, and its caller will retry.
                 del self._forwarded_reads[next(iter(self._forwarded_reads))]
             self._next_forwarded += 1
             self._forwarded_reads[self._next_forwarded] = context
             self.send_now(ReadIndexRequest(self.me, self.leader, self.term, self.cluster_id, self._next_forwarded))
 
     def transfer(self, to: Member) -> None:
-        """Hand leadership over once ``to`` has the whole log. The leader gives up after one election time-out.
+        """Transfer leadership to member ``to`` as soon as it has the whole log.
 
-        Raises ``TransferRefused``.
+        The leader abandons the transfer after one election timeout. Raise ``TransferRefused`` if this member is not the
+        leader or ``to`` is not a voter.
         """
         state = self._state
         if not isinstance(state, Leader):
@@ -350,18 +381,20 @@ class Raft:
             state.start_transfer(to)
 
     def campaign(self) -> None:
-        """Start an election now. Nothing happens if this member may not lead."""
+        """Start an election now. Do nothing if this member may not become leader."""
         self.start_campaign(is_transfer=False)
 
     def campaign_at_start(self) -> None:
-        """At the start of a replica: ask for votes before a time-out has passed, since after a power cut there is no leader. It does not
-        depose a leader that can be heard.
+        """Start a pre-vote as soon as the replica starts, without waiting for an election timeout.
+
+        This speeds up recovery after a power cut, when there is no leader. It does not depose a leader that is
+        reachable.
         """
         if isinstance(self._state, Follower) and self.leader is None and self.config.pre_vote:
             self.start_campaign(is_transfer=False, unanimous_ticks=UNANIMOUS_TICKS)
 
     def leader_connection_lost(self) -> None:
-        """The leader's connection closed: it is probably dead, so campaign at once."""
+        """Handle a closed connection to the leader: assume that the leader is dead, and start a pre-vote at once."""
         if self.leader is None or self.is_leader:
             return
         self.forget_leader()
@@ -369,7 +402,10 @@ class Raft:
             self.start_campaign(is_transfer=False)
 
     def peer_at_work(self, peer_id: str) -> None:
-        """A large message from this peer, or to it, is on its way: the peer is there, though its heartbeats or replies wait behind that."""
+        """Count a peer as alive because a large message is being transferred to or from it.
+
+        The peer's heartbeats or replies may be queued behind that message.
+        """
         state = self._state
         if isinstance(state, Leader):
             state.is_at_work(peer_id)
@@ -377,13 +413,16 @@ class Raft:
             self.election_elapsed = 0
 
     def never_lead(self) -> None:
-        """This replica cannot apply the log. It steps down if it leads, and goes on following and voting."""
+        """Bar this replica from leading, because it cannot apply the log.
+
+        It steps down if it is the leader, but it continues to store entries and to vote.
+        """
         self.may_lead = False
         if not isinstance(self._state, Follower):
             self.become_follower(self.term, None)
 
     def forget_leader(self) -> None:
-        """Take the leader for dead: other candidates of this term are no longer refused because of it."""
+        """Treat the current leader as dead, so that this follower stops rejecting candidates on its account."""
         if isinstance(self._state, Follower):
             self._follow(None)
 
@@ -392,20 +431,24 @@ class Raft:
             self._state.report_unreachable(member)
 
     def report_snapshot(self, member: Member, ok: bool) -> None:
-        """The transfer of a snapshot to ``member`` ended."""
+        """Report that the transfer of a snapshot to ``member`` has succeeded or failed."""
         if isinstance(self._state, Leader):
             self._state.report_snapshot(member, ok)
 
     def withhold_from_all_but(self, peer_ids: frozenset[str]) -> None:
-        """From now on a leader tells everything at once only to these peers: those where callers wait for it.
+        """Let the leader defer messages to all peers except ``peer_ids``, on which callers are waiting.
 
-        The others hear of a commit with their next entries, and get entries and rounds of reads at once only while a majority needs them. The
-        rest follows with a heartbeat, or with ``send_withheld``, which the driver calls soon after ``withholds`` has become true.
+        The other peers learn of a commit together with their next entries. They get entries and read confirmations
+        immediately only while they are needed for a majority. Deferred messages are sent with the next heartbeat or by
+        ``send_withheld``, which the driver calls soon after ``withholds`` becomes true.
         """
         self.prompt_peers = peer_ids
 
     def withholds(self, *, with_commit: bool) -> bool:
-        """Is there something for ``send_withheld``? ``with_commit``: a commit index alone counts, too."""
+        """Return whether the leader has deferred messages that ``send_withheld`` would send.
+
+        If ``with_commit`` is true, a commit index that a follower has not been sent counts as well.
+        """
         return isinstance(self._state, Leader) and self._state.withholds(with_commit)
 
     def send_withheld(self) -> None:
@@ -413,17 +456,23 @@ class Raft:
             self._state.send_withheld()
 
     def acknowledged(self) -> Mapping[Member, Index]:
-        """For a leader: up to which index each other member has acknowledged this log, in this term."""
+        """Return the last index that each other member has acknowledged in this term.
+
+        The result is empty on a non-leader.
+        """
         state = self._state
         return {m: progress.match for m, progress in state.progress.items()} if isinstance(state, Leader) else {}
 
     def forget_progress(self, member: Member) -> None:
-        """``member`` has lost entries that it had acknowledged: it counts for no quorum until it acknowledges anew."""
+        """Discard the acknowledgements of a member that has lost log entries.
+
+        The member does not count towards a quorum until it acknowledges entries again.
+        """
         if isinstance(self._state, Leader):
             self._state.forget_progress(member)
 
     def set_heartbeat_payload(self, payload: bytes) -> None:
-        """What the heartbeats of ticks carry from now on, until this leadership ends."""
+        """Set the payload of the leader's periodic heartbeats. It is reset when this leadership ends."""
         if isinstance(self._state, Leader):
             self._state.heartbeat_payload = payload
 
@@ -447,7 +496,7 @@ class Raft:
         )
 
     def ready(self) -> Ready:
-        """All that is to be done now. Each thing is given once."""
+        """Return the work that the caller must perform now. Each message, entry and read is returned only once."""
         state = self._state
         if isinstance(state, Leader) and state.must_flush:
             state.flush()
@@ -499,7 +548,7 @@ class Raft:
         )
 
     def persisted(self, number: int) -> None:
-        """The Readies up to ``number`` are on disk."""
+        """Report that the writes of all ``Ready`` batches up to ``number`` are on disk."""
         self._persisted = number
         self.log.persisted(number)
         state = self._state
@@ -509,7 +558,7 @@ class Raft:
             state.count(self.me, True)
 
     def applied(self, index: Index) -> None:
-        """The state machine has applied up to ``index``."""
+        """Report that the state machine has applied all entries up to ``index``."""
         if index > self.log.applied:
             self.log.applied = index
             if isinstance(self._state, Leader):
@@ -532,10 +581,11 @@ class Raft:
     # Messages.
 
     def step(self, message: Message, reply_payload: bytes = b"") -> None:
-        """Take a message. It is dropped if it is stale or for another member, as are replies from non-members.
+        """Process a message from another member.
 
-        ``reply_payload``: what the reply carries if ``message`` is a heartbeat. It is for this message only, because the
-        next one may come from another leader.
+        Stale messages, messages for another member and replies from non-members are dropped. If ``message`` is a
+        heartbeat, the reply carries ``reply_payload``. The payload is used only for this message, because the next one
+        may come from another leader.
         """
         self.reply_payload = reply_payload
         if message.to != self.me or message.cluster_id != self.cluster_id or message.sender == self.me:
@@ -548,7 +598,7 @@ class Raft:
             and message.commit > self.log.commit
             and self.log.matches(message.commit, message.commit_term)
         ):
-            # The replier has committed this entry. It is in our log too, so all up to it is the same, and committed.
+            # The sender has committed this entry. Our log has it too, so all entries up to it match and are committed.
             self.log.commit_to(message.commit)
         if message.term > self.term:
             if not self._enter_newer_term(message):
@@ -562,7 +612,7 @@ class Raft:
             self._state.step(message)
 
     def _enter_newer_term(self, message: Message) -> bool:
-        """Adopt the message's term if it must be. False: ignore the message."""
+        """Adopt the newer term of ``message`` where Raft requires it. Return False if the message must be ignored."""
         if isinstance(message, VoteRequest):
             if self._is_leader_alive() and not message.is_transfer:
                 return False
@@ -576,19 +626,22 @@ class Raft:
         return True
 
     def _is_leader_alive(self) -> bool:
-        """Was the leader heard within the shortest election time-out? Then a candidate was cut off or removed (4.2.3)."""
+        """Return whether the leader was heard from within the minimum election timeout.
+
+        If so, a member that asks for votes must have been partitioned or removed (Raft thesis 4.2.3).
+        """
         return (
             self.config.check_quorum and self.leader is not None and self.election_elapsed < self.config.election_ticks
         )
 
     def _answer_older_term(self, message: Message) -> None:
         if isinstance(message, (Append, Heartbeat)):
-            # The sender may be the real leader, while our term grew higher when we were cut off. With pre-vote and
-            # check-quorum only this reply tells it; without it, we could never follow that leader.
+            # The sender may be the real leader, if our term grew while we were partitioned. With pre-vote or
+            # check-quorum, only this reply tells it of our term. Without the reply we could never follow that leader.
             if self.config.check_quorum or self.config.pre_vote:
                 self.send_after_persist(AppendReply(self.me, message.sender, self.term, self.cluster_id, False, 0))
         elif isinstance(message, VoteRequest) and message.is_pre_vote:
-            # Without an answer, a candidate of an old term could go on asking for ever.
+            # Without a reply, a candidate in an old term could keep asking forever.
             self.send_after_persist(VoteReply(self.me, message.sender, self.term, self.cluster_id, False, True))
 
     def _answer_vote_request(self, request: VoteRequest) -> None:
@@ -604,12 +657,14 @@ class Raft:
             self.vote = request.sender
             self.election_elapsed = 0
         if is_granted and self.role is Role.PRE_CANDIDATE and self._yields_to(request):
-            # Both lost the leader at the same moment. If both campaigned, they would split the vote and lose a time-out.
+            # Both members lost the leader at the same moment. If both campaigned, they would split the vote and waste
+            # an election timeout.
             self.become_follower(self.term, None)
-        # A granted pre-vote carries the term that was asked for, so that the candidate does not drop it as stale.
+        # A granted pre-vote carries the requested term, so that the candidate does not drop it as stale.
         term = request.term if is_granted else self.term
-        # The candidate may not know of a committed membership change. If this member is no voter any more but has the
-        # longer log, the candidate needs its vote and never gets it: so a refusal tells what is committed.
+        # The candidate may not know of a committed membership change. If that change removed this member's vote but
+        # this member has the longer log, the candidate would wait for a vote that it never gets. A rejection therefore
+        # carries the commit index.
         commit = 0 if is_granted else self.log.commit
         commit_term = self.log.term(commit) if commit else 0
         self.send_after_persist(
@@ -625,15 +680,15 @@ class Raft:
             )
         )
         if request.is_pre_vote and is_free and not is_granted and self.role is Role.PRE_CANDIDATE:
-            # The other candidate has lost the leader too, but may have ignored our request while it still had one. Its
-            # shorter log cannot win: unless we ask it again, both wait for another time-out.
+            # The other candidate has lost the leader too, but it may have ignored our request while it still had one.
+            # It cannot win with its shorter log, so ask it again rather than wait for another timeout.
             self.send_now(self._vote_request(request.sender, self.term + 1, is_pre_vote=True, is_transfer=False))
 
     def _yields_to(self, request: VoteRequest) -> bool:
         log = self.log
         return request.sender < self.me or (request.last_term, request.last_index) != (log.last_term, log.last_index)
 
-    # What the roles use.
+    # Methods for the roles.
 
     def answer_read(self, context: int, index: Index) -> None:
         self._reads.append(ReadState(context, index))
@@ -655,7 +710,7 @@ class Raft:
     def tick_election(self, ticks: int) -> None:
         self.election_elapsed += ticks
         if self.election_elapsed >= self._election_timeout:
-            # Also a member that may not campaign must stop refusing other candidates for this leader's sake.
+            # Even a member that may not campaign must stop rejecting candidates on behalf of this leader.
             if self.leader is not None:
                 self._follow(None)
             if self.is_promotable:
@@ -665,7 +720,7 @@ class Raft:
     def start_campaign(self, is_transfer: bool, unanimous_ticks: int = 0) -> None:
         if self.is_leader or not self.is_promotable:
             return
-        # A committed membership change decides whose votes count: apply it first (SAFETY 25).
+        # A committed membership change determines whose votes count, so apply it first (SAFETY 25).
         if self.log.has_unapplied_config():
             self._delayed_campaign = self.term if is_transfer else None
             return
@@ -681,7 +736,7 @@ class Raft:
         candidate = Candidate(self, is_pre_vote=True, unanimous_ticks=unanimous_ticks)
         self._enter_role(candidate)
         self._ask_for_votes(self.term + 1, is_pre_vote=True, is_transfer=False)
-        # A pre-vote for itself counts at once: nothing has to be written.
+        # The member's own pre-vote counts at once, because nothing has to be written.
         candidate.count(self.me, True)
 
     def campaign_for_real(self, is_transfer: bool) -> None:
@@ -713,7 +768,7 @@ class Raft:
     def _enter_role(self, state: Follower | Candidate | Leader) -> None:
         self._state: Follower | Candidate | Leader = state
         self.role = state.role
-        self.is_leader = state.role is Role.LEADER  # asked many times for each write
+        self.is_leader = state.role is Role.LEADER  # cached because each write reads it many times
         self._may_have_news = True
 
     def _enter_term(self, term: Term) -> None:
@@ -741,7 +796,7 @@ class Raft:
         self._all_members = membership.all_members()
         state = self._state
         if isinstance(state, Candidate) and not self.is_promotable:
-            # This change takes the vote from a member that is just campaigning.
+            # The change removes the vote of a member that is currently campaigning.
             self.become_follower(self.term, None)
         if not isinstance(state, Leader):
             return

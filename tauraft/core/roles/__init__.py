@@ -1,1 +1,1 @@
-"""What each role does with a tick and a message. ``Raft`` makes a new object whenever the role changes."""
+"""The Raft roles, each of which handles ticks and messages. ``Raft`` creates a new object at each change of role."""

@@ -1,11 +1,12 @@
-"""A candidate, or a pre-candidate: asks the voters of both configurations (thesis 3.4, 4.3; pre-vote 9.6).
+"""The candidate and pre-candidate roles, which collect votes (Raft thesis 3.4, 4.3; pre-vote 9.6).
 
-A pre-candidate asks whether it *would* get votes in the next term, without raising any term: so a member that was cut
-off does not depose the leader when it comes back. A candidate's vote for itself counts once it is on disk:
-``Raft.persisted`` reports that.
+A pre-candidate asks whether it *would* get votes in the next term, without increasing any term. A member that was
+partitioned therefore does not depose the leader when it returns. A candidate's own vote counts only once
+``Raft.persisted`` reports that it is on disk. In a joint configuration, both the old and the new voters are asked.
 
-A member that has just started asks at once. It may not have heard from the leader yet, and neither may others that started with it. So for
-``unanimous_ticks`` it needs the vote of every member: a leader does not give its vote, and is heard within that time.
+A member that has just started begins a pre-vote at once. It may not have heard from the leader yet, and neither may
+other members that started with it. For the first ``unanimous_ticks`` it therefore needs the vote of every voter. A live
+leader does not grant its vote, and its heartbeat arrives within that time.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Candidate:
         self.role = Role.PRE_CANDIDATE if is_pre_vote else Role.CANDIDATE
         self.votes: dict[Member, bool] = {}
         self._unanimous_ticks = unanimous_ticks
-        self.own_vote_ready = 0  # the Ready that writes the vote for itself to disk; 0: none made yet
+        self.own_vote_ready = 0  # the Ready that writes the candidate's own vote to disk, or 0 if there is none yet
 
     def tick(self, ticks: int) -> None:
         if self._unanimous_ticks > 0:
@@ -48,7 +49,7 @@ class Candidate:
     def step(self, message: Message) -> None:
         match message:
             case Append() | Heartbeat() | InstallSnapshot():
-                # Somebody else was elected in this term.
+                # Another member was elected in this term.
                 self._raft.become_follower(message.term, message.sender)
                 self._raft.step(message, self._raft.reply_payload)
             case VoteReply() if message.is_pre_vote == self.is_pre_vote:
@@ -57,7 +58,8 @@ class Candidate:
                 pass
 
     def count(self, member: Member, granted: bool) -> None:
-        # A refusal may answer an earlier question, asked when the member still had a leader. A vote is never taken back.
+        # A rejection may answer an earlier request, sent while the member still had a leader. It never overrides a
+        # granted vote.
         if granted or member not in self.votes:
             self.votes[member] = granted
         self._conclude()
@@ -68,7 +70,8 @@ class Candidate:
         if result is VoteResult.WON and self._unanimous_ticks > 0 and not self._has_all_votes():
             return
         if result is VoteResult.WON and raft.log.has_unapplied_config():
-            # A refusal told of a committed membership change: apply it first, other votes may count then (SAFETY 25).
+            # A rejection revealed a committed membership change. Apply it first, because it may change whose votes
+            # count (SAFETY 25).
             raft.become_follower(raft.term, None)
         elif result is VoteResult.WON:
             if self.is_pre_vote:

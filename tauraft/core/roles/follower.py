@@ -1,7 +1,8 @@
-"""A follower: appends what the leader of its term sends, and campaigns when it hears from none (thesis 3.3-3.5).
+"""The follower role, which appends the leader's entries and campaigns if the leader is silent (Raft thesis 3.3-3.5).
 
-A reply that acknowledges entries or a snapshot is sent after they are on disk. A heartbeat reply promises only the term,
-and is sent at once if that is on disk. A learner is a follower that never campaigns (``Raft.is_promotable``).
+A reply that acknowledges entries or a snapshot is sent only after they are on disk. A heartbeat reply confirms only the
+term, so it is sent at once if the term is on disk. A learner is a follower that never campaigns (see
+``Raft.is_promotable``).
 """
 
 from __future__ import annotations
@@ -44,11 +45,12 @@ class Follower:
             case Heartbeat():
                 raft.heard_from_leader(message.sender)
                 if message.commit > raft.log.last_index and raft.may_vote:
-                    # A leader never names more than this member has acknowledged in this term: entries were lost here.
-                    # (A member that may not vote knows that it lost the end of its log, and is sent it again: SAFETY 23.)
+                    # A heartbeat's commit index never exceeds what this member acknowledged in this term, so entries
+                    # were lost. A member that may not vote is exempt: it already knows that it lost the end of its log,
+                    # and the leader sends it again (SAFETY 23).
                     raise AcknowledgedEntriesLost(message.commit, raft.log.last_index)
                 raft.log.commit_to(message.commit)
-                # The leader counts this reply: after a crash, this member must still know the term of it.
+                # The leader counts this reply towards a quorum, so the term must survive a crash of this member.
                 send = raft.send_now if raft.is_term_saved else raft.send_after_persist
                 send(
                     HeartbeatReply(
@@ -69,7 +71,7 @@ class Follower:
         raft = self._raft
         log = raft.log
         if message.prev_index < log.commit:
-            # A late message about committed entries. Tell the leader the commit index.
+            # This is a delayed message about committed entries. Reply with the commit index.
             self._reply(message, True, log.commit)
             return
         last_new = log.append_after(message.prev_index, message.prev_term, message.entries)
@@ -77,7 +79,7 @@ class Follower:
             hint_index, hint_term = log.last_match_below(min(message.prev_index, log.last_index), message.prev_term)
             self._reply(message, False, message.prev_index, hint_index, hint_term)
             return
-        # Not beyond last_new: entries after it may not be in the leader's log.
+        # Do not commit beyond last_new, because later entries may not be in the leader's log.
         log.commit_to(min(message.commit, last_new))
         self._reply(message, True, last_new)
 

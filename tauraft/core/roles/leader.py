@@ -1,15 +1,19 @@
-"""A leader: replicates its log, decides what is committed, confirms reads, hands leadership over.
+"""The leader role, which replicates the log, advances the commit index, confirms reads and transfers leadership.
 
-Proposals and acknowledgements send nothing themselves: they only change what each member is to be sent next. ``flush``,
-called when a Ready is made, sends that in as few Appends as the windows allow. So any number of proposals between two
-Readies become one Append for each member.
+Proposals and acknowledgements do not send entries themselves. They only update what each member needs next. ``flush``,
+which runs when a Ready is built, sends that in as few Appends as flow control allows. Any number of proposals between
+two Readies therefore become one Append per member.
 
-If the driver allows it (``Raft.withhold_from_all_but``), small entries and rounds of reads go at once only to the members that made the last
-majority. The others are *spare*, and get them with ``send_withheld`` or the next heartbeat. To Raft that is a message that comes late.
+If the driver enables it (``Raft.withhold_from_all_but``), small entries and read confirmations are sent immediately
+only to the members that formed the last majority. The other members are *spare*: they get these messages from
+``send_withheld`` or with the next heartbeat. To Raft, this is merely a delayed message.
 
-Rules kept here: only entries of the leader's own term are committed by counting (thesis 3.6.2); the leader's own disk
-counts as one acknowledgement, once it has written (10.2.1); reads wait for the first commit of the leader's term (6.4);
-a membership change is proposed only when the one before it is applied (4.1, 4.3).
+This module enforces these rules of the Raft thesis:
+
+- Only entries of the leader's own term are committed by counting replicas (3.6.2).
+- The leader counts towards a majority only once its own disk has the entry (10.2.1).
+- Reads wait for the first commit of the leader's term (6.4).
+- A membership change is proposed only after the previous one is applied (4.1, 4.3).
 """
 
 from __future__ import annotations
@@ -44,8 +48,8 @@ from tauraft.core.reads import AskedRead, PendingReads
 if TYPE_CHECKING:
     from tauraft.core.raft import Raft
 
-MAX_WITHHELD_BYTES = 2 << 10  # of one proposal; a larger one is worth a message to each member
-_REPLICATE = ProgressState.REPLICATE  # to look it up costs as much as a call
+MAX_WITHHELD_BYTES = 2 << 10  # a larger proposal is sent to every member at once
+_REPLICATE = ProgressState.REPLICATE  # looking up an enum member costs as much as a call
 
 
 class Leader:
@@ -71,31 +75,32 @@ class Leader:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self.progress: dict[Member, Progress] = {}  # of the others, in member order: it decides the order of messages
+        self.progress: dict[Member, Progress] = {}  # the other members, sorted, which fixes the order of messages
         self._match: dict[Member, Index] = {}
-        self._sequence = 0  # of the newest Append, to whichever member
+        self._sequence = 0  # the sequence number of the newest Append to any member
         self.reads = PendingReads(raft.me)
-        self._is_round_withheld = False  # the newest one is not confirmed, and some member was not asked
+        self._is_round_withheld = False  # the newest read round is unconfirmed and was not sent to every member
         self.transferee: Member | None = None
-        self.is_leaving = False  # no longer a member: leads until a voter has the whole log
+        self.is_leaving = False  # no longer a voter, but leads until a voter has the whole log
         self._transfer_elapsed = 0
         self._heartbeat_elapsed = 0
         self.heartbeat_payload = b""
         self._uncommitted: deque[tuple[Index, int]] = deque()
         self._uncommitted_bytes = 0
         self.must_flush = False
-        # An entry of an earlier term may be a membership change, so all must be applied before another is proposed.
+        # Any entry of an earlier term may be a membership change, so all must be applied before another change is
+        # proposed.
         self.pending_config_index: Index = raft.log.last_index
         self.adopt_membership()
         self.first_own_index: Index = raft.log.last_index + 1
         self._append(EntryKind.NOOP, (b"",))
 
-    # What ``Raft`` calls for the driver.
+    # Methods that ``Raft`` calls on behalf of the driver.
 
     def propose(self, kind: EntryKind, data: Sequence[bytes]) -> Index | None:
-        """Append the entries. Returns the index of the first one; None if too many bytes are uncommitted."""
+        """Append the entries and return the index of the first, or return None if too many bytes are uncommitted."""
         size = sum(map(len, data))
-        # A proposal of any size is accepted when nothing is uncommitted, and an empty one always.
+        # A proposal of any size is accepted when nothing is uncommitted. An empty proposal is always accepted.
         uncommitted = self._uncommitted_bytes
         if size and uncommitted and uncommitted + size > self._raft.config.max_uncommitted_bytes:
             return None
@@ -124,7 +129,10 @@ class Leader:
 
     @property
     def has_own_commit(self) -> bool:
-        """Is an entry of this term committed? Only then does this leader know all that earlier leaders had committed."""
+        """Return whether an entry of the current term is committed.
+
+        Only then does the leader know about everything that earlier leaders committed.
+        """
         return self._raft.log.commit >= self.first_own_index
 
     def start_transfer(self, to: Member) -> None:
@@ -156,7 +164,7 @@ class Leader:
         if not ok:
             progress.pending_snapshot = 0
         progress.become_probe()
-        # If it arrived, the member's own reply lets Appends go on. If not, the next heartbeat's reply does.
+        # Appends resume on the member's reply to the snapshot or, if the transfer failed, on its next heartbeat reply.
         progress.is_paused = True
 
     def forget_progress(self, member: Member) -> None:
@@ -168,7 +176,7 @@ class Leader:
             self.must_flush = True
 
     def adopt_membership(self) -> None:
-        """The membership changed: replicate to its members, and forget the others."""
+        """Update the replication targets after a membership change: add the new members and drop the removed ones."""
         raft = self._raft
         kept, self.progress = self.progress, {}
         self._match = {raft.me: raft.log.stable}
@@ -192,7 +200,7 @@ class Leader:
             self.transferee = None
 
     def membership_applied(self) -> None:
-        """Quorums may have become smaller: more may be committed and confirmed now."""
+        """Recheck pending commits and reads after a membership change, because the quorum may have become smaller."""
         if not self._advance_commit():
             self._confirm_reads()
 
@@ -202,10 +210,11 @@ class Leader:
             self._append(EntryKind.CONFIG, (encode_change(MembershipChange(steps=())),))
 
     def leave_office(self) -> None:
-        """This member is no voter any more: hand the leadership to a voter that has the whole log, and step down.
+        """Transfer leadership to a voter that has the whole log, and step down. Called once the leader is no longer a
+        voter.
 
-        Not before there is one: a voter that does not know yet that the change is committed still needs this member's
-        vote, and would be refused for ever if this log were longer than its own.
+        Do nothing until such a voter exists. A voter that does not yet know that the change is committed still needs
+        this member's vote, and would never get it if this member had the longer log.
         """
         self.is_leaving = True
         raft = self._raft
@@ -231,12 +240,13 @@ class Leader:
         if self.transferee is not None:
             self._transfer_elapsed += ticks
             if self._transfer_elapsed >= raft.config.election_ticks:
-                # The other may be dead or slow: accept proposals again.
+                # The transferee may be dead or slow, so accept proposals again.
                 self.transferee = None
         self._heartbeat_elapsed += ticks
         if self._heartbeat_elapsed >= raft.config.heartbeat_ticks:
             self._heartbeat_elapsed = 0
-            self._spare_nobody()  # all are woken now anyway, and the next majority shows who is quickest
+            # The heartbeat wakes every member anyway, and the next majority shows which are fastest.
+            self._spare_nobody()
             if self.reads.has_waiting and self.has_own_commit:
                 self._start_round(self.heartbeat_payload)
             else:
@@ -259,7 +269,7 @@ class Leader:
             case AppendReply():
                 progress.is_recently_active = True
                 if 0 < message.sequence <= progress.ignored_up_to:
-                    pass  # the member has lost the end of its log since
+                    pass  # the member has lost the end of its log since it sent this reply
                 elif message.ok:
                     self._accepted(progress, message.match)
                 else:
@@ -290,10 +300,10 @@ class Leader:
                 return
             progress.become_replicate()
         elif is_news and progress.match + 1 >= log.first_index:
-            # The member has caught up, by the snapshot or otherwise: this log has all that it still needs.
+            # The member has caught up, by snapshot or otherwise, and this log has all the entries that it still needs.
             progress.become_replicate()
         elif progress.match >= progress.pending_snapshot:
-            # The member has the snapshot, but the log was compacted beyond it meanwhile: it needs a newer one.
+            # The member has the snapshot, but the log has since been compacted beyond it, so it needs a newer one.
             progress.become_probe()
         self.must_flush = True
         if match > log.commit:
@@ -309,14 +319,17 @@ class Leader:
             return
         hint = message.hint_index
         if message.hint_term:
-            # Entries up to the hint cannot match if their term is later than the follower's at the hint: skip them.
+            # Skip our entries whose term is later than the follower's term at the hint, because they cannot match.
             hint, _ = self._raft.log.last_match_below(min(hint, self._raft.log.last_index), message.hint_term)
         if progress.rejected(message.match, hint):
             progress.must_send = True
             self.must_flush = True
 
     def _distrust(self, progress: Progress) -> None:
-        """The member refused entries that it had acknowledged before: its disk is a restored copy, or another's."""
+        """Exclude a member from quorums because it rejected entries that it had acknowledged.
+
+        This happens if its disk was restored from a backup or cloned.
+        """
         progress.is_distrusted = True
         progress.is_recently_active = False
         progress.is_paused = True
@@ -326,7 +339,8 @@ class Leader:
             self.transferee = None
 
     def _heartbeat_answered(self, progress: Progress, read_context: int) -> None:
-        # Send one more message, even if the window is full: if all messages in it were lost, the reply shows that.
+        # Send one more message even if the window is full. If all messages in the window were lost, the reply reveals
+        # it.
         progress.is_paused = False
         if progress.match < self._raft.log.last_index or progress.state is ProgressState.PROBE:
             progress.must_send = True
@@ -384,7 +398,8 @@ class Leader:
                     if asker is not None and (
                         self._lacks_commit(asker) or (asker.is_spare and asker.next_index <= index)
                     ):
-                        asker.must_send = self.must_flush = True  # it answers its read once it has applied up to there
+                        # The follower must apply up to this index before it can serve the read.
+                        asker.must_send = self.must_flush = True
             if self.reads.is_round_in_flight or not self.reads.has_waiting or not self.has_own_commit:
                 return
             self.reads.start_round(raft.me, raft.log.commit)
@@ -393,7 +408,10 @@ class Leader:
     # Spare members.
 
     def _find_spares(self, reached_by: Callable[[Member], int], reached: int) -> None:
-        """A majority has ``reached`` this index, or this round."""
+        """Mark as spare the members that have not reached the index or read round that a majority has ``reached``.
+
+        Messages to spare members may be deferred, because the quorum does not currently depend on them.
+        """
         prompt = self._raft.prompt_peers
         if prompt is None:
             return
@@ -428,7 +446,11 @@ class Leader:
     # Sending.
 
     def _send_heartbeats(self, payload: bytes = b"") -> None:
-        """``payload``: of a tick's. One that only confirms reads has none: a member that answers it only says that it follows."""
+        """Send a heartbeat to every member whose messages are not being deferred.
+
+        Periodic heartbeats carry a ``payload``. Heartbeats that only confirm reads carry none, because the reply only
+        needs to show that the member still follows this leader.
+        """
         raft = self._raft
         commit = raft.log.commit
         self._is_round_withheld = False
@@ -442,7 +464,7 @@ class Leader:
                     member,
                     raft.term,
                     raft.cluster_id,
-                    # Never beyond what the member acknowledged: later entries in its log may come from another leader.
+                    # Never commit beyond what the member acknowledged: its later entries may come from another leader.
                     min(progress.match, commit),
                     self.reads.number,
                     payload,
@@ -455,7 +477,10 @@ class Leader:
             raft.send_now(TimeoutNow(raft.me, self.transferee, raft.term, raft.cluster_id))
 
     def flush(self) -> None:
-        """Send each member the entries and the commit index that it lacks, as far as its window allows. Due if ``must_flush``."""
+        """Send each member the entries and commit index that it lacks, as far as flow control allows.
+
+        Call this when ``must_flush`` is set.
+        """
         self.must_flush = False
         log, prompt = self._raft.log, self._raft.prompt_peers
         for progress in self.progress.values():
@@ -469,7 +494,10 @@ class Leader:
                 self._send_append(progress, may_be_empty=True)
 
     def _lacks_commit(self, progress: Progress) -> bool:
-        """Could the member be told a newer commit index now? One that is paused gets it with the next Append."""
+        """Return whether the member can be sent a newer commit index now.
+
+        A paused member gets it with its next Append.
+        """
         return (
             progress.sent_commit < min(self._raft.log.commit, progress.next_index - 1)
             and not progress.is_paused
@@ -530,7 +558,10 @@ class Leader:
         return False
 
     def _offer_snapshots_again(self) -> None:
-        """The offer or its answer may have been lost. Offer the same snapshot: a newer one would restart a long transfer."""
+        """Repeat pending snapshot offers, in case an offer or its reply was lost.
+
+        The same snapshot is offered again, because a newer one would restart a long transfer.
+        """
         raft = self._raft
         for member, progress in self.progress.items():
             if progress.offered is not None and progress.is_recently_active:
