@@ -1,1 +1,1 @@
-"""What a member keeps on disk: its log, its snapshots, and the directory that holds both."""
+"""A member's on-disk storage: its log, its snapshots, and the data directory that holds both."""

@@ -1,11 +1,11 @@
-"""A backup: one tar file with a snapshot in it, and a page that says what it is.
+"""The backup format: a tar archive that contains one snapshot and a description of it.
 
-    about.json      for people: namespace, cluster, revision, time, plugins
-    manifest        the snapshot's manifest; it has the SHA-256 of each of the files that follow
-    rows.parquet    the snapshot's files
+    about.json      a human-readable description: namespace, cluster, revision, time, plugins
+    manifest        the snapshot's manifest, with the SHA-256 of each of the following files
+    rows.parquet    the snapshot's data
 
-``BackupSource`` gives out this tar file piece by piece, without writing it anywhere. ``BackupFile`` reads one, also if somebody has
-compressed it, and puts its snapshot into a ``SnapshotStore``, which checks each byte.
+``BackupSource`` streams the archive in chunks, without writing it to disk. ``BackupFile`` reads an archive, which may
+be compressed, and copies its snapshot into a ``SnapshotStore``, which verifies every byte.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ _COPY_BYTES: Final = 1 << 20
 
 
 class BackupSource:
-    """The backup of an open snapshot. ``close`` closes that, too."""
+    """Presents an open snapshot as a tar archive that can be read in chunks. ``close`` also closes the snapshot."""
 
     def __init__(self, reader: SnapshotReader, about: Mapping[str, Any], taken_at_s: int) -> None:
         self.reader = reader
         self._parts: list[
             tuple[int, int, bytes | None, int]
-        ] = []  # start, end, the bytes or None, where in the snapshot
+        ] = []  # each part is (start, end, literal bytes or None, offset in the snapshot)
         self.size_bytes = 0
         page = json.dumps({"format": FORMAT, **about}, indent=2).encode() + b"\n"
         for name, content in ((_ABOUT, page), (_MANIFEST, reader.manifest.encoded)):
@@ -54,7 +54,7 @@ class BackupSource:
         self.size_bytes += len(content)
 
     def read(self, offset: int, size: int) -> bytes:
-        """Up to ``size`` bytes of the tar file; fewer only at its end."""
+        """Return ``size`` bytes of the tar archive, starting at ``offset``, or fewer at the end of the archive."""
         pieces = []
         for start, end, content, place in self._parts:
             low, high = max(start, offset), min(end, offset + size)
@@ -80,10 +80,13 @@ def _padding(size: int) -> bytes:
 
 
 class BackupFile:
-    """A backup that somebody has kept at ``path``."""
+    """A backup archive stored at ``path``."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Reads ``about`` only. Raises ``InvalidArgument`` if this is no backup, or one of a newer release."""
+        """Read the backup's description into ``about``, without reading the snapshot.
+
+        Raise ``InvalidArgument`` if the file is not a backup or has a newer format.
+        """
         self.path = os.fspath(path)
         with self._opened() as tar:
             page = self._read(tar, _ABOUT, _MAX_ABOUT_BYTES)
@@ -97,8 +100,9 @@ class BackupFile:
         self.about: dict[str, Any] = about
 
     def copy_into(self, store: SnapshotStore) -> SnapshotMeta:
-        """Put the snapshot into ``store``; it is durable and checked then. Raises ``InvalidArgument`` if a byte is wrong or missing, and
-        ``StorageFull``.
+        """Copy the backup's snapshot into ``store``. The snapshot is verified and durable when this method returns.
+
+        Raise ``InvalidArgument`` if the backup is damaged or incomplete, and ``StorageFull`` if there is no space.
         """
         with self._opened() as tar:
             self._read(tar, _ABOUT, _MAX_ABOUT_BYTES)
@@ -146,15 +150,19 @@ class BackupFile:
             raise self._refused(f"cannot be read ({error.strerror})") from error
 
     def _checked(self, read: Any) -> Any:
-        """What ``read()`` returns. Damaged archives have many kinds of errors, those of the modules that decompress them among them."""
+        """Call ``read()`` and return its result, converting errors caused by a damaged archive into
+        ``InvalidArgument``.
+
+        ``tarfile`` and the decompression modules raise many types of exception for a damaged archive.
+        """
         try:
             return read()
         except OSError as error:
             if error.errno is not None:
-                raise  # the disk's, not the archive's
+                raise  # a disk error, not a damaged archive
             raise self._refused(f"is damaged ({error})") from error
         except Exception as error:
-            why = str(error).partition(":\n")[0]  # then come the ways to decompress it that were tried, a line each
+            why = str(error).partition(":\n")[0]  # the remaining lines list the decompression methods that were tried
             raise self._refused(f"is no backup of tauraft, or is damaged ({why})") from error
 
     def _refused(self, why: str) -> InvalidArgument:

@@ -1,20 +1,22 @@
-"""A node's data directory: one directory = one identity = one node, on one machine, held by one process (SAFETY 7).
+"""A node's data directory, which holds one identity and is locked by one process on one machine (SAFETY 7).
 
 ::
 
-    <data dir>/  0700     format      "tauraft 1": this directory is ours
-                          identity    the caller's bytes, with the id of the machine they were made on; 0600
-                          machine     where it was last used (``storage.machine``)
-                          lock        flock: the holder runs the node; its pid is written inside
-                          socket      where the other processes of the host reach the holder
+    <data dir>/  0700     format      "tauraft 1"; marks this as a tauraft data directory
+                          identity    the node's identity and the id of the machine that created it; 0600
+                          machine     where the directory was last used (``storage.machine``)
+                          lock        locked with flock by the process that runs the node; contains its pid
+                          socket      where other processes on the host connect to that process
                           <encoded namespace>/{log,snapshots,projection}, and the node's ``member`` record
 
-``DataDirectory.prepare`` makes or checks a directory; every process of the host may do that. ``try_lock`` then decides which process runs
-the node. A directory that is not ours, is of another format or machine, or in which another user may have put files, is refused with
-``DataDirectoryError``, and nothing in it is touched. The lock ends with its process, however that ends. In a forked child the descriptor is
-closed, so that the child does not keep others from taking over when the parent has ended.
+``DataDirectory.prepare`` creates or validates a directory, and any process on the host may call it. ``try_lock`` then
+decides which process runs the node. A directory is rejected with ``DataDirectoryError``, and left untouched, if it is
+not a tauraft directory, has another format, belongs to another machine, or may contain another user's files.
 
-This module is about the operating system (locks, modes, links) and therefore does not go through ``FileSystem``.
+The lock is released when its process exits, for whatever reason. A forked child closes its copy of the descriptor, so
+that it does not prevent a takeover after the parent exits.
+
+This module deals with operating system features (locks, modes, links), so it does not go through ``FileSystem``.
 """
 
 from __future__ import annotations
@@ -46,17 +48,17 @@ FORMAT = 1
 
 _MARKER = f"tauraft {FORMAT}\n".encode()
 _PLAIN = frozenset("abcdefghijklmnopqrstuvwxyz0123456789")
-HALTED_FILE = "halted"  # in a namespace's folder; says why the replica on this disk never runs again
-ARCHIVE_FILE = "archive.tar"  # in ``<namespace's folder>.old-N``: the backup of a cluster that was dissolved
+HALTED_FILE = "halted"  # in a namespace's folder; records why the replica has halted permanently
+ARCHIVE_FILE = "archive.tar"  # in ``<namespace's folder>.old-N``; the backup of a dissolved cluster
 _MAX_NAME = 100
-_OF_THE_DISK = "lost+found"  # is there if the data directory is the root of a file system; only root can make one
+_OF_THE_DISK = "lost+found"  # exists in the root of a file system; only root can create it
 _MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
-_ID_OF_THIS_BOOT = "/run/machine-id"  # systemd mounts it over the other one where /etc cannot be written
+_ID_OF_THIS_BOOT = "/run/machine-id"  # systemd mounts this over /etc/machine-id if /etc is read-only
 _files = RealFileSystem()
 
 
 def encode_namespace(namespace: str) -> str:
-    """The directory name of a namespace. No two namespaces have the same one, even on file systems that ignore case.
+    """Return the directory name for a namespace. Names are unique even on case-insensitive file systems.
 
     >>> encode_namespace("/raft/Cron_1")
     'raft-_43ron_5f1'
@@ -69,7 +71,7 @@ def encode_namespace(namespace: str) -> str:
     )
     if len(name) <= _MAX_NAME:
         return name
-    # No short name has a "=".
+    # A short name never contains "=", so it cannot collide with a hashed one.
     return f"{name[:32]}={hashlib.sha256(namespace.encode()).hexdigest()}"
 
 
@@ -78,9 +80,9 @@ def _escaped(character: str) -> str:
 
 
 def state_directory(environment: Mapping[str, str] = os.environ) -> str:
-    """The directory that has all default data directories and the files of the host-local discovery.
+    """Return the per-user directory that holds the default data directories and the files of host-local discovery.
 
-    Raises ``DataDirectoryError`` for a user without a home, if the environment names no other place.
+    Raise ``DataDirectoryError`` if the user has no home directory and the environment names no alternative.
     """
     chosen = clean(environment.get("TAURAFT_STATE_DIR", ""))
     if chosen:
@@ -99,12 +101,14 @@ def state_directory(environment: Mapping[str, str] = os.environ) -> str:
 
 
 def default_data_directory(namespace: str, environment: Mapping[str, str] = os.environ) -> str:
-    """The data directory of ``Cluster(namespace)`` if none is given. The directories above it are made, with mode 0700."""
+    """Return the default data directory for ``namespace``, creating its parent directories with mode 0700."""
     return os.path.join(make_state_directory("give data_dir=", environment), encode_namespace(namespace))
 
 
 def newest_archive(data_dir: str, namespace: str) -> str | None:
-    """The backup of the dissolved cluster that this node has left last; None if there is none."""
+    """Return the path of the backup that this node saved when its cluster was last dissolved, or None if there is
+    none.
+    """
     folder = re.compile(re.escape(encode_namespace(namespace)) + r"\.old-(\d+)")
     names = os.listdir(data_dir) if os.path.isdir(data_dir) else []
     found = [
@@ -116,10 +120,10 @@ def newest_archive(data_dir: str, namespace: str) -> str | None:
 
 
 def make_state_directory(instead: str, environment: Mapping[str, str] = os.environ) -> str:
-    """Make ``state_directory`` if necessary, and check that only this user can write to it.
+    """Create the per-user state directory if necessary, check its owner and permissions, and return its path.
 
-    ``instead``: for the error, what the caller could do to not need it. Raises ``DataDirectoryError``. (The users that
-    services run as often have no home, and so no such directory.)
+    Raise ``DataDirectoryError`` on failure, which is common for service accounts without a home directory. ``instead``
+    is advice for the error message on how to do without the directory.
     """
     try:
         root = state_directory(environment)
@@ -135,19 +139,20 @@ def make_state_directory(instead: str, environment: Mapping[str, str] = os.envir
 
 
 def _make_with_parents(path: str) -> None:
-    """All with mode 0700, whatever the umask is."""
+    """Create a directory and its missing parents, each accessible only to the current user."""
     if not os.path.isdir(path):
         _make_with_parents(os.path.dirname(path))
         try:
             os.mkdir(path, 0o700)
         except FileExistsError:
-            if not os.path.isdir(path):  # else another process was faster
+            if not os.path.isdir(path):  # otherwise another process created it first
                 raise
 
 
 def check_private(path: str, status: os.stat_result) -> None:
-    """Raises ``DataDirectoryError`` if another user owns ``path``, or everybody may write to it: then others may have
-    put something there.
+    """Raise ``DataDirectoryError`` if ``path`` is owned by another user or is world-writable.
+
+    In both cases another user may have changed its contents.
     """
     if status.st_uid != os.geteuid():
         can_be_inside = stat.S_ISDIR(status.st_mode) and os.access(path, os.W_OK | os.X_OK)
@@ -160,7 +165,7 @@ def check_private(path: str, status: os.stat_result) -> None:
                 else f"give it to this one with all that is in it (`chown -R {os.geteuid()} {path}`), or use another data_dir"
             ),
         )
-    # The modes of links and sockets have no meaning.
+    # The modes of symbolic links and sockets are meaningless.
     if status.st_mode & stat.S_IWOTH and (stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode)):
         raise _refused(
             path,
@@ -170,7 +175,10 @@ def check_private(path: str, status: os.stat_result) -> None:
 
 
 def read_machine_id() -> str:
-    """An id that differs between this machine and its clones; "" if the system has none, and nothing can be checked."""
+    """Return the operating system's id for this machine, which is used to detect cloned disks.
+
+    Return "" if the system has no stable id, in which case the check is skipped.
+    """
     if sys.platform == "darwin":
         return _mac_host_uuid()
     with suppress(OSError):
@@ -195,7 +203,7 @@ def _mac_host_uuid() -> str:
 
 @dataclass(frozen=True, slots=True)
 class NamespacePaths:
-    """The paths of one namespace in a data directory. ``snapshots_at``: where its snapshots are, if elsewhere."""
+    """The paths of one namespace in a data directory. ``snapshots_at``, if set, overrides the snapshot directory."""
 
     path: str
     snapshots_at: str = ""
@@ -213,7 +221,7 @@ class NamespacePaths:
         return os.path.join(self.path, "projection")
 
     def make(self) -> None:
-        """Make what is missing, durably."""
+        """Create the namespace's missing directories and sync them to disk."""
         parent = os.path.dirname(self.path)
         with _refusals(parent):
             _files.make_directory(self.path)
@@ -223,10 +231,10 @@ class NamespacePaths:
             _files.sync_directory(parent)
 
     def with_snapshots_in(self, directory: str, node: str) -> NamespacePaths:
-        """The same paths, but with the snapshots in ``directory``, which nodes may share: each has a folder there,
-        which is made durably.
+        """Return a copy of these paths that keeps snapshots under ``directory``.
 
-        Raises ``DataDirectoryError``, also if another user has made that folder before, or may read it.
+        Several nodes may share ``directory``, so each node gets its own subdirectory, which this method creates and
+        syncs. Raise ``DataDirectoryError`` if that fails, or if another user owns or can access the subdirectory.
         """
         shared = os.path.abspath(directory)
         ours = os.path.join(shared, node)
@@ -249,24 +257,23 @@ class NamespacePaths:
 
 
 class DataDirectory:
-    """A checked data directory. Made by ``prepare``; ``close`` frees the lock."""
+    """A validated data directory. Create one with ``prepare``, and call ``close`` to release its lock."""
 
     def __init__(self, path: str, machine_id: str, device: int) -> None:
         self.path = path
         self.machine_id = machine_id
-        self.device = device  # the device of the disk that it is on (SAFETY 8)
-        self._bound_to: str | None = None  # the machine id of the identity; None: there is no identity yet
+        self.device = device  # the device number of the disk that holds the directory (SAFETY 8)
+        self._bound_to: str | None = None  # the machine id stored with the identity, or None without an identity
         self._lock: int | None = None
-        self._holder = 0  # the process that has the lock
+        self._holder = 0  # the pid of the process that acquired the lock
         _open_directories.add(self)
 
     @classmethod
     def prepare(cls, path: str | os.PathLike[str], machine_id: str | None = None) -> DataDirectory:
-        """Make the directory if it is missing (its parent must exist), or check that it is ours.
+        """Create the data directory if it is missing, or validate an existing one. Its parent must exist.
 
-        Raises ``DataDirectoryError``.
-
-        ``machine_id``: as ``read_machine_id`` gives it, which is asked when it is None.
+        ``machine_id`` defaults to the result of ``read_machine_id``. Raise ``DataDirectoryError`` if the directory
+        cannot be used.
         """
         absolute = os.path.abspath(path)
         with _refusals(absolute):
@@ -277,7 +284,7 @@ class DataDirectory:
             raise _refused(absolute, "is not a directory (links are not followed); give another data_dir")
         with _refusals(absolute):
             if status.st_uid == os.geteuid() and status.st_mode & stat.S_IWOTH and not os.listdir(absolute):
-                os.chmod(absolute, 0o700)  # from here on, nobody else can put anything into it
+                os.chmod(absolute, 0o700)  # from now on, no other user can create files in it
                 status = os.lstat(absolute)
             take_back(absolute)
             check_private(absolute, status)
@@ -307,7 +314,7 @@ class DataDirectory:
 
     @staticmethod
     def _check_entry(path: str) -> None:
-        with suppress(FileNotFoundError):  # it was a temporary file of the process that runs the node
+        with suppress(FileNotFoundError):  # a temporary file that the node's process has just removed
             check_private(path, os.lstat(path))
 
     @staticmethod
@@ -323,8 +330,12 @@ class DataDirectory:
 
     @staticmethod
     def _write_marker(path: str) -> None:
-        """Several processes may do this at once: each writes a file of its own, and the first one to link it wins."""
-        temporary = os.path.join(path, f".format.{os.urandom(8).hex()}")  # two containers may both have a process 1
+        """Write the ``format`` file that marks ``path`` as a tauraft data directory.
+
+        Several processes may do this concurrently. Each writes its own temporary file, and the first to link it wins.
+        """
+        # Random rather than the pid, which two containers may share.
+        temporary = os.path.join(path, f".format.{os.urandom(8).hex()}")
         write_atomically(_files, temporary, _MARKER)
         with suppress(FileExistsError):
             os.link(temporary, os.path.join(path, "format"))
@@ -334,8 +345,9 @@ class DataDirectory:
     # -- identity
 
     def read_identity(self) -> bytes | None:
-        """The bytes given to ``write_identity``; None if there is no identity yet. Raises ``DataDirectoryError`` if it
-        was made on another machine.
+        """Return the node's stored identity, or None if there is none yet.
+
+        Raise ``DataDirectoryError`` if the identity is damaged or was created on another machine.
         """
         path = os.path.join(self.path, "identity")
         try:
@@ -369,13 +381,16 @@ class DataDirectory:
         return bool(self._bound_to and self.machine_id) and self._bound_to != self.machine_id
 
     def bind(self, identity: bytes) -> None:
-        """The node runs with ``identity`` on this machine: keep that on disk. The lock must be held."""
+        """Record on disk that the node runs with ``identity`` on this machine.
+
+        The caller must hold the directory's lock.
+        """
         if self._bound_to is None or self._has_new_machine_id():
             self.write_identity(identity)
         machine.remember(self.path, self._bound_to or "")
 
     def write_identity(self, identity: bytes) -> None:
-        """Durable and whole when it returns; the lock must be held."""
+        """Write the node's identity atomically and durably. The caller must hold the directory's lock."""
         if self._lock is None:
             raise ValueError("only the holder of the lock writes the identity")
         with _refusals(self.path):
@@ -388,11 +403,11 @@ class DataDirectory:
 
     @property
     def is_locked(self) -> bool:
-        """Does this object hold the lock?"""
+        """Return whether this object holds the directory's lock."""
         return self._lock is not None
 
     def try_lock(self) -> bool:
-        """Take the directory unless another process (or object) holds it. Never waits."""
+        """Try to lock the directory without blocking. Return False if another process or object holds the lock."""
         if self._lock is not None:
             return True
         with _refusals(self.path):
@@ -417,18 +432,22 @@ class DataDirectory:
         return why_holder_is_away(self.path)
 
     def close(self) -> None:
-        """Free the lock. It may be called twice."""
+        """Release the directory's lock. This method is idempotent."""
         if self._lock is not None and self._holder == os.getpid():
-            fcntl.flock(self._lock, fcntl.LOCK_UN)  # a child that was forked in C, and never used tauraft, has a copy
+            # Unlock explicitly, because a child forked from C code may still have a copy of the descriptor.
+            fcntl.flock(self._lock, fcntl.LOCK_UN)
         self.forget_in_child()
 
     def forget_in_child(self) -> None:
-        """After a fork: the lock is the parent's alone. (Closing a copy of the descriptor does not free it.)"""
+        """Close this process's descriptor of the lock file without unlocking it.
+
+        A forked child calls this, so that only the parent holds the lock.
+        """
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
 
-    # -- places
+    # -- paths
 
     @property
     def socket_path(self) -> str:
@@ -439,7 +458,10 @@ class DataDirectory:
 
 
 def why_holder_is_away(path: str) -> str:
-    """If the process that holds ``path`` is stopped, a clause that says so. Empty if it is not, or if that cannot be known."""
+    """Return text for an error message if the process that has locked the data directory ``path`` is stopped.
+
+    Return "" if the process is not stopped (by SIGSTOP or a debugger), or if its state cannot be determined.
+    """
     pid = _pid_in(path)
     if pid is None or not is_stopped(pid) or not locks(pid, os.path.join(path, "lock")):
         return ""
@@ -450,8 +472,10 @@ def why_holder_is_away(path: str) -> str:
 
 
 def why_halted(path: str, namespace: str) -> str:
-    """In a clause, why no process can serve ``namespace`` from the data directory ``path``. Empty if one can, or if this user may not read
-    it.
+    """Return text for an error message if the replica of ``namespace`` in data directory ``path`` has halted
+    permanently.
+
+    Return "" if the replica has not halted, or if the directory is unreadable.
     """
     with suppress(OSError):
         why = read_whole(_files, os.path.join(path, encode_namespace(namespace), HALTED_FILE))
@@ -466,13 +490,16 @@ def _pid_in(path: str) -> int | None:
 
 
 class _refusals:
-    """Turns an ``OSError`` into a ``DataDirectoryError`` that says what to do. A missing file is not an error."""
+    """A context manager that converts an ``OSError`` into a ``DataDirectoryError`` with advice for the user.
+
+    ``FileNotFoundError`` propagates unchanged if the parent directory of ``path`` exists.
+    """
 
     def __init__(self, path: str) -> None:
         self._path = path
 
     def __enter__(self) -> None:
-        """Nothing to set up."""
+        """Do nothing; errors are converted on exit."""
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, FileNotFoundError):

@@ -1,11 +1,11 @@
-"""What the log on disk keeps in memory: where each entry is, its term, and the newest entries themselves.
+"""The in-memory index and cache of the on-disk log.
 
-``EntryIndex`` takes 8 bytes for each entry, and a run for each change of term. It has the entries ``first..last``
-without gaps. If the oldest segment on disk is not the oldest one needed, ``first`` is above the log's base: the store
-then reports a missing segment. ``RecentEntries`` has the end of the log, up to a number of bytes, so that reading it
-needs no I/O.
+``EntryIndex`` maps each index in ``first..last`` to the entry's position on disk and its term. It uses 8 bytes per
+entry, plus one record for each change of term. If a needed segment is missing from the disk, ``first`` is higher than
+the log expects, and the store reports the missing segment. ``RecentEntries`` caches the newest entries up to a size
+limit, so that reading them needs no I/O.
 
-Both are plain data in memory; the store keeps them equal to the disk.
+Both are plain data structures. The log store keeps them consistent with the disk.
 """
 
 from __future__ import annotations
@@ -22,12 +22,15 @@ _data_of = attrgetter("data")
 
 
 class EntryIndex:
-    """The place and the term of each entry. A place is a number of the store's; its high half is the segment."""
+    """The disk position (*place*) and term of each log entry.
+
+    A place is a 64-bit number: the high half is the segment number, and the low half is the offset in the segment.
+    """
 
     def __init__(self, first: Index) -> None:
         self.first = first
         self._places = array("Q")
-        self._dropped = 0  # how many places at the beginning of the array no longer count
+        self._dropped = 0  # the number of leading places that belong to compacted entries
         self._run_starts: list[Index] = []
         self._run_terms: list[Term] = []
 
@@ -72,7 +75,7 @@ class EntryIndex:
             del self._run_starts[:runs], self._run_terms[:runs]
 
     def runs(self, first: Index) -> list[tuple[Index, Term]]:
-        """The runs of equal terms, as (first index, term), from ``first`` on."""
+        """Return (first index, term) for each run of entries with the same term, starting at index ``first``."""
         return [
             (max(start, first), term)
             for position, (start, term) in enumerate(zip(self._run_starts, self._run_terms, strict=True))
@@ -80,7 +83,7 @@ class EntryIndex:
         ]
 
     def first_in(self, segment: int) -> Index:
-        """The first entry that is in ``segment`` or a later one; ``last + 1`` if there is none."""
+        """Return the index of the first entry in ``segment`` or a later one, or ``last + 1`` if there is none."""
         low, high = self.first, self.last + 1
         while low < high:
             middle = (low + high) // 2
@@ -91,13 +94,13 @@ class EntryIndex:
         return low
 
     def offsets(self, first: Index) -> array[int]:
-        """The low halves of the places from ``first`` on."""
+        """Return the offset within its segment of each entry from index ``first`` on."""
         places = self._places[first - self.first + self._dropped :]
         return array("I", (place & 0xFFFFFFFF for place in places))
 
 
 class RecentEntries:
-    """The end of the log, as much of it as fits into ``limit_bytes``."""
+    """A cache of the newest log entries, limited to ``limit_bytes``."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit = limit_bytes
@@ -114,7 +117,7 @@ class RecentEntries:
         self._entries.extend(entries)
         self._size += sum(map(len, map(_data_of, entries))) + _ENTRY_BYTES * len(entries)
         if self._size > self._limit:
-            # Drop a quarter at a time: dropping single entries would move the whole list each time.
+            # Evict a quarter at a time, because evicting single entries would shift the whole list each time.
             dropped = 0
             while self._size > self._limit * 3 // 4:
                 self._size -= len(self._entries[dropped].data) + _ENTRY_BYTES
@@ -128,9 +131,10 @@ class RecentEntries:
             del self._entries[keep:]
 
     def read(self, low: Index, high: Index, max_bytes: int) -> list[Entry] | None:
-        """As many entries of the range as fit ``max_bytes``, at least one; None if ``low`` is not in memory.
+        """Return the cached entries with ``low <= index < high`` that fit in ``max_bytes``, but at least one.
 
-        It looks only at the entries that it returns, because a leader asks for "all up to the end" for each follower.
+        Return None if ``low`` is not cached. The cost depends only on the number of entries returned, which matters
+        because a leader requests everything up to the end of the log for each follower.
         """
         if not self._entries or low < (first := self._entries[0].index):
             return None

@@ -1,18 +1,18 @@
-"""The file operations that storage uses, and an implementation in memory that can lose power.
+"""The file operations that storage uses, with a real implementation and an in-memory one that simulates power cuts.
 
-Everything durable in tauraft is written by these few operations, so that tests can simulate the disk:
-``RealFileSystem`` calls the operating system, and ``MemoryFileSystem`` keeps what a disk would have kept. Both promise
-this, and no more:
+All durable writes in tauraft go through these few operations, so that tests can simulate the disk. ``RealFileSystem``
+calls the operating system, and ``MemoryFileSystem`` keeps what a real disk would have kept. Both give only these
+guarantees:
 
-- bytes written are durable after ``File.sync_data`` returned, not before; without it any part of a write may be
-  missing after a crash;
-- a name created, renamed or removed is durable after ``sync_directory`` of its directory returned, and only then;
-- a rename within one directory is atomic: after a crash the old state or the new one, never a mixture;
-- a ``sync_data`` that raised leaves it unknown what is durable, for good: a later one that succeeds proves nothing.
+- Written bytes are durable only after ``File.sync_data`` has returned. Until then, a crash may lose any part of a
+  write.
+- Creating, renaming or removing a file is durable only after ``sync_directory`` on its directory has returned.
+- A rename within one directory is atomic: a crash leaves either the old state or the new one.
+- After ``sync_data`` has raised, it is permanently unknown what is durable. A later successful sync proves nothing.
 
-``MemoryFileSystem`` keeps exactly these promises: a power cut loses or tears what was not synced, sector by sector, and
-undoes changes of names that no directory sync covered. A failed sync loses its data, while the file still reads as if
-it were there. Neither is more thread-safe than the operating system: use a file from one thread at a time.
+``MemoryFileSystem`` is as hostile as these guarantees allow. A power cut loses or tears unsynced data sector by sector,
+and undoes unsynced directory changes. A failed sync loses its data, although the file still reads as if the data were
+there. Neither implementation adds locking, so use a file from one thread at a time.
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ _TRY_AGAIN = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EINTR, e
 
 
 class File(Protocol):
-    """One open file. Raises ``OSError`` as the operating system does."""
+    """An open file. Its methods raise ``OSError`` like the underlying system calls."""
 
     def read(self, offset: int, size: int) -> bytes:
-        """Up to ``size`` bytes at ``offset``; fewer only at the end of the file."""
+        """Read ``size`` bytes at ``offset``, or fewer at the end of the file."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """All of ``data`` at ``offset``. After an error any part of it may be in the file."""
+        """Write all of ``data`` at ``offset``. After an error, any part of the data may be in the file."""
 
     def sync_data(self) -> None:
-        """Returns when all written so far, and the size, would survive a power cut.
+        """Block until the file's data and size would survive a power cut.
 
-        Never call it again after it raised.
+        Never call this method again after it has raised, because a later success proves nothing.
         """
 
     def size(self) -> int: ...
@@ -61,23 +61,26 @@ class File(Protocol):
 
 
 class FileSystem(Protocol):
-    """Paths are absolute strings with ``/``. Symbolic links are never followed at the last component."""
+    """The file system operations that storage uses.
+
+    Paths are absolute and separated by ``/``. A symbolic link in the last component of a path is never followed.
+    """
 
     def open(self, path: str, *, create: bool = False, exclusive: bool = False, writable: bool = True) -> File: ...
 
     def rename(self, source: str, target: str) -> None:
-        """Rename within one directory; an existing ``target`` is replaced."""
+        """Rename a file or directory within one directory, replacing ``target`` if it exists."""
 
     def unlink(self, path: str) -> None: ...
 
     def make_directory(self, path: str) -> None:
-        """Make a directory with mode 0700. It may exist; its parent must exist."""
+        """Create a directory with mode 0700, unless it already exists. Its parent must exist."""
 
     def remove_directory(self, path: str) -> None:
-        """It must be empty."""
+        """Remove an empty directory."""
 
     def list_directory(self, path: str) -> list[str]:
-        """The names in it, sorted."""
+        """Return the sorted names of the entries in a directory."""
 
     def exists(self, path: str) -> bool: ...
 
@@ -87,15 +90,19 @@ class FileSystem(Protocol):
 
 
 def is_transient(error: BaseException | None) -> bool:
-    """Does the error say "try again", and nothing of the disk? (A failed sync is final whatever it says: SAFETY 32.)"""
+    """Return whether ``error`` is a temporary shortage, such as of file descriptors or memory, rather than a disk
+    fault.
+
+    A failed sync is fatal whatever its error code (SAFETY 32).
+    """
     return isinstance(error, OSError) and error.errno in _TRY_AGAIN
 
 
 def preallocate(file: File, start: int, size: int) -> None:
     """Fill ``[start, start + size)`` with zeros.
 
-    They are written, not reserved with ``fallocate``: a write into reserved space changes metadata, and then each sync
-    of it costs a commit of the file system's journal.
+    The zeros are written rather than reserved with ``fallocate``. A write into reserved space changes metadata, so each
+    later sync would also cost a commit of the file system's journal.
     """
     end = start + size
     while start < end:
@@ -113,7 +120,10 @@ def read_whole(files: FileSystem, path: str) -> bytes:
 
 
 def write_atomically(files: FileSystem, path: str, data: bytes) -> None:
-    """Replace the file at ``path`` so that after a crash it holds its old content or ``data``, durable on return."""
+    """Atomically and durably replace the file at ``path``.
+
+    After a crash it holds either its old content or ``data``.
+    """
     directory = posixpath.dirname(path)
     temporary = path + ".tmp"
     with suppress(FileNotFoundError):
@@ -129,12 +139,15 @@ def write_atomically(files: FileSystem, path: str, data: bytes) -> None:
 
 
 def write_checked(files: FileSystem, path: str, data: bytes) -> None:
-    """``write_atomically`` with a checksum, for small records that a node depends on, such as its vote: ``read_checked`` notices damage."""
+    """Atomically write ``data`` followed by a checksum, so that ``read_checked`` can detect corruption.
+
+    Use this for small records that a node depends on, such as its vote.
+    """
     write_atomically(files, path, data + crc32(data).to_bytes(4, "big"))
 
 
 def read_checked(files: FileSystem, path: str) -> bytes:
-    """Read what ``write_checked`` wrote. Raises ``ValueError`` for anything else."""
+    """Read a file written by ``write_checked``. Raise ``ValueError`` if its checksum does not match."""
     whole = read_whole(files, path)
     data = whole[:-4]
     if whole[-4:] != crc32(data).to_bytes(4, "big"):
@@ -143,7 +156,7 @@ def read_checked(files: FileSystem, path: str) -> bytes:
 
 
 def remove_tree(files: FileSystem, path: str) -> None:
-    """Remove a directory and all in it, if it exists. Durable only when its parent is synced."""
+    """Remove a directory and its contents, if it exists. The removal is durable only once the parent is synced."""
     if not files.exists(path):
         return
     for name in files.list_directory(path):
@@ -156,8 +169,9 @@ def remove_tree(files: FileSystem, path: str) -> None:
 
 
 def sync_fully(descriptor: int, command: int) -> None:
-    """For macOS, where ``fsync`` stops at the drive's cache, and ``command`` (F_FULLFSYNC) does not. Some file systems, most of them on a
-    network, lack it: there ``fsync`` is all that can be had.
+    """Flush a file to permanent storage on macOS, where plain ``fsync`` stops at the drive's cache.
+
+    ``command`` is F_FULLFSYNC. File systems that lack it, mostly network ones, fall back to ``fsync``.
     """
     try:
         fcntl.fcntl(descriptor, command)
@@ -215,7 +229,7 @@ class RealFile:
 
 
 class RealFileSystem:
-    """The files of the operating system. Files get mode 0600 and directories 0700, whatever the umask would allow."""
+    """The operating system's file system. Files get mode 0600 and directories 0700, even under a permissive umask."""
 
     def open(self, path: str, *, create: bool = False, exclusive: bool = False, writable: bool = True) -> File:
         flags = os.O_CLOEXEC | os.O_NOFOLLOW | (os.O_RDWR if writable else os.O_RDONLY)
@@ -263,8 +277,9 @@ class RealFileSystem:
 
 
 class PowerLost(Exception):
-    """The simulated machine is off. Raised by the operation during which the power was lost, and by all others until
-    ``reboot``.
+    """The simulated machine has lost power.
+
+    The interrupted operation raises this, as do all others until ``reboot``.
     """
 
 
@@ -291,7 +306,7 @@ class _MemoryInode:
         self.unsynced_children: list[dict[str, _MemoryInode]] = []
 
     def touch(self, start: int, end: int) -> None:
-        """Note that the sectors of ``[start, end)`` are written and not synced."""
+        """Mark the sectors that overlap ``[start, end)`` as written but not synced."""
         start -= start % SECTOR_BYTES
         end += -end % SECTOR_BYTES
         if self.dirty and self.dirty[-1][0] <= start <= self.dirty[-1][1]:
@@ -300,7 +315,7 @@ class _MemoryInode:
         self.dirty.append((start, end))
 
     def write_back(self, start: int, end: int) -> None:
-        """The disk writes ``[start, end)`` as it reads now."""
+        """Make the current content of the byte range ``[start, end)`` durable."""
         if start < len(self.content):
             _overwrite(self.durable, start, self.content[start:end])
 
@@ -319,18 +334,16 @@ def _resize(content: bytearray, size: int) -> None:
 
 
 class MemoryFileSystem:
-    """A file system in memory with the crash behaviour of a disk, for the simulator and for tests.
+    """An in-memory file system that behaves like a real disk in a crash, for the simulator and for tests.
 
-    Power is lost at ``reboot``, or in the middle of an operation after ``lose_power_after``. What then remains of
-    writes that no sync covered is decided
+    Power is lost at ``reboot``, or during an operation chosen with ``lose_power_after``. There are three ways to decide
+    which unsynced writes survive:
 
-    - by ``reboot()``: nothing remains;
-    - by ``reboot(random)``: they end at some byte, or each sector is lost, kept, or half written (its beginning is new,
-      the rest is old);
-    - sector by sector: ``unsynced_sectors()`` lists the sectors that may be lost, ``write_back(sector)`` has the disk
-      write one of them before the power is lost, and ``reboot()`` loses the others. ``write_back_names`` does the same
-      for names created, renamed or removed. This gives every possible result of a power cut, each on a ``copy()`` of
-      the disk::
+    - ``reboot()`` loses all of them.
+    - ``reboot(random)`` either cuts them off at a random byte, or loses, keeps or half-writes each sector at random.
+    - ``unsynced_sectors()`` lists the sectors at risk, ``write_back(sector)`` saves one of them, and ``reboot()`` loses
+      the rest. ``write_back_names`` does the same for directory changes. A test can use this to try every possible
+      outcome of a power cut, each on a ``copy()`` of the disk::
 
           for kept in subsets(files.unsynced_sectors()):
               disk = files.copy()
@@ -338,7 +351,8 @@ class MemoryFileSystem:
                   disk.write_back(sector)
               disk.reboot()
 
-    All three also work after ``lose_power_after`` has taken effect. The methods up to ``flip`` simulate other faults.
+    All three also work after ``lose_power_after`` has taken effect. ``fail_syncs``, ``fill_up_after``, ``set_capacity``
+    and ``flip`` simulate other faults.
     """
 
     def __init__(self, capacity_bytes: int = 1 << 40) -> None:
@@ -359,20 +373,21 @@ class MemoryFileSystem:
 
     @property
     def operations(self) -> int:
-        """How many changing operations (write, sync, create, rename...) were done so far."""
+        """Return the number of modifying operations (write, sync, create, rename and so on) performed so far."""
         return self._operations
 
     def lose_power_after(self, operations: int) -> None:
-        """After ``operations`` more changing operations, the next one loses power instead of taking effect."""
+        """Let ``operations`` more modifying operations succeed, and simulate a power cut during the next one."""
         self._power_until = self._operations + operations
 
     def lose_power_in_sync_of(self, size_bytes: int) -> None:
-        """The next sync that has ``size_bytes`` or more to write loses power instead."""
+        """Simulate a power cut during the next sync that has at least ``size_bytes`` to write."""
         self._fatal_sync_bytes = size_bytes
 
     def unsynced_sectors(self) -> Sequence[Sector]:
-        """The sectors that a power cut may lose, because they were written after the last sync of their file. Sorted by
-        path and number.
+        """Return the sectors written since their file was last synced, which a power cut may lose.
+
+        The result is sorted by path and sector number.
         """
         return sorted(
             {
@@ -386,24 +401,30 @@ class MemoryFileSystem:
         )
 
     def write_back(self, sector: Sector, size: int = SECTOR_BYTES) -> None:
-        """The disk writes a sector before any sync; with ``size``, at most that many bytes of it."""
+        """Make one sector durable without a sync, as a real disk may.
+
+        A smaller ``size`` saves only the sector's first bytes.
+        """
         start = sector.number * SECTOR_BYTES
         self._look_up(sector.path).write_back(start, start + size)
 
     def write_back_names(self, directory: str) -> None:
-        """The disk writes the names in a directory before any sync."""
+        """Make the entries of a directory durable without a sync, as a real disk may."""
         inode = self._look_up(directory)
         inode.durable_children = dict(inode.children)
         inode.unsynced_children.clear()
 
     def copy(self) -> MemoryFileSystem:
-        """Another disk in the same state, synced or not. No files are open on it."""
+        """Return an independent copy of this file system, including its unsynced data. The copy has no open files."""
         copy = deepcopy(self)
         copy.restart_process()
         return copy
 
     def reboot(self, random: Random | None = None) -> None:
-        """Switch the power off and on: what was not durable is lost, or ``random`` decides."""
+        """Simulate a power cut and a restart.
+
+        Unsynced data is lost, or with ``random``, a random part of it survives.
+        """
         self._boot += 1
         self._is_off = False
         self._power_until = self._fatal_sync_bytes = None
@@ -412,23 +433,26 @@ class MemoryFileSystem:
         self._settle(self._root, random, seen)
 
     def restart_process(self) -> None:
-        """The process has ended, but not the machine: all that was written is still there, durable or not, and open
-        files are closed.
+        """Simulate a process crash without a power cut: all written data remains, synced or not, and open files are
+        closed.
         """
         self._boot += 1
         self._is_off = False
         self._power_until = self._fatal_sync_bytes = None
 
     def fail_syncs(self, count: int | None = 1, *, prefix: str = "") -> None:
-        """The next ``count`` syncs (None: all) of paths starting with ``prefix`` raise EIO, and lose what they should keep."""
+        """Make the next ``count`` syncs of paths under ``prefix`` raise EIO and lose their data.
+
+        If ``count`` is None, all such syncs fail.
+        """
         self._failing_syncs = -1 if count is None else count
         self._failing_prefix = prefix
 
     def fill_up_after(self, operations: int, written: int = 0) -> None:
-        """After ``operations`` more changing operations, all further ones fail with ENOSPC until ``make_room``, except syncs.
+        """Simulate a full disk after ``operations`` more modifying operations, until ``make_room`` is called.
 
-        That is how file systems with copy-on-write behave: there, overwriting data and removing names take space, too. The first write that
-        fails leaves ``written`` bytes in the file.
+        Every modifying operation except a sync then fails with ENOSPC. Copy-on-write file systems behave this way,
+        because even overwriting and deleting need space. The first failing write leaves ``written`` bytes in the file.
         """
         self._full_from = self._operations + operations
         self._written_when_full = written
@@ -437,7 +461,7 @@ class MemoryFileSystem:
         self._full_from = None
 
     def set_capacity(self, capacity_bytes: int) -> None:
-        """From now on, an operation that would make all files together larger than this fails with ENOSPC."""
+        """Set the size of the disk. An operation that would make the files' total size exceed it fails with ENOSPC."""
         self._capacity = capacity_bytes
 
     @property
@@ -445,7 +469,7 @@ class MemoryFileSystem:
         return self._used
 
     def flip(self, path: str, offset: int, mask: int = 1) -> None:
-        """Silently change one byte, on disk and as read."""
+        """Simulate silent corruption by flipping the bits in ``mask`` of one byte, both in the cache and on disk."""
         inode = self._find(path)
         inode.content[offset] ^= mask
         if offset < len(inode.durable):
@@ -537,11 +561,11 @@ class MemoryFileSystem:
             inode.durable_children = dict(inode.children)
             inode.unsynced_children.clear()
 
-    # -- what the files call
+    # -- methods for open files
 
     def write_inode(self, inode: _MemoryInode, offset: int, data: bytes, path: str) -> None:
         with self._changing(path, takes_space=False):
-            # As on a disk, the part that still fitted is written.
+            # As on a real disk, the part that still fits is written.
             fitting = self._capacity - self._used + len(inode.content) - offset
             if is_full := self._is_full:
                 fitting, self._written_when_full = min(fitting, self._written_when_full), 0
@@ -578,7 +602,7 @@ class MemoryFileSystem:
         if self._is_off or boot != self._boot:
             raise PowerLost("the simulated machine lost power")
 
-    # -- the rest
+    # -- helpers
 
     @contextmanager
     def _changing(self, path: str, *, takes_space: bool = True) -> Iterator[None]:
@@ -640,7 +664,7 @@ class MemoryFileSystem:
             self._used += len(inode.content)
             return
         if random is not None and inode.unsynced_children:
-            # The journal of a file system keeps changes to a directory in order: those up to some point remain.
+            # A file system's journal keeps directory changes in order, so some prefix of them survives.
             inode.durable_children = random.choice([inode.durable_children, *inode.unsynced_children])
         inode.children = dict(inode.durable_children)
         inode.unsynced_children.clear()

@@ -1,7 +1,8 @@
-"""Recognises what the first release (816798e) has written. ``tauraft migrate`` reads it (``tauraft.node.first_release``).
+"""Detects data written by the first release (0.1.0), which ``tauraft migrate`` converts
+(``tauraft.node.first_release``).
 
-Its small records have no check sum, and its log segments no marks, so that nothing here may go on from them. The identity of the node
-remains as it is: this release reads it, and the first one still could.
+That release's small records have no checksums and its log segments have no sector marks, so the current code must not
+run from them. The node's identity file is left unchanged, so that both releases can read it.
 """
 
 from __future__ import annotations
@@ -16,31 +17,34 @@ from tauraft.errors import DataDirectoryError
 from tauraft.storage.file_system import FileSystem, read_checked, read_whole
 
 IDENTITY_BYTES: Final = 32
-INCARNATION_BYTES: Final = 8  # with a check sum there are 12
+INCARNATION_BYTES: Final = 8  # 12 with a checksum
 
 
 def read_identity(files: FileSystem, path: str) -> bytes:
-    """Read the record with the node's identity, with a check sum or without. Raises ``ValueError`` if it is damaged."""
+    """Read the node's identity record, with or without a checksum. Raise ``ValueError`` if it is damaged."""
     try:
         return read_checked(files, path)
     except ValueError as damaged:
         whole = read_whole(files, path)
         with suppress(ValueError, TypeError):
             _, _, identity = msgpack.unpackb(whole)
-            # One wrong bit in its length could make the check sum a part of it.
+            # Check the length: one flipped bit in the length field could make the checksum part of the identity.
             if len(identity) == IDENTITY_BYTES:
                 return whole
         raise damaged from None
 
 
 def has_written(files: FileSystem, folder: str) -> bool:
-    """Is this namespace's folder one of the first release? Its incarnation is the first thing that each release writes there."""
+    """Return whether a namespace's folder was written by the first release of tauraft.
+
+    Every release writes the ``incarnation`` file first, and only the first release wrote it without a checksum.
+    """
     path = f"{folder}/incarnation"
     return files.exists(path) and len(read_whole(files, path)) == INCARNATION_BYTES
 
 
 def refuse(files: FileSystem, folder: str, namespace: str, data_dir: str) -> None:
-    """Raises ``DataDirectoryError`` if the first release has written this folder."""
+    """Raise ``DataDirectoryError`` if ``folder`` was written by the first release of tauraft and must be migrated."""
     if has_written(files, folder):
         target = f"-n {shlex.quote(namespace)} --data-dir {shlex.quote(data_dir)}"
         raise DataDirectoryError(

@@ -1,14 +1,15 @@
-"""The contract of a replica's log on disk (``LogStore``), and its errors.
+"""The interface of a replica's on-disk log (``LogStore``), and its errors.
 
-One replica calls it, **from one thread at a time**. Every method is synchronous, and what it wrote is *durable when it
-returns*. If a method raises, the log in memory is unchanged, and on disk it is either unchanged or as if the call had
-succeeded. (Nobody was told of a success, so both are right.)
+One replica calls a store, **from one thread at a time**. Every method is synchronous, and its writes are *durable when
+it returns*. If a method raises, the log in memory is unchanged, and the log on disk is either unchanged or as if the
+call had succeeded. Both outcomes are correct, because the write was never acknowledged.
 
-The log has a *base* (an index with its term: 0, a snapshot, or the last compacted entry) and the entries after it,
-without gaps. ``tauraft.testing.check_log_store`` checks a store against all of this.
+A log consists of a *base* and the consecutive entries after it. The base is the index and term of a snapshot or of the
+last compacted entry, or 0 for a new log. ``tauraft.testing.check_log_store`` tests a store against this contract.
 
-SAFETY 23, 25 and 32 apply here: the hard state is written in the same sync as the entries; a half-written last record
-is dropped silently, but one that may have been damaged later makes the tail *suspect*; a failed sync is final.
+Three safety rules apply. The hard state is written in the same sync as the entries (SAFETY 25). A half-written last
+record is dropped silently, but one that may have been damaged later makes the tail of the log *suspect* (SAFETY 23). A
+failed sync is fatal (SAFETY 32).
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from tauraft.storage.file_system import is_transient
 
 
 class StorageError(Exception):
-    """Base class of a log store's errors, except ``ValueError`` for a caller's mistake."""
+    """The base class of a log store's errors. Invalid arguments raise ``ValueError`` instead."""
 
 
 class LogCorrupt(StorageError, DataDirectoryError):
-    """What is on disk is not what was written. ``offset``: where in the file; None for a fault of a directory.
+    """The log on disk is corrupt. ``open`` and ``read`` raise this error and leave the files unchanged.
 
-    Raised by ``open``, or by a ``read`` that finds it; nothing was changed.
+    ``offset`` is the position of the damage in the file at ``path``, or None if the problem concerns a directory.
     """
 
     def __init__(self, path: str, offset: int | None, what: str) -> None:
@@ -47,10 +48,10 @@ class LogCorrupt(StorageError, DataDirectoryError):
 
 
 class StorageFull(StorageError):
-    """There is no space below ``path``, or no file descriptor or memory is free: the call had no effect. The log is as before, and the call
-    can be repeated once there is.
+    """A storage operation had no effect because disk space, file descriptors or memory ran out.
 
-    Whether a command took effect cannot be known here: other members may have its entry.
+    The log is unchanged, and the call can be retried later. This error does not mean that a command failed, because
+    other members may have stored its entry.
     """
 
     def __init__(self, path: str, what: str = "there is no space left") -> None:
@@ -59,16 +60,18 @@ class StorageFull(StorageError):
 
 
 class StorageFailed(StorageError):
-    """A sync or write failed, so what is on disk is unknown.
+    """A write or sync failed, so the state of the disk is unknown.
 
-    That is final: each later call raises it, too. Stop the node.
+    The failure is permanent: every later call raises this error too, and the node must stop.
     """
 
 
 @contextmanager
 def final_failures(path: str) -> Iterator[None]:
-    """For writes: raises ``StorageFull`` if there is no space or no descriptor, and ``StorageFailed`` for any other
-    failure.
+    """Convert an ``OSError`` from a write into a storage error.
+
+    A shortage of disk space, file descriptors or memory raises ``StorageFull``. Any other failure raises
+    ``StorageFailed``.
     """
     try:
         yield
@@ -77,7 +80,9 @@ def final_failures(path: str) -> Iterator[None]:
 
 
 def failure(path: str, error: OSError) -> StorageFull | StorageFailed:
-    """The exception for a failed write."""
+    """Return the error to raise for a failed write: ``StorageFull`` if it can be retried, otherwise
+    ``StorageFailed``.
+    """
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StorageFull(path)
     if error.errno in (errno.EMFILE, errno.ENFILE):
@@ -88,7 +93,7 @@ def failure(path: str, error: OSError) -> StorageFull | StorageFailed:
 
 
 def failure_of(path: str, error: OSError) -> str:
-    """The text of ``StorageFailed``."""
+    """Return the message of the ``StorageFailed`` error for a failed write."""
     return (
         f"{path}: writing failed ({error}). What is on disk is unknown, so this node must stop; "
         "restart it once the disk is sound: it goes on with what can be verified."
@@ -96,7 +101,7 @@ def failure_of(path: str, error: OSError) -> str:
 
 
 class Compacted(StorageError):
-    """The entry asked for is no longer in the log; a snapshot covers it."""
+    """The requested entry was removed from the log because a snapshot covers it."""
 
     def __init__(self, index: Index, first_index: Index) -> None:
         super().__init__(f"entry {index} is compacted; the first one in the log is {first_index}")
@@ -106,12 +111,14 @@ class Compacted(StorageError):
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What ``open`` found.
+    """The state of the log that ``LogStore.open`` found on disk.
 
-    ``first_index`` is ``last_index + 1`` if there are no entries; ``first_index - 1`` is the base.
-    ``snapshot``: the snapshot at which the log was last reset, as long as the base is still there.
-    ``is_tail_suspect``: the last record was lost, and may have been acknowledged (SAFETY 23). Start as a non-voter
-    until a leader has sent it again, then call ``confirm_tail``. Until then this stays True over restarts.
+    The entries are ``first_index`` to ``last_index``. In an empty log, ``first_index`` is ``last_index + 1``.
+    ``snapshot`` is the snapshot at which the log was last reset, or None if the log has been compacted since.
+
+    ``is_tail_suspect`` means that the last record was lost and may have been acknowledged (SAFETY 23). The replica must
+    not vote until a leader has sent the record again, and then calls ``confirm_tail``. Until then the flag survives
+    restarts.
     """
 
     first_index: Index
@@ -123,7 +130,10 @@ class Recovered:
 
 class LogStore(Protocol):
     def open(self) -> Recovered:
-        """Called once, before any other method. Raises ``LogCorrupt``."""
+        """Open the log and return its state. Call this once, before any other method.
+
+        Raise ``LogCorrupt`` if the log is damaged.
+        """
 
     @property
     def first_index(self) -> Index: ...
@@ -132,46 +142,55 @@ class LogStore(Protocol):
     def last_index(self) -> Index: ...
 
     def append(self, entries: Sequence[Entry], hard_state: HardState | None = None) -> None:
-        """Write ``entries``, consecutive, and the hard state in one sync.
+        """Write consecutive ``entries`` and the hard state in one sync.
 
-        They start at ``last_index + 1`` at most. If they start lower, they replace the entries from their first index
-        on, in the same sync. Raises ``StorageFull``, ``StorageFailed``; ``ValueError`` for a gap, or an index at or
-        below the base.
+        If the entries start at or below ``last_index``, they replace all existing entries from that index on, in the
+        same sync. Raise ``ValueError`` if they would leave a gap or start before ``first_index``. Raise ``StorageFull``
+        or ``StorageFailed`` if the write fails.
         """
 
     def save_hard_state(self, hard_state: HardState) -> None:
-        """As ``append`` without entries."""
+        """Durably write Raft's term, vote and commit index. This is the same as ``append`` without entries."""
 
     def read(self, low: Index, high: Index, max_bytes: int) -> list[Entry]:
-        """Entries ``low <= index < high``, as many as fit ``max_bytes`` of data, but at least one.
+        """Return the entries with ``low <= index < high``, limited to ``max_bytes`` of data but at least one entry.
 
-        Recent entries come from memory. Raises ``Compacted``, ``LogCorrupt``; ``StorageFull`` if they cannot be read now, but later;
-        ``ValueError`` beyond the end.
+        Recent entries come from memory. Raise ``Compacted`` if ``low`` is no longer in the log, and ``ValueError`` if
+        the range extends beyond its end. Raise ``LogCorrupt`` if an entry is damaged, and ``StorageFull`` if the
+        entries are temporarily unreadable.
         """
 
     def term(self, index: Index) -> Term:
-        """The term of an entry, or of the base. Raises ``Compacted`` below it, ``ValueError`` beyond the end."""
+        """Return the term of the entry at ``index``, which may also be ``first_index - 1``.
+
+        Raise ``Compacted`` for a lower index, and ``ValueError`` for an index beyond the end of the log.
+        """
 
     def reset_at(self, meta: SnapshotMeta, hard_state: HardState | None = None) -> None:
-        """Drop everything: the log now starts after the snapshot, whose files are durable already (SAFETY 24)."""
+        """Discard all entries and restart the log after a snapshot, whose files must already be durable (SAFETY 24)."""
 
     def compact_prefix(self, up_to: Index) -> None:
-        """Drop the entries up to ``up_to``, which becomes the base. If it is below the base, nothing happens."""
+        """Discard the entries up to and including index ``up_to``. Do nothing if they are already discarded."""
 
     def prepare(self) -> None:
-        """Do what the next ``append`` would otherwise have to do first, if there is anything. Called when nobody waits for
-        this replica. Raises ``StorageFailed``.
+        """Do preparatory work, such as preallocating a file, that would otherwise slow down the next ``append``.
+
+        The replica calls this when it is idle. Raise ``StorageFailed`` if the disk fails.
         """
 
     def confirm_tail(self) -> None:
-        """The log again has all that a leader says it had acknowledged: the tail is no longer suspect."""
+        """Clear the ``is_tail_suspect`` flag, because a leader has resent every entry that this member may have
+        lost.
+        """
 
     def close(self) -> None:
-        """Close all files. It may be called twice. Nothing is written: all that was acknowledged is durable already."""
+        """Close all files. This method is idempotent, and writes nothing because all writes are already durable."""
 
 
 def check_consecutive(entries: Sequence[Entry], base: Index, last: Index) -> None:
-    """Raise ``ValueError`` unless ``entries`` may be appended to a log with this base and end."""
+    """Raise ``ValueError`` unless ``entries`` are consecutive and start after ``base`` but no later than ``last +
+    1``.
+    """
     if not entries:
         return
     first = entries[0].index

@@ -1,12 +1,14 @@
-"""Tells whether a data directory is still where it was when its machine's id changes (SAFETY 7).
+"""Distinguishes a copied data directory from one whose machine id has merely changed (SAFETY 7).
 
-An identity is bound to the id of the machine on which it was made, so that a cloned disk is noticed. But a container has the id of its image,
-not of the machine, and gets another one with each deployment. So the directory has a second record, ``machine``: the id to which the
-identity is bound, the boot of the kernel when it was last used, and the inode of the file ``format``, which a copy does not share.
+A node's identity is bound to the id of the machine that created it, so that a cloned disk is detected. A container,
+however, gets its machine id from its image, so the id changes with each deployment. The directory therefore has a
+second record, ``machine``. It holds the machine id to which the identity is bound, the kernel's boot id at the last
+use, and the inode of the ``format`` file.
 
-``has_stayed`` is True if the id has changed and the directory has not: same inode, and either the same boot or a container, whose volume may go
-from host to host. A copy of the files has another inode, and is refused. A clone of the whole disk under a container is not noticed here; the
-leader notices that two processes answer for one member (SAFETY 14).
+``has_stayed`` accepts a new machine id if the inode is the same, and either the boot id is the same or the process runs
+in a container, whose volume may move between hosts. A copy of the files has a different inode and is rejected. A
+block-level clone of a container's disk is not detected here, but the leader notices that two processes answer as one
+member (SAFETY 14).
 """
 
 from __future__ import annotations
@@ -22,14 +24,16 @@ from tauraft.logs import get_logger
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically
 
 _FILE: Final = "machine"
-_MARKS: Final = ("/.dockerenv", "/run/.containerenv")  # of Docker, and of Podman and CRI-O
+_MARKS: Final = ("/.dockerenv", "/run/.containerenv")  # created by Docker, and by Podman and CRI-O
 _files: Final = RealFileSystem()
 _log = get_logger("tauraft.storage")
 
 
 @cache
 def boot_id() -> str:
-    """Differs between two boots, and between two machines; the platform's name where the system does not tell."""
+    """Return the kernel's boot id, which is unique to one boot of one machine, or the platform's name if there is
+    none.
+    """
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except (FileNotFoundError, PermissionError):
@@ -37,19 +41,25 @@ def boot_id() -> str:
 
 
 def is_container(environment: Mapping[str, str] = os.environ, root: str = "/") -> bool:
-    """Does this process run in a container that was made from an image? One that boots an init system of its own, as LXC's do, is a machine."""
+    """Return whether this process runs in a container created from an image.
+
+    A container that boots its own init system, as LXC containers do, counts as a machine.
+    """
     if "KUBERNETES_SERVICE_HOST" in environment:
         return True
     within, kind = _root_mount(f"{root}proc/self/mountinfo")
     if any(os.path.exists(root + mark[1:]) for mark in _MARKS):
-        # On a disk of its own the mark was left by the image from which a machine was made.
+        # If the root is a whole disk, the marker file is only a leftover of the image from which a machine was built.
         return within != "/" or kind not in ("ext2", "ext3", "ext4", "xfs")
-    # Images are mounted as layers, also by engines that leave no mark.
+    # Some engines leave no marker file, but they still mount the image as layers.
     return kind in ("overlay", "fuse-overlayfs", "aufs") and not os.path.exists(f"{root}run/systemd/system")
 
 
 def _root_mount(mounts: str) -> tuple[str, str]:
-    """Which directory of its file system the root is, and the kind of that; empty if that cannot be known."""
+    """Return the source directory and file system type of the mount at "/", read from the mountinfo file ``mounts``.
+
+    Return two empty strings if they cannot be determined.
+    """
     try:
         lines = [line.split(" ") for line in Path(mounts).read_text(errors="replace").splitlines()]
     except (FileNotFoundError, PermissionError):
@@ -60,24 +70,34 @@ def _root_mount(mounts: str) -> tuple[str, str]:
 
 
 def whereabouts(machine_id: str) -> str:
-    """What tells the hosts of members apart (SAFETY 8). Containers of one image have the same machine id everywhere."""
+    """Return a string that identifies this host, to detect members that share one (SAFETY 8).
+
+    Containers of one image have the same machine id on every host, so the kernel's boot id is added for them.
+    """
     return f"{machine_id} {boot_id()}".strip() if is_container() or not machine_id else machine_id
 
 
 def remember(path: str, machine_id: str) -> None:
-    """The holder of the directory ``path``, whose identity is bound to ``machine_id``, uses it here now."""
+    """Record the machine id, boot id and inode with which the data directory ``path`` is being used now.
+
+    ``has_stayed`` reads this record later. A failure to write it is only logged.
+    """
     try:
         now = f"{machine_id}\n{boot_id()}\n{_inode(path)}\n".encode()
         if _read(path) != now:
             write_atomically(_files, os.path.join(path, _FILE), now)
-    except OSError as error:  # a full disk must not keep a member from voting
+    except OSError as error:  # a full disk must not prevent a member from voting
         _log.warning("%s does not remember on which machine it is: %s", path, error.strerror)
 
 
 def has_stayed(path: str, machine_id: str) -> bool:
-    """Was the directory, whose identity is bound to ``machine_id``, last used where it is now, although the machine has another id?"""
+    """Return whether the data directory ``path`` is the original rather than a copy, although the machine id has
+    changed.
+
+    ``machine_id`` is the old id, to which the directory's identity is bound.
+    """
     lines = _read(path).decode(errors="replace").splitlines()
-    if not lines:  # a release without this record was the last to use it; an identity without data is no loss
+    if not lines:  # last used by a release without this record; an identity without data is not worth keeping
         return is_container() and any(os.path.isdir(os.path.join(path, name)) for name in os.listdir(path))
     if len(lines) != 3 or lines[0] != machine_id or lines[2] != str(_inode(path)):
         return False

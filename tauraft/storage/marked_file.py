@@ -1,15 +1,14 @@
-"""A file whose sectors end in a mark, by which a write that a power cut interrupted can be told from later damage
-(SAFETY 23, 45).
+"""A file with a marker byte at the end of each sector, to tell a torn write from later corruption (SAFETY 23, 45).
 
-A disk writes whole sectors, in any order. If the power fails before a sync, some sectors of the write may be on disk
-and others not, and one may be half written: its beginning is new, the rest is old. Here each place is written only
-once, over zeros, and each sector ends in a byte that is never zero. So an interrupted write leaves a sector that ends
-in a zero. Later damage changes other bytes and usually leaves that one; a checksum notices it. (NTFS and SQL Server
-recognise interrupted writes of their pages in a similar way.)
+A disk writes whole sectors, in any order. If the power fails before a sync, only some sectors of a write may reach the
+disk, and one may be half written, with a new beginning and an old end. In a marked file, each position is written only
+once, over zeros, and each sector ends in a non-zero byte. A torn write therefore leaves a sector that ends in zero.
+Later corruption changes other bytes and usually leaves the mark, and a checksum detects it. NTFS and SQL Server detect
+torn pages in a similar way.
 
-Callers' offsets count only the bytes between the marks, 511 in each sector; only ``marks`` shows the marks themselves.
-Callers write no place twice, except with the same bytes, and end each write in a byte that is not zero, because the
-last sector of a write may not be full yet.
+The offsets that callers use count only the 511 data bytes of each sector; only ``marks`` exposes the marks. Callers
+must not write a position twice, except with the same bytes. They must also end each write with a non-zero byte, because
+the last sector of a write may not be full and so has no mark yet.
 """
 
 from __future__ import annotations
@@ -21,17 +20,20 @@ DATA_BYTES = SECTOR_BYTES - 1  # in each sector
 
 
 def room_in(file_bytes: int) -> int:
-    """How many bytes between marks a file of that size can hold."""
+    """Return how many data bytes a file of ``file_bytes`` can hold, excluding the marker byte of each sector."""
     return file_bytes // SECTOR_BYTES * DATA_BYTES
 
 
 def file_bytes_for(room: int) -> int:
-    """How large a file must be for ``room_in`` to be at least ``room``."""
+    """Return the file size needed to hold ``room`` data bytes plus the marker byte of each sector."""
     return -(-room // DATA_BYTES) * SECTOR_BYTES
 
 
 class MarkedFile:
-    """An open file. Offsets and sizes do not count the marks; errors are those of ``File``."""
+    """A wrapper around a ``File`` that adds a marker byte to the end of each sector and hides it from readers.
+
+    Offsets and sizes exclude the marker bytes. Errors from the underlying file propagate.
+    """
 
     __slots__ = ("_file", "sync_data")
 
@@ -40,10 +42,10 @@ class MarkedFile:
         self.sync_data = file.sync_data
 
     def room(self) -> int:
-        return room_in(self._file.size() + DATA_BYTES)  # the last sector may be cut short
+        return room_in(self._file.size() + DATA_BYTES)  # the last sector may be incomplete
 
     def read(self, offset: int, size: int) -> bytes:
-        """As ``File.read``: shorter only at the end of the file."""
+        """Read ``size`` data bytes at ``offset``, or fewer at the end of the file."""
         if size <= 0:
             return b""
         start = offset + offset // DATA_BYTES
@@ -67,7 +69,7 @@ class MarkedFile:
         self._file.write(start, data)
 
     def marks(self) -> bytes:
-        """The last byte of each whole sector: zero if nothing was written there, or not all of the sector."""
+        """Return the last byte of each sector. A zero means that the sector was not written, or only partly."""
         return self._file.read(0, self._file.size())[DATA_BYTES::SECTOR_BYTES]
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The record of which member of which cluster a disk is, and the mark that its replica has halted for good (SAFETY 7, 14)."""
+"""The files that record a data directory's cluster membership and whether its replica has halted (SAFETY 7, 14)."""
 
 from __future__ import annotations
 
@@ -18,12 +18,14 @@ MEMBER_FILE: Final = "member"
 
 @dataclass(frozen=True, slots=True)
 class MemberRecord:
-    """Which member this disk is: a peer's incarnation, in the cluster that ``genesis`` began (SAFETY 7, 14)."""
+    """The stored identity of a member: its peer id, its incarnation and the cluster that it belongs to (SAFETY 7,
+    14).
+    """
 
     peer_id: str
     incarnation: int
     cluster_id: bytes
-    founders: tuple[Member, ...]  # the voters of the genesis; never empty
+    founders: tuple[Member, ...]  # the cluster's initial voters; never empty
 
     @property
     def me(self) -> Member:
@@ -52,7 +54,7 @@ class MemberRecord:
 
 
 def read_record(files: FileSystem, path: str) -> bytes:
-    """A record that ``write_checked`` wrote into a namespace's folder. Raises ``DataDirectoryError`` if it is damaged."""
+    """Read a checksummed record from a namespace's folder. Raise ``DataDirectoryError`` if it is damaged."""
     try:
         return read_checked(files, path)
     except ValueError as error:
@@ -64,8 +66,9 @@ def read_record(files: FileSystem, path: str) -> bytes:
 
 
 def load_member(files: FileSystem, directory: str) -> MemberRecord | None:
-    """None if this disk is no member yet. Raises ``DataDirectoryError``, also if the replica has halted for good
-    (SAFETY 14, 28).
+    """Load the member record from ``directory``, or return None if the node has not joined a cluster yet.
+
+    Raise ``DataDirectoryError`` if the record is unreadable or the replica has halted permanently (SAFETY 14, 28).
     """
     if files.exists(f"{directory}/{HALTED_FILE}"):
         raise halted(read_whole(files, f"{directory}/{HALTED_FILE}").decode(errors="replace"))
@@ -74,12 +77,15 @@ def load_member(files: FileSystem, directory: str) -> MemberRecord | None:
 
 
 def save_member(files: FileSystem, directory: str, record: MemberRecord) -> None:
-    """Durable when it returns. After that, this disk never forms or joins another cluster of the same name."""
+    """Durably write the member record.
+
+    From then on, the directory never forms or joins another cluster of that name.
+    """
     write_checked(files, f"{directory}/{MEMBER_FILE}", record.encode())
 
 
 def save_halted(files: FileSystem, directory: str, why: str) -> None:
-    """Durable when it returns. After that, the replica on this disk never runs again."""
+    """Durably record why the replica halted. From then on, the replica in ``directory`` refuses to start."""
     write_atomically(files, f"{directory}/{HALTED_FILE}", why.encode())
 
 

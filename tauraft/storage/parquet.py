@@ -1,17 +1,17 @@
-"""Writes and reads Parquet files, which many tools can read: the rows of a snapshot, and the parts of history.
+"""A minimal Parquet writer and reader, for snapshots and history files that other tools can read too.
 
-They are written here slice by slice. Only one *row group* is in memory at a time: ``ROW_GROUP_BYTES``, or one row that is larger. DuckDB's
-own COPY takes at least 2,048 rows at once, however large: with 150 rows of 1 MiB that was 750 MB. Only the simplest parts of the format are
-used: each row group has one page for each column, each value follows its length, and gzip is used if it helps.
+The writer keeps only one *row group* in memory: ``ROW_GROUP_BYTES``, or a single larger row. DuckDB's COPY buffers at
+least 2,048 rows whatever their size, and needed 750 MB for 150 rows of 1 MiB. Only the simplest parts of the format are
+used: one page per column in each row group, length-prefixed values, and gzip where it saves space.
 
-A snapshot has the columns ``"table"`` VARCHAR, ``key`` BLOB, ``value`` BLOB. It is read here, too, but only as it is written here: DuckDB,
-which knows the whole format, would add 0.2 s and 40 MB to each start.
+A snapshot has the columns ``"table"`` VARCHAR, ``key`` BLOB and ``value`` BLOB. The reader understands only snapshots
+that this module wrote. DuckDB can read any Parquet file, but would add 0.2 s and 40 MB to each start.
 
-All of it is synchronous and meant for a worker thread. Other threads then wait for the GIL some milliseconds at most. They would wait
-longer with larger groups, and with much smaller ones, too: a call that is shorter than the switch interval releases the GIL and takes it
-back before another thread wakes.
+All functions are synchronous and meant for a worker thread. Other threads then wait at most a few milliseconds for the
+GIL. They would wait longer with larger row groups, and also with much smaller ones: a call shorter than the switch
+interval releases the GIL and reacquires it before another thread wakes up.
 
-A file is described by a structure in Thrift's compact protocol (https://parquet.apache.org/docs/file-format/metadata/).
+Parquet encodes its metadata with Thrift's compact protocol (https://parquet.apache.org/docs/file-format/metadata/).
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ Row: TypeAlias = tuple[str, bytes, bytes]  # table, key, value
 ROW_GROUP_BYTES: Final = SNAPSHOT_WRITE_BYTES
 ROW_GROUP_ROWS: Final = 8_192
 SAMPLE_BYTES: Final = 64 << 10
-SMALL_BYTES: Final = 1 << 10  # gzip needs 0.2 ms to begin, for however little
+SMALL_BYTES: Final = 1 << 10  # gzip has a fixed startup cost of 0.2 ms, so smaller pages are not compressed
 _MAGIC = b"PAR1"
 _length, _length_at = Struct("<I").pack, Struct("<I").unpack_from
 
-# Thrift's types of fields, and Parquet's numbers.
+# Thrift's field types, and Parquet's enum values.
 _I32, _I64, _BINARY, _LIST, _STRUCT = 5, 6, 8, 9, 12
 _INT64, _BYTE_ARRAY, _UTF8, _UINT_64, _DATA_PAGE = 2, 6, 0, 14, 0
 _PLAIN, _RLE = 0, 3
@@ -42,12 +42,12 @@ _UNCOMPRESSED, _GZIP = 0, 2
 
 
 class Kind(Enum):
-    """The type of a column, with its name in SQL."""
+    """The type of a Parquet column, as a pair of physical type and converted type. The comments give the SQL names."""
 
     INTEGER = (_INT64, None)  # BIGINT
     UNSIGNED = (_INT64, _UINT_64)  # UBIGINT
     BYTES = (_BYTE_ARRAY, None)  # BLOB
-    TEXT = (_BYTE_ARRAY, _UTF8)  # VARCHAR; values must be encoded already
+    TEXT = (_BYTE_ARRAY, _UTF8)  # VARCHAR; values must already be encoded
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,18 +58,18 @@ class Column:
 
 
 class ParquetWriter:
-    """Writes one file by calls of ``write``: ``add_group`` as often as needed, then ``finish``."""
+    """Writes a Parquet file through the ``write`` callback. Call ``add_group`` for each row group, then ``finish``."""
 
     def __init__(self, write: Callable[[bytes], object], columns: Sequence[Column]) -> None:
         self._write = write
         self._columns = columns
         self._offset = 0
-        self._groups: list[bytes] = []  # the descriptions of the row groups
+        self._groups: list[bytes] = []  # the encoded metadata of each row group
         self.row_count = 0
         self._put(_MAGIC)
 
     def add_group(self, values: Sequence[Sequence[Any]]) -> None:
-        """Write a row group. ``values``: for each column its values, all of the same number."""
+        """Write a row group. ``values`` holds one sequence per column, and all sequences must have the same length."""
         start, size = self._offset, 0
         chunks = []
         for column, those in zip(self._columns, values, strict=True):
@@ -111,7 +111,7 @@ class ParquetWriter:
         self._offset += len(data)
 
     def _put_column(self, column: Column, values: Sequence[Any]) -> tuple[bytes, int]:
-        """Write a column's only page. Returns its description, and its size before compression."""
+        """Write a column of a row group as a single page. Return its encoded metadata and its uncompressed size."""
         stored_as, _ = column.kind.value
         count, start = len(values), self._offset
         page = _present(values) if column.is_optional else b""
@@ -143,7 +143,10 @@ class ParquetWriter:
 
 
 class TableWriter:
-    """Writes the rows of a snapshot's tables, for ``read_tables``: ``add`` as often as needed, then ``finish``."""
+    """Writes the rows of a snapshot as Parquet, for ``read_tables``.
+
+    Call ``add`` any number of times, then ``finish``.
+    """
 
     def __init__(self, write: Callable[[bytes], object]) -> None:
         columns = [Column("table", Kind.TEXT), Column("key", Kind.BYTES), Column("value", Kind.BYTES)]
@@ -152,7 +155,7 @@ class TableWriter:
         self._bytes = 0
 
     def add(self, rows: Iterable[Row]) -> None:
-        """Append rows; the file keeps their order."""
+        """Append rows to the file, preserving their order."""
         for table, key, value in rows:
             self._gathered.append((table.encode(), key, value))
             self._bytes += len(key) + len(value)
@@ -171,7 +174,7 @@ class TableWriter:
 
 
 def _present(values: Sequence[Any]) -> bytes:
-    """Which values are not NULL: one bit for each, in one run."""
+    """Encode Parquet's definition levels for an optional column: one bit per value, set if the value is not NULL."""
     byte_count = (len(values) + 7) // 8
     bits = int("".join(["1" if value else "0" for value in reversed(values)]) or "0", 2).to_bytes(byte_count, "little")
     run = _varint(byte_count << 1 | 1) + bits
@@ -192,7 +195,7 @@ def _varint(number: int) -> bytes:
 
 
 def _int(number: int) -> bytes:
-    """An integer of any size, not negative."""
+    """Encode a non-negative integer as a Thrift zigzag varint."""
     return _varint(number << 1)
 
 
@@ -206,7 +209,7 @@ def _list(kind: int, items: Sequence[bytes]) -> bytes:
 
 
 def _struct(*fields: tuple[int, int, bytes]) -> bytes:
-    """A structure of fields (number, kind, encoded), sorted by number."""
+    """Encode a Thrift struct. Each field is (id, type, encoded value), and the fields must be sorted by id."""
     encoded, last = [], 0
     for number, kind, data in fields:
         encoded += [bytes([(number - last) << 4 | kind]), data]
@@ -215,11 +218,10 @@ def _struct(*fields: tuple[int, int, bytes]) -> bytes:
 
 
 def read_tables(read: Callable[[int, int], bytes], size: int) -> Iterator[list[Row]]:
-    """The rows that a ``TableWriter`` was given, in their order, one row group at a time.
+    """Yield the rows of a file written by ``TableWriter``, in order, one row group at a time.
 
-    ``read``: gives the bytes at (offset, size) of a file of ``size`` bytes.
-
-    Raises ``SnapshotCorrupt``.
+    ``read(offset, length)`` must return bytes of the file, and ``size`` is the file's total size. Raise
+    ``SnapshotCorrupt`` if the file cannot be parsed.
     """
     try:
         end = read(max(0, size - 8), 8)
@@ -236,7 +238,7 @@ def read_tables(read: Callable[[int, int], bytes], size: int) -> Iterator[list[R
 
 
 def _read_column(read: Callable[[int, int], bytes], described: dict[int, Any], count: int) -> list[bytes]:
-    """The values of a column of bytes or text without NULL."""
+    """Read the ``count`` values of a bytes or text column that has no NULLs."""
     chunk = read(described[9], described[7])
     head, start = _read_struct(chunk, 0)
     page = chunk[start : start + head[3]]
@@ -253,7 +255,7 @@ def _read_column(read: Callable[[int, int], bytes], described: dict[int, Any], c
 
 
 def _read_struct(data: bytes, at: int) -> tuple[dict[int, Any], int]:
-    """The fields of the structure at ``at`` by number, and where it ends."""
+    """Decode the Thrift struct at offset ``at``. Return its fields by id, and the offset after it."""
     fields, number = dict[int, Any](), 0
     while data[at]:
         number += data[at] >> 4

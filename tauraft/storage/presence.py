@@ -1,13 +1,14 @@
-"""Shows which processes use a data directory: each locks one byte of the file ``format`` for as long as it lives (docs/internals/sessions.md).
+"""Tracks which processes are using a data directory, by means of byte-range locks (docs/internals/sessions.md).
 
-The position of that byte is random, far beyond the file's end. Together with the file's inode it is the ``name`` of the presence. The
-sessions that the process opens have that name, so whoever runs the node later can ask the kernel whether their process still runs.
+Each process locks one random byte of the ``format`` file, far beyond the file's end, for as long as it lives. The
+byte's offset and the file's inode form the ``name`` of the process's *presence*. The sessions that the process opens
+carry that name, so the process that later runs the node can ask the kernel whether their owner is still alive.
 
-A pid would not do: a container that restarts, or a machine after a power cut, uses the same ones again. The locks belong to an open file
-(``F_OFD_SETLK``): they end with their process, however that ends, and never before.
+A pid would not work, because pids are reused after a container restart or a reboot. The locks belong to an open file
+(``F_OFD_SETLK``), so they are released when their process exits, for whatever reason, and never earlier.
 
-``has_ended`` is True only if it is proven. Another inode (the file was restored from a copy) proves nothing. On systems without such locks
-(all but Linux) nothing can be proven: there, sessions end with their ttl.
+``has_ended`` returns True only with proof. A different inode, as after a restore from a copy, proves nothing. Only
+Linux has such locks; on other systems, sessions end when their ttl expires.
 """
 
 from __future__ import annotations
@@ -22,15 +23,16 @@ from typing import Final
 
 from tauraft import forks
 
-_FILE: Final = "format"  # made with the directory, durable, and never changed
+_FILE: Final = "format"  # created durably with the directory, and never changed
 _FIRST: Final = 1 << 32
 _SET: Final[int | None] = getattr(fcntl, "F_OFD_SETLK", None)
 _GET: Final[int | None] = getattr(fcntl, "F_OFD_GETLK", None)
 
 
 class Presence:
-    """The presence of this process in the directory ``path``, until ``close``. ``name`` is empty if nothing could be
-    proven.
+    """A file lock that shows other processes that this one is using the data directory ``path``, until ``close``.
+
+    ``name`` identifies the lock for ``has_ended``. It is empty if the lock could not be acquired.
     """
 
     def __init__(self, path: str, random: Random) -> None:
@@ -44,23 +46,27 @@ class Presence:
             self._descriptor = _open(path)
             self._place = place = random.randrange(_FIRST, 1 << 62)
             fcntl.fcntl(self._descriptor, _SET, _byte(fcntl.F_RDLCK, place))
-        except OSError:  # no such directory yet, or a file system without locks: nothing could be proven
+        except OSError:  # the directory does not exist yet, or the file system has no locks
             self.close()
         else:
             self.name = f"{os.fstat(self._descriptor).st_ino:x}.{place:x}"
 
     def close(self) -> None:
-        """End the presence. It may be called twice."""
+        """Release the lock. This method is idempotent."""
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
-            if _SET is not None and self._process == os.getpid():  # a child that was forked in C may have a copy
+            # Unlock explicitly, because a child forked from C code may have a copy of the descriptor.
+            if _SET is not None and self._process == os.getpid():
                 with suppress(OSError):
                     fcntl.fcntl(descriptor, _SET, _byte(fcntl.F_UNLCK, self._place))
             os.close(descriptor)
 
 
 def has_ended(path: str, name: str) -> bool:
-    """Has the process with that presence in the directory ``path`` ended, or closed it?"""
+    """Return whether the process that held the presence lock ``name`` in data directory ``path`` has released it.
+
+    A process releases the lock when it exits or closes its ``Presence``. Return False if there is no proof either way.
+    """
     if _GET is None:
         return False
     try:
@@ -84,7 +90,7 @@ def _open(path: str) -> int:
 
 
 def _byte(kind: int, place: int) -> bytes:
-    """A ``struct flock``: type, whence, start, length, pid."""
+    """Pack a ``struct flock`` (type, whence, start, length, pid) for the single byte at offset ``place``."""
     return struct.pack("hhqqi", kind, os.SEEK_SET, place, 1, 0)
 
 
@@ -92,7 +98,9 @@ _all: weakref.WeakSet[Presence] = weakref.WeakSet()
 
 
 def _close_in_child() -> None:
-    """In a forked child: its copy of the descriptor would keep the lock after the parent has ended (SAFETY 6)."""
+    """Close the inherited descriptors in a forked child, which would otherwise keep the parent's locks alive
+    (SAFETY 6).
+    """
     for presence in list(_all):
         presence.close()
 

@@ -1,7 +1,8 @@
-"""What the operating system tells of a process by its pid: when it started, whether it is stopped, and whether it locks a file.
+"""Queries about a process by pid: when it started, whether it is stopped, and whether it has locked a file.
 
-A pid means something only in its own pid namespace: two containers of one pod share files and the network, and both have a process 1. So a pid
-that was read from a file counts only with another proof: ``name_of_space`` is written beside it, or ``locks`` says that it is the one.
+A pid is meaningful only within its pid namespace. Two containers of one pod share files and the network, yet both have
+a process 1. A pid read from a file therefore needs further proof: either the result of ``name_of_space`` is stored with
+it, or ``locks`` confirms that it is the right process.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ from pathlib import Path
 
 
 def process_start(pid: int) -> str | None:
-    """A value that differs between two processes with the same pid; None: there is no such process. Raises ``OSError`` if that cannot be
-    known now.
+    """Return the start time of a process as an opaque string, to detect the reuse of its pid.
+
+    Return None if there is no such process, and "" on systems other than Linux. Raise ``OSError`` if the answer is
+    temporarily unavailable.
     """
     if sys.platform == "linux":
         fields = _fields(pid)
@@ -26,7 +29,7 @@ def process_start(pid: int) -> str | None:
 
 
 def is_stopped(pid: int) -> bool:
-    """Is the process stopped by a signal or a debugger? Only Linux can tell; elsewhere False."""
+    """Return whether the process is stopped by a signal or a debugger. Always return False outside Linux."""
     try:
         return _fields(pid)[:1] in (["T"], ["t"])
     except OSError:
@@ -34,7 +37,7 @@ def is_stopped(pid: int) -> bool:
 
 
 def name_of_space(kind: str) -> str:
-    """Of the namespace of the kernel that this process is in: "pid" or "net". "" where there are none."""
+    """Return the id of this process's Linux namespace of type ``kind`` ("pid" or "net"), or "" if there is none."""
     try:
         return os.readlink(f"/proc/self/ns/{kind}")
     except OSError:
@@ -42,7 +45,7 @@ def name_of_space(kind: str) -> str:
 
 
 def locks(pid: int, path: str) -> bool:
-    """Has the process, as this one knows it by its pid, the flock of the file? Only Linux can tell; elsewhere True."""
+    """Return whether the process ``pid`` holds an flock on ``path``. Outside Linux this is unknown, so return True."""
     try:
         lines = Path("/proc/locks").read_text().splitlines()
         inode = os.stat(path).st_ino
@@ -56,7 +59,10 @@ def locks(pid: int, path: str) -> bool:
 
 
 def states_of_group(group: int) -> set[str] | None:
-    """The states of the processes in a process group, as ``/proc`` has them (``Z``: it has ended). None: only Linux can tell."""
+    """Return the ``/proc`` state letters (such as ``Z`` for zombie) of the processes in a process group.
+
+    Return None on systems other than Linux.
+    """
     if sys.platform != "linux":
         return None
     found = (_fields(int(name)) for name in os.listdir("/proc") if name.isdecimal())
@@ -64,7 +70,7 @@ def states_of_group(group: int) -> set[str] | None:
 
 
 def _fields(pid: int) -> list[str]:
-    """The fields of ``/proc/PID/stat`` from the third one on; empty if there is no such file."""
+    """Return the fields of ``/proc/PID/stat`` from the third on, or an empty list if the file is unavailable."""
     try:
         # The second field, the command, may itself contain spaces and brackets.
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()

@@ -1,25 +1,25 @@
-"""The format of a log segment: frames, entries, and what a bad frame means (SAFETY 23).
+"""The binary format of a log segment, and the classification of invalid frames (SAFETY 23).
 
-A segment is a file of frames, then zeros, in sectors that end in a mark (``marked_file``: offsets here do not count the
-marks). Little-endian throughout::
+A segment is a file of frames followed by zeros. Each sector ends in a marker byte (see ``marked_file``), which the
+offsets here exclude. All numbers are little-endian::
 
     frame   = header (36) payload trailer (12)
     header  = "TRF\\x93" kind:u8 0:u8 0:u16 payload_length:u32 segment:u32 offset:u32 chain:u32 synced_up_to:u64 crc:u32
     trailer = crc:u32 payload_length:u32 "\\x9fEND"
     entry   = data_length:u32 index:u64 term:u64 kind:u8 crc:u32 data
 
-``chain`` is the CRC32C of all bytes of the segment before the frame: a frame is only valid after exactly the frames
-after which it was written. The trailer's crc covers header and payload. ``synced_up_to`` is a position, ``segment << 32
-| offset``: all before it was on disk before this frame was written.
+``chain`` is the CRC32C of all earlier bytes of the segment, so a frame is valid only after the exact frames that
+preceded it when it was written. The trailer's crc covers the header and the payload. ``synced_up_to`` is a position
+(``segment << 32 | offset``); everything before it was durable when this frame was written.
 
-Each place of a segment is written once, over zeros. If a frame is bad and no valid frame after it claims that it was
-synced, it was the last write:
+Each position of a segment is written once, over zeros. If a frame is invalid and no later frame records it as synced,
+it was the last write, and there are two cases:
 
-- *torn*: one of its sectors was not written completely: its mark, or the frame's last byte, is missing. So no sync of
-  it ever returned, and it was not acknowledged: it is dropped.
-- *suspect*: all of it was written, but it has other bytes now. It may have been acknowledged, and was damaged later.
+- *Torn*: a sector's mark or the frame's last byte is missing. The sync never returned, so the frame was never
+  acknowledged and is dropped.
+- *Suspect*: the frame was written completely, but its bytes have changed since. It may have been acknowledged.
 
-If a later frame claims that it was synced, the segment is corrupt, whatever the bad frame looks like.
+If a later frame records the invalid frame as synced, the segment is corrupt, whatever the invalid frame looks like.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ unpack_crc_from = _CRC.unpack_from
 
 
 class FrameKind(IntEnum):
-    SEGMENT = 1  # the first frame of a segment: format, where the previous segment ended, the log's state
-    APPEND = 2  # a hard state (or none) and entries
-    STATE = 3  # the log's state: a truncation, reset, compaction...
-    INDEX = 4  # after the end of a sealed segment: where its entries are
+    SEGMENT = 1  # a segment's first frame: the format, the end of the previous segment, and the log's metadata
+    APPEND = 2  # entries and an optional hard state
+    STATE = 3  # the log's metadata after a truncation, reset or compaction
+    INDEX = 4  # follows the end of a sealed segment, and lists the offsets of its entries
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class Frame:
 
 
 class Tail(Enum):
-    """What follows the last valid frame."""
+    """The state of a log segment after its last valid frame: empty, a torn write, or a complete but damaged frame."""
 
     CLEAN = "clean"
     TORN = "torn"
@@ -76,7 +76,7 @@ class Tail(Enum):
 
 
 class LaterFrameClaims(Exception):
-    """A frame after a bad one, at ``offset``, says that the bad one was synced."""
+    """The segment is corrupt: the frame at ``offset`` records that an earlier frame, now invalid, had been synced."""
 
     def __init__(self, offset: int) -> None:
         super().__init__(offset)
@@ -90,7 +90,7 @@ def position(segment: int, offset: int) -> int:
 def encode_frame(
     kind: FrameKind, pieces: list[bytes], payload_length: int, segment: int, offset: int, chain: int, synced_up_to: int
 ) -> bytes:
-    """The bytes of a frame. ``pieces`` are its payload; the list is changed."""
+    """Encode a frame whose payload is the concatenation of ``pieces``. The list ``pieces`` is modified."""
     head = _HEADER.pack(_HEADER_MAGIC, kind, 0, 0, payload_length, segment, offset, chain, synced_up_to)
     pieces.insert(0, head + pack_crc(crc32c(head)))
     body = b"".join(pieces)
@@ -98,7 +98,7 @@ def encode_frame(
 
 
 def decode_header(data: bytes, start: int, segment: int) -> Frame | None:
-    """The frame that starts at ``start``, if its header is valid; the payload is not checked."""
+    """Decode the frame header at offset ``start``, or return None if it is invalid. The payload is not checked."""
     if start + HEADER_BYTES > len(data):
         return None
     magic, kind, zero, reserved, length, its_segment, its_offset, chain, synced = _HEADER.unpack_from(data, start)
@@ -112,7 +112,7 @@ def decode_header(data: bytes, start: int, segment: int) -> Frame | None:
 
 
 def is_intact(data: bytes, frame: Frame) -> bool:
-    """Are payload and trailer as they were written? ``frame`` comes from ``decode_header``."""
+    """Return whether the payload and trailer of ``frame``, a result of ``decode_header``, pass their checksum."""
     if frame.end > len(data):
         return False
     crc, length, magic = _TRAILER.unpack_from(data, frame.payload_end)
@@ -124,14 +124,18 @@ def is_intact(data: bytes, frame: Frame) -> bool:
 
 
 def decode_frame(data: bytes, start: int, segment: int, chain: int) -> Frame | None:
-    """The frame at ``start``, if it is valid after bytes with the CRC ``chain``."""
+    """Decode the frame at offset ``start``, or return None if it is invalid.
+
+    ``chain`` is the CRC of all earlier bytes of the segment, and must match the one stored in the frame.
+    """
     frame = decode_header(data, start, segment)
     return frame if frame is not None and frame.chain == chain and is_intact(data, frame) else None
 
 
 def find_claim(data: bytes, start: int, segment: int, bad: int) -> int | None:
-    """The offset of a frame from ``start`` on which claims that bytes after the position ``bad`` were synced; None if
-    there is none.
+    """Search from offset ``start`` for a frame which records that the log was synced beyond position ``bad``.
+
+    Return the frame's offset, or None if there is no such frame.
     """
     while (start := data.find(_HEADER_MAGIC, start)) >= 0:
         frame = decode_header(data, start, segment)
@@ -142,7 +146,10 @@ def find_claim(data: bytes, start: int, segment: int, bad: int) -> int | None:
 
 
 def judge_tail(data: bytes, marks: bytes, start: int, segment: int) -> Tail:
-    """What is at ``start``, where no valid frame is. Raises ``LaterFrameClaims`` if the segment is corrupt."""
+    """Classify the bytes from offset ``start``, the end of the last valid frame, as clean, torn or suspect.
+
+    Raise ``LaterFrameClaims`` if a later frame proves that the segment is corrupt.
+    """
     if not (data[start:].strip(b"\0") or marks[start // DATA_BYTES :].strip(b"\0")):
         return Tail.CLEAN
     frame = decode_header(data, start, segment)
@@ -154,7 +161,7 @@ def judge_tail(data: bytes, marks: bytes, start: int, segment: int) -> Tail:
 
 
 def _has_arrived(data: bytes, marks: bytes, frame: Frame) -> bool:
-    """Was each sector of the frame written completely?"""
+    """Return whether every sector of the frame was written completely."""
     return (
         frame.end <= len(data)
         and 0 not in marks[frame.start // DATA_BYTES : frame.end // DATA_BYTES]
@@ -163,8 +170,9 @@ def _has_arrived(data: bytes, marks: bytes, frame: Frame) -> bool:
 
 
 def _has_header_arrived(data: bytes, marks: bytes, start: int) -> bool:
-    """The same for a frame with a damaged header, whose length is not known: it was written completely if something
-    follows the header.
+    """Return whether a frame with an invalid header appears to have been written completely.
+
+    The frame's length is unknown, so it counts as complete if any data follows the header.
     """
     end = start + HEADER_BYTES
     first, last = start // DATA_BYTES, (end - 1) // DATA_BYTES

@@ -1,24 +1,24 @@
-"""The default log: preallocated segment files, with one write and one ``fdatasync`` for each append.
+"""The default log store: preallocated segment files, with one write and one ``fdatasync`` per append.
 
-``segment_format`` defines the bytes. A directory has files ``<number>.segment``. Frames are appended to the highest one with a valid first
-frame; the others are sealed. Every change is a frame: entries with the hard state (``APPEND``), or the state of everything else (``STATE``:
-a truncation, a reset, a compaction). Replaying the frames of all segments in order gives the log; an entry replaces any earlier one with
-its index, and all after that.
+``segment_format`` defines the bytes. The directory holds files named ``<number>.segment``. Frames are appended to the
+highest-numbered segment with a valid first frame, and the others are *sealed*. Every change is a frame: ``APPEND``
+holds entries and the hard state, and ``STATE`` records a truncation, reset or compaction. Replaying the frames of all
+segments in order rebuilds the log. An entry replaces any earlier entry with the same index, and all entries after it.
 
-A new segment's first frame says where the previous segment ended (``previous_end``, ``previous_chain``); whatever follows there does not
-count. A bad tail is dropped in this way, too: nothing is erased, and the next write goes to a new segment. So does the write after one that
-found no space: the bytes which that one left are never written over, and once a new segment may have its first frame, nothing is written to
-the old one.
+The first frame of a segment records where the previous segment ended (its offset and chain CRC), and any bytes after
+that point are ignored. This is how an invalid tail is dropped: nothing is erased, and the next write goes to a new
+segment. The same happens after a write fails on a full disk. The bytes that it left are never overwritten, and once a
+new segment may have its first frame, nothing more is written to the old one.
 
-After its end, a sealed segment has an ``INDEX`` frame. With it, ``open`` needs only one CRC of the whole file; without it, the frames are
-read one by one. ``open`` writes and syncs the last frame again: all older ones are known to be durable, because the frame after them says
-so.
+A sealed segment ends with an ``INDEX`` frame, which lets ``open`` verify the whole file with one CRC instead of reading
+the frames one by one. ``open`` writes and syncs the last frame again. Each older frame is known to be durable, because
+the frame after it says so.
 
-The next segment is prepared before it is needed: for each append a part of it is filled with zeros, when nobody waits (``prepare``) or at the
-latest before the next append. In memory there are 8 bytes for the place of
-each entry, and the recent entries themselves, up to ``cache_bytes``.
+The next segment is prepared in advance. After each append, a part of it is filled with zeros, either when the replica
+is idle (``prepare``) or before the next append. The store uses 8 bytes of memory for the position of each entry, and
+caches recent entries up to ``cache_bytes``.
 
-Not here: what a suspect tail means for votes (``replica.disk_trust``), and which thread calls.
+``replica.disk_trust`` decides what a suspect tail means for voting, and the caller decides which thread uses the store.
 """
 
 from __future__ import annotations
@@ -83,11 +83,11 @@ _KINDS = tuple(EntryKind)
 
 
 class _Segment:
-    """A segment to write to.
+    """A log segment file that is open for writing.
 
-    ``room``: how many bytes of frames fit into its ``size``; ``end``: the end of its last valid frame; ``filled``:
-    zeros are written and synced up to that byte of the file; ``entry_count``: for how many entries its INDEX frame must
-    have room.
+    ``size`` is the size of the file, and ``room`` is the number of frame bytes that fit in it. ``end`` is the offset
+    after the last valid frame. ``filled`` is the number of bytes that have been preallocated with zeros and synced.
+    ``entry_count`` is the number of entries for which the INDEX frame needs space.
     """
 
     __slots__ = ("chain", "end", "entry_count", "file", "filled", "number", "path", "raw", "room", "size")
@@ -106,10 +106,11 @@ class _Segment:
 
 
 class _Final:
-    """For all access to the disk: after any failure, the log accepts nothing more.
+    """A context manager for disk access that marks the log as permanently failed after an ``OSError``.
 
-    ``unless_full``: what says "try again" is an exception to that, for writes and reads: a full disk, no descriptor, no memory. After a
-    failed sync, the log could no longer say what it has.
+    With ``unless_full``, a shortage of disk space, file descriptors or memory only raises ``StorageFull``, and can be
+    retried. That suits reads and writes but not syncs, because after a failed sync the contents of the disk are
+    unknown.
     """
 
     __slots__ = ("_log", "_unless_full")
@@ -129,11 +130,11 @@ class _Final:
 
 
 class SegmentLog:
-    """A ``LogStore`` in ``directory``, which must exist. Use it from one thread at a time.
+    """A ``LogStore`` that keeps segment files in ``directory``, which must exist. Use it from one thread at a time.
 
     Segments double in size from ``first_segment_bytes`` to ``segment_bytes``, so that a thousand idle logs on one disk
-    stay small. ``must_exist``: there was a log here before; if the directory is empty, that is corruption and not a new
-    log, because its votes would be lost.
+    stay small. Pass ``must_exist`` if the directory is known to have held a log. An empty directory is then reported as
+    corrupt instead of starting a new log, because the member's votes would be lost.
     """
 
     def __init__(
@@ -159,9 +160,9 @@ class SegmentLog:
         self._must_roll = False
         self._next: _Segment | None = None
         self._may_prepare = True
-        self._appended_bytes = 0  # since a part of the next segment was prepared
+        self._appended_bytes = 0  # bytes appended since the last step of preparing the next segment
         self._number = 0  # the highest segment number in use
-        self._sealed: list[int] = []  # segments on disk before the current one, the oldest first
+        self._sealed: list[int] = []  # the segments before the current one, oldest first
         self._reader: tuple[int, MarkedFile] | None = None
         self._failure: str | None = None
         self._final, self._final_unless_full = _Final(self, unless_full=False), _Final(self, unless_full=True)
@@ -189,8 +190,8 @@ class SegmentLog:
             self._write_again(self._current, recovery.unsynced_from)
             self._sealed = [other for other in recovery.chain if other != number]
         if recovery.tail is Tail.SUSPECT:
-            # Keep the damaged record until the next write has noted the suspicion on disk: otherwise the next start
-            # would not know of it.
+            # Keep the damaged record until the next write has stored the suspect flag. Otherwise the next start would
+            # not know about the damage.
             self._state = replace(self._state, is_tail_suspect=True)
         else:
             self._unlink(recovery.unused)
@@ -233,7 +234,7 @@ class SegmentLog:
         if entries:
             first = entries[0].index
             kept_last = first - 1
-            # If this append starts a new segment, the state in its first frame is that of the log before the append.
+            # If this append starts a new segment, that segment's first frame holds the log's state before the append.
             place = self._write(FrameKind.APPEND, pieces, length, len(entries)) + HEADER_BYTES
             if kept_last < last:
                 self._index.cut_to(kept_last)
@@ -306,11 +307,14 @@ class SegmentLog:
     # -- writing
 
     def failed(self, error: OSError, *, unless_full: bool) -> StorageError:
-        """The exception to raise. After it the log accepts nothing more, unless the disk is only full and
-        ``unless_full`` is set.
+        """Return the storage error to raise for ``error``, and mark the log as permanently failed if necessary.
+
+        With ``unless_full``, a full disk or another temporary shortage returns ``StorageFull`` and leaves the log
+        usable.
         """
         reported = failure(self._directory, error)
-        # Only calls that open something name a file: a directory that could not be opened was not synced, either.
+        # Only a failed open has a filename. If a directory could not be opened, its sync never started and can be
+        # retried.
         if isinstance(reported, StorageFull) and (unless_full or (error.filename and is_transient(error))):
             return reported
         self._failure = failure_of(self._directory, error)
@@ -333,7 +337,10 @@ class SegmentLog:
         self._hard_state = state.hard_state
 
     def _write(self, kind: FrameKind, pieces: list[bytes], length: int, entry_count: int) -> int:
-        """Write one frame, in a new segment if this one is full. Returns its place. If it raises, nothing has changed."""
+        """Write and sync one frame, starting a new segment if necessary, and return the frame's position.
+
+        If this method raises, the log is unchanged.
+        """
         segment = self._current
         assert segment is not None
         if (
@@ -377,13 +384,13 @@ class SegmentLog:
         return pack([FORMAT, *before, log_state_to_plain(state)])
 
     def _write_and_sync(self, segment: _Segment, start: int, frame: bytes) -> None:
-        # Without ``_Final``, which every append would enter and leave twice.
+        # This hot path avoids ``_Final``, which every append would have to enter and exit twice.
         try:
             segment.file.write(start, frame)
         except OSError as error:
             failed = self.failed(error, unless_full=True)
-            # If the disk is full, any part of the frame may be on it. If another write over it were interrupted by a power cut, that would look
-            # like damage.
+            # On a full disk, any part of the frame may have been written. Continue in a new segment, because a torn
+            # write on top of those bytes would look like corruption.
             self._must_roll = isinstance(failed, StorageFull) or self._must_roll
             raise failed from error
         try:
@@ -392,10 +399,11 @@ class SegmentLog:
             raise self.failed(error, unless_full=False) from error
 
     def _write_again(self, segment: _Segment, start: int) -> None:
-        """Make the last frame durable: the process before may have ended, or its sync may have failed, after the write.
-        Then the frame was read from the page cache.
+        """Rewrite and sync the segment from offset ``start``, to make sure that its last frame is durable.
 
-        A sync alone would not be enough: the kernel considers pages written even if their sync failed.
+        The previous process may have exited, or its sync may have failed, after the write. The frame then exists only
+        in the page cache. A sync alone would not be enough, because the kernel marks pages as clean even if their sync
+        failed.
         """
         with self._final:
             data = segment.file.read(start, segment.end - start)
@@ -417,7 +425,7 @@ class SegmentLog:
         self._current, self._next = segment, None
 
     def _create_segment(self, size: int) -> _Segment:
-        """A new segment, filled with zeros, with a durable name. If it raises ``StorageFull``, nothing is left."""
+        """Create a durable, zero-filled segment file. If this raises ``StorageFull``, no file is left behind."""
         segment = self._begin_segment(size)
         self._fill_next(segment, size)
         return segment
@@ -439,7 +447,7 @@ class SegmentLog:
         return segment
 
     def _fill_next(self, segment: _Segment, step: int) -> None:
-        """Fill the next ``step`` bytes with zeros, and sync."""
+        """Fill the next ``step`` bytes of ``segment`` with zeros, and sync them."""
         step = min(step, segment.size - segment.filled)
         try:
             with self._final_unless_full:
@@ -459,7 +467,7 @@ class SegmentLog:
         self._next = None
 
     def _prepare_step(self, written: int) -> None:
-        """Prepare a part of the next segment, so that nobody ever waits for all of it."""
+        """Preallocate a part of the next segment, so that no append has to wait for the whole file."""
         segment = self._current
         assert segment is not None
         if not self._may_prepare or segment.end < segment.room // 2:
@@ -469,11 +477,11 @@ class SegmentLog:
             if following.filled < following.size:
                 self._fill_next(following, max(_PREPARE_STEP_BYTES, 4 * written))
         except StorageFull:
-            # The append itself has succeeded. The one that needs the new segment tries again, and reports the failure.
+            # The append itself succeeded. The append that needs the new segment will retry and report any failure.
             self._may_prepare = False
 
     def _take_next(self, needed: int) -> _Segment:
-        """The next segment to write to, with room for at least ``needed`` bytes."""
+        """Return the next segment to write to, fully preallocated and with space for at least ``needed`` bytes."""
         segment = self._next
         if segment is not None and segment.room < needed:
             self._abandon_next()
@@ -485,7 +493,10 @@ class SegmentLog:
         return segment
 
     def _write_index(self, segment: _Segment) -> None:
-        """Write the index of a full segment. It is not synced, since it only makes ``open`` faster."""
+        """Write the index of entry offsets at the end of a full segment.
+
+        It only speeds up ``open``, so it is not synced.
+        """
         first = self._index.first_in(segment.number)
         offsets = self._index.offsets(first)
         if sys.byteorder == "big":
@@ -505,8 +516,9 @@ class SegmentLog:
                 segment.file.write(segment.end, frame)
 
     def _drop_unneeded(self) -> None:
-        """Remove the segments before the one that has the first entry. If a crash leaves some, the next ``open``
-        removes them.
+        """Delete the segments that hold only compacted entries.
+
+        If a crash leaves some, the next ``open`` deletes them.
         """
         first = self._index.first
         oldest = self._index.place(first) >> 32 if first <= self._index.last else self._number + 1
@@ -569,12 +581,15 @@ def _first_frame(payload: bytes, number: int, synced_up_to: int) -> bytes:
 
 
 def _index_bytes(entry_count: int) -> int:
-    """How much room to leave for the INDEX frame. If there are so many terms that it needs more, the segment gets none."""
+    """Return the number of bytes to reserve for a segment's INDEX frame.
+
+    A segment with so many different terms that the frame does not fit gets no index.
+    """
     return FRAME_OVERHEAD + 256 + 4 * entry_count
 
 
 def _decode_entry(data: bytes, start: int) -> Entry | None:
-    """The entry at ``start``, if it is complete and undamaged."""
+    """Decode the log entry at offset ``start``, or return None if it is incomplete or damaged."""
     crc_at = start + ENTRY_HEAD.size
     if crc_at + 4 > len(data):
         return None
@@ -586,7 +601,7 @@ def _decode_entry(data: bytes, start: int) -> Entry | None:
 
 
 class _Recovery:
-    """Finds the valid segments and replays them into an index and a state. Changes nothing on disk."""
+    """Rebuilds the log's index and metadata at startup by replaying its valid segments. It never writes to disk."""
 
     def __init__(self, files: FileSystem, directory: str, index: EntryIndex) -> None:
         self._files = files
@@ -595,7 +610,7 @@ class _Recovery:
         self.state = LogState()
         self.highest = 0
         self.current: tuple[int, int, int] | None = None  # number, end, chain
-        self.unsynced_from = 0  # in the current segment: no frame says that what follows this offset was synced
+        self.unsynced_from = 0  # no frame confirms that the current segment was synced beyond this offset
         self.tail = Tail.CLEAN
         self.chain: list[int] = []
         self.unused: list[int] = []
@@ -643,7 +658,7 @@ class _Recovery:
         return MarkedFile(self._files.open(self._path(number), writable=False))
 
     def _first_frame(self, number: int) -> list[Any] | None:
-        """The content of a segment's first frame; None if it is not valid."""
+        """Return the decoded payload of a segment's first frame, or None if the frame is invalid."""
         for limit in (64 << 10, 1 << 40):
             data = self._read(number, limit)
             frame = decode_frame(data, 0, number, 0)
@@ -696,7 +711,10 @@ class _Recovery:
         return frame.end
 
     def _replay_frames(self, number: int, data: bytes, limit: int) -> tuple[int, int]:
-        """Replay the valid frames. Returns where they end, and the chain there."""
+        """Replay the valid frames of a segment up to offset ``limit``.
+
+        Return their end offset and their running CRC.
+        """
         start, chain = 0, 0
         view = memoryview(data)
         while start < limit and (frame := decode_frame(data, start, number, chain)) is not None:
@@ -768,7 +786,10 @@ class _Recovery:
 
 
 def _chain_of(last: int, firsts: dict[int, list[Any] | None]) -> list[int]:
-    """The segments that lead to ``last``, the oldest first, as far back as there are any."""
+    """Return the numbers of segment ``last`` and its existing predecessors, oldest first.
+
+    Each segment's first frame, given in ``firsts``, names its predecessor.
+    """
     chain = [last]
     while (first := firsts[chain[0]]) is not None and firsts.get(first[1]) is not None:
         chain.insert(0, first[1])

@@ -1,22 +1,24 @@
-"""Stores snapshots on disk. Each is a directory that appears at once, with a manifest that proves its content.
+"""Stores snapshots on disk. Each snapshot is a directory that appears atomically and has a manifest of checksums.
 
-A snapshot is a directory ``<index>-<term>-<beginning of id>/`` with some files and a ``manifest``: format number,
-index, term, membership, name, size and SHA-256 of each file, and ``extra``, bytes of the node's own (revision, clocks,
-digests...). Its id is the SHA-256 of the manifest, so whoever knows the id can check every byte. What the files contain
-is not known here.
+The directory is named ``<index>-<term>-<id prefix>``. Its ``manifest`` holds the format number, index, term and
+membership, the name, size and SHA-256 of each data file, and ``extra`` bytes for the caller (revision, clocks, digests
+and so on). The snapshot's id is the SHA-256 of the manifest, so the id is enough to verify every byte. This module does
+not interpret the data files.
 
-It also has a ``seal``: the manifest's HMAC under a secret of this node. The directory may be where others can write
-(``snapshot_dir``); they could change a row and compute all digests anew. This node reads only what it has sealed
-itself.
+The directory also has a ``seal``, which is an HMAC of the manifest under this node's secret. With ``snapshot_dir``,
+snapshots may be stored where others can write, and they could change a row and recompute all checksums. A node
+therefore reads only snapshots that it has sealed itself.
 
-Writing: ``tmp-*`` -> files synced -> manifest synced -> directory synced -> rename -> parent synced (SAFETY 24). A
-crash leaves either all of it, or a ``tmp-*`` that ``open`` removes. From a peer, the manifest comes first, then pieces
-of the files, as if they were one long file, in any order and perhaps repeatedly (``SnapshotReceiver``). The file names
-in a peer's manifest are checked before they are used.
+A snapshot is written to a ``tmp-*`` directory. The files, the manifest and the directory are synced, the directory is
+renamed, and its parent is synced (SAFETY 24). A crash leaves either a complete snapshot or a ``tmp-*`` directory, which
+``open`` removes.
 
-A snapshot that cannot be verified is skipped with a warning and not removed: someone may want to examine it.
+A peer sends the manifest first, and then chunks of the concatenated files, in any order and possibly repeated
+(``SnapshotReceiver``). The file names in a peer's manifest are validated before use.
 
-Everything is synchronous. Use a store, and each writer, reader and receiver, from one thread at a time.
+A snapshot that fails verification is skipped with a warning. It is not removed, so that someone can examine it.
+
+All methods are synchronous. Use a store, writer, reader or receiver from one thread at a time.
 """
 
 from __future__ import annotations
@@ -53,11 +55,11 @@ _log = get_logger("tauraft.storage")
 
 
 class SnapshotCorrupt(StorageError):
-    """A manifest or file has changed since it was written. Use another snapshot; nothing was changed."""
+    """A snapshot's manifest or data is damaged. Nothing was changed, and the caller should use another snapshot."""
 
 
 class SnapshotNotFound(StorageError):
-    """No valid snapshot with this id is here."""
+    """The store has no valid snapshot with the requested id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +71,10 @@ class SnapshotFile:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """``meta.id`` is the SHA-256 of ``encoded``."""
+    """The description of a snapshot: its position in the log, and the size and checksum of each file.
+
+    ``encoded`` is the serialized manifest, and its SHA-256 is the snapshot's id (``meta.id``).
+    """
 
     meta: SnapshotMeta
     files: tuple[SnapshotFile, ...]
@@ -92,7 +97,10 @@ def encode_manifest(meta: SnapshotMeta, files: Sequence[SnapshotFile], extra: by
 
 
 def decode_manifest(encoded: bytes) -> Manifest:
-    """Raises ``SnapshotCorrupt``, also for file names that could leave the snapshot's directory."""
+    """Decode and validate a snapshot manifest.
+
+    Raise ``SnapshotCorrupt`` if it is malformed or has a file name that could escape the snapshot's directory.
+    """
     if len(encoded) > MAX_MANIFEST_BYTES:
         raise SnapshotCorrupt(f"a manifest of {len(encoded)} bytes is over the limit of {MAX_MANIFEST_BYTES}")
     try:
@@ -120,8 +128,10 @@ def decode_manifest(encoded: bytes) -> Manifest:
 
 
 class SnapshotStore:
-    """The snapshots of one replica, in ``directory``, which must exist. ``secret``: a secret of this node, the same at
-    every start. Every method raises ``StorageFull`` while no file can be opened.
+    """The snapshots of one replica, stored in ``directory``, which must exist.
+
+    ``secret`` authenticates this node's snapshots and must be the same at every start. Any method may raise
+    ``StorageFull`` if the process has run out of file descriptors.
     """
 
     def __init__(self, directory: str, *, files: FileSystem | None = None, secret: bytes = b"") -> None:
@@ -131,31 +141,34 @@ class SnapshotStore:
         self._temporaries = 0
 
     def open(self) -> None:
-        """Remove what an earlier process left half written. Call it before anything else."""
+        """Remove any half-written snapshots left by an earlier process. Call this before any other method."""
         with final_failures(self._directory):
-            # The earlier process may have renamed a snapshot without syncing the directory. If the log is reset at that snapshot, it must
-            # survive a power cut.
+            # The earlier process may have renamed a snapshot without syncing the directory. The log may be reset at
+            # that snapshot, so the snapshot must survive a power cut.
             self._files.sync_directory(self._directory)
         for name in self._files.list_directory(self._directory):
             if name.startswith(_TEMPORARY):
                 remove_tree(self._files, posixpath.join(self._directory, name))
 
     def begin(self, meta: SnapshotMeta) -> SnapshotWriter:
-        """Start to write a snapshot at ``meta``; ``commit`` determines its ``id``. Like all writing here, it raises
-        ``StorageFull``.
+        """Start writing a snapshot at the log position ``meta``. The writer's ``commit`` computes the snapshot's id.
+
+        Like every write to the store, this raises ``StorageFull`` if the disk is full.
         """
         return SnapshotWriter(self._files, self._directory, self._new_temporary(), self._secret, meta)
 
     def receive(self, encoded_manifest: bytes) -> SnapshotReceiver:
-        """Start to receive a snapshot from a peer. Raises ``SnapshotCorrupt``. The caller must compare the id with the
-        one announced.
+        """Start receiving a snapshot from a peer. Raise ``SnapshotCorrupt`` if the manifest is invalid.
+
+        The caller must check that the manifest's id is the one that the peer announced.
         """
         manifest = decode_manifest(encoded_manifest)
         return SnapshotReceiver(self._files, self._directory, self._new_temporary(), self._secret, manifest)
 
     def list(self) -> Sequence[Manifest]:
-        """All snapshots with a valid manifest, the newest first; their files are not read. Others are skipped with a
-        warning.
+        """Return the valid manifests of all snapshots, newest first, without reading their data files.
+
+        A snapshot with an invalid manifest is skipped with a warning.
         """
         manifests = []
         for name in reversed(self._files.list_directory(self._directory)):
@@ -169,7 +182,10 @@ class SnapshotStore:
         return manifests
 
     def newest(self, at_least: Index = 0) -> SnapshotReader | None:
-        """The newest snapshot with an index of at least ``at_least`` whose files are all valid. Reads them completely."""
+        """Open the newest intact snapshot whose index is at least ``at_least``, or return None if there is none.
+
+        This reads each candidate completely to verify it.
+        """
         for manifest in self.list():
             if manifest.meta.index < at_least:
                 return None
@@ -191,19 +207,23 @@ class SnapshotStore:
         return None
 
     def find(self, identifier: bytes) -> SnapshotReader:
-        """The snapshot with this id; its files are not verified yet. Raises ``SnapshotNotFound``."""
+        """Open the snapshot with this id, without verifying its files.
+
+        Raise ``SnapshotNotFound`` if it does not exist.
+        """
         for manifest in self.list():
             if manifest.meta.id == identifier and (reader := self._reader(manifest)) is not None:
                 return reader
         raise SnapshotNotFound(f"there is no snapshot {identifier.hex()} in {self._directory}")
 
     def reap(self, keep: int = 3) -> Sequence[Manifest]:
-        """Remove all but the newest ``keep`` of the snapshots with a valid manifest; returns the removed ones. Open
-        readers still work.
+        """Remove all but the newest ``keep`` snapshots, and return the manifests of those removed.
+
+        Snapshots with an invalid manifest are left alone. Readers that are already open keep working.
         """
         removed = self.list()[keep:]
         for manifest in removed:
-            # Renamed first, so that a half-removed snapshot does not look like a damaged one.
+            # Rename first, so that a half-removed snapshot does not look like a damaged one.
             temporary = self._new_temporary()
             with final_failures(self._directory):
                 self._files.rename(posixpath.join(self._directory, manifest.directory_name), temporary)
@@ -212,7 +232,10 @@ class SnapshotStore:
         return removed
 
     def _refuse_to_skip(self, error: Exception) -> None:
-        """Raises ``StorageFull`` if the snapshot is sound for all that is known: an older one must not take its place."""
+        """Raise ``StorageFull`` if reading a snapshot failed only because of a temporary shortage of resources.
+
+        The snapshot may well be intact, so the caller must not fall back to an older one.
+        """
         if is_transient(error):
             with final_failures(self._directory):
                 raise error
@@ -240,7 +263,7 @@ class SnapshotStore:
 
 
 class _Unfinished:
-    """A directory that is to become a snapshot."""
+    """The temporary directory of a snapshot that is still being written or received."""
 
     def __init__(self, files: FileSystem, parent: str, temporary: str, secret: bytes) -> None:
         self._files = files
@@ -252,7 +275,7 @@ class _Unfinished:
             files.make_directory(temporary)
 
     def cancel(self) -> None:
-        """Remove the directory. After ``commit``, or a second time, nothing happens."""
+        """Remove the temporary directory. Do nothing if the snapshot is already committed or cancelled."""
         if not self._is_closed:
             self._is_closed = True
             self._close_files()
@@ -267,7 +290,7 @@ class _Unfinished:
             raise ValueError("this snapshot is committed or cancelled")
 
     def _publish(self, manifest: Manifest) -> None:
-        """The files are synced: write the manifest, and give the directory its final name."""
+        """Write the manifest and rename the directory to its final name. The data files must already be synced."""
         with final_failures(self._parent):
             seal = _seal_of(manifest, self._secret)
             for name, data in ((_SEAL, seal), (_MANIFEST, manifest.encoded)):
@@ -278,7 +301,7 @@ class _Unfinished:
             self._files.sync_directory(self._temporary)
             target = posixpath.join(self._parent, manifest.directory_name)
             if self._files.exists(target) and _is_sound(self._files, target, manifest, seal):
-                # The log may depend on the existing snapshot: it is never moved away, not even for an equal one.
+                # The log may depend on the existing snapshot, so never replace it, not even with an identical one.
                 remove_tree(self._files, self._temporary)
             elif self._files.exists(target):
                 damaged = f"{self._temporary}-damaged"
@@ -292,8 +315,9 @@ class _Unfinished:
 
 
 class SnapshotWriter(_Unfinished):
-    """A snapshot that is being written: for each file ``add_file`` and ``write`` as often as needed, then ``commit`` or
-    ``cancel``.
+    """Writes a new snapshot.
+
+    For each file, call ``add_file`` and then ``write`` any number of times. Finish with ``commit`` or ``cancel``.
     """
 
     def __init__(self, files: FileSystem, parent: str, temporary: str, secret: bytes, meta: SnapshotMeta) -> None:
@@ -306,7 +330,7 @@ class SnapshotWriter(_Unfinished):
         self._size = 0
 
     def add_file(self, name: str) -> None:
-        """Begin the next file; ``write`` appends to it."""
+        """Start the snapshot's next file, to which ``write`` then appends."""
         self._check_open()
         self._finish_file()
         if not _FILE_NAME.fullmatch(name) or name in _OURS or name in self._names:
@@ -318,7 +342,7 @@ class SnapshotWriter(_Unfinished):
         self._size = 0
 
     def write(self, data: bytes) -> None:
-        """Append to the last file begun."""
+        """Append ``data`` to the file most recently started with ``add_file``."""
         self._check_open()
         if self._file is None:
             raise ValueError("add_file comes first")
@@ -328,7 +352,7 @@ class SnapshotWriter(_Unfinished):
         self._size += len(data)
 
     def commit(self, extra: bytes = b"") -> Manifest:
-        """Make the snapshot durable and visible. Its id is ``meta.id`` of the result."""
+        """Make the snapshot durable and visible, and return its manifest, whose ``meta.id`` is the snapshot's id."""
         self._check_open()
         self._finish_file()
         manifest = encode_manifest(self._meta, self._done, extra)
@@ -349,9 +373,7 @@ class SnapshotWriter(_Unfinished):
 
 
 class SnapshotReceiver(_Unfinished):
-    """A snapshot that is being received from a peer, in pieces of all its files taken as one, in the order of the
-    manifest.
-    """
+    """Receives a snapshot from a peer in chunks. Offsets refer to the concatenation of all files in manifest order."""
 
     def __init__(self, files: FileSystem, parent: str, temporary: str, secret: bytes, manifest: Manifest) -> None:
         super().__init__(files, parent, temporary, secret)
@@ -363,7 +385,10 @@ class SnapshotReceiver(_Unfinished):
                 self._open.append(files.open(posixpath.join(temporary, file.name), create=True, exclusive=True))
 
     def write(self, offset: int, data: bytes) -> None:
-        """Take one piece. It may be repeated; one beyond the end raises ``ValueError``."""
+        """Write one chunk of the snapshot.
+
+        Duplicates are harmless, but a chunk beyond the end raises ``ValueError``.
+        """
         self._check_open()
         if offset < 0 or offset + len(data) > self.manifest.size_bytes:
             raise ValueError(f"a piece of {len(data)} bytes at {offset} lies outside the snapshot")
@@ -373,7 +398,7 @@ class SnapshotReceiver(_Unfinished):
         self._received = _merged(self._received, offset, offset + len(data))
 
     def missing(self) -> Sequence[tuple[int, int]]:
-        """The missing ranges ``[start, end)``, in order. If there is none, ``commit`` may be called."""
+        """Return the byte ranges ``[start, end)`` not yet received, in order. Call ``commit`` once there are none."""
         missing = []
         reached = 0
         for start, end in self._received:
@@ -385,9 +410,10 @@ class SnapshotReceiver(_Unfinished):
         return missing
 
     def commit(self) -> Manifest:
-        """Check every file, and make the snapshot visible.
+        """Verify every received file, and make the snapshot durable and visible.
 
-        Raises ``SnapshotCorrupt`` if the files do not match the manifest; then call ``cancel`` and start again.
+        Raise ``SnapshotCorrupt`` if a file does not match the manifest. The caller must then ``cancel`` and start
+        again.
         """
         self._check_open()
         if self.missing():
@@ -410,7 +436,7 @@ class SnapshotReceiver(_Unfinished):
 
 
 class SnapshotReader:
-    """A snapshot with its files open: it can be read to the end even if it is removed meanwhile."""
+    """Reads a snapshot. It keeps the files open, so reading still works if the snapshot is removed in the meantime."""
 
     def __init__(self, files: FileSystem, directory: str, manifest: Manifest) -> None:
         self.manifest = manifest
@@ -428,13 +454,13 @@ class SnapshotReader:
         return self.manifest.meta
 
     def verify(self) -> None:
-        """Read and check every byte. Raises ``SnapshotCorrupt``."""
+        """Read every file and compare it with its checksum. Raise ``SnapshotCorrupt`` on a mismatch."""
         for file, expected in zip(self._open, self.manifest.files, strict=True):
             if file.size() != expected.size_bytes or _sha256_of(file, expected.size_bytes) != expected.sha256:
                 raise SnapshotCorrupt(f"{posixpath.join(self._directory, expected.name)} is not what was written")
 
     def read(self, offset: int, size: int) -> bytes:
-        """A piece of all files taken as one, for ``SnapshotReceiver.write``; shorter at the end."""
+        """Return ``size`` bytes at ``offset`` of the snapshot's concatenated files, or fewer at the end."""
         size = max(0, min(size, self.manifest.size_bytes - offset))
         pieces = _pieces(self.manifest.files, offset, size)
         return b"".join([self._open[number].read(start, end - begin) for number, start, begin, end in pieces])
@@ -476,7 +502,10 @@ def _sha256_of(file: File, size: int) -> bytes:
 
 
 def _pieces(files: Sequence[SnapshotFile], offset: int, size: int) -> Iterator[tuple[int, int, int, int]]:
-    """The parts of files that make up a range: (number of the file, offset in it, start and end in the range)."""
+    """Split a byte range of the concatenated ``files`` into one piece per file.
+
+    Yield (file number, offset in that file, start within the range, end within the range) for each piece.
+    """
     file_start = 0
     for number, file in enumerate(files):
         start, end = max(offset, file_start), min(offset + size, file_start + file.size_bytes)
@@ -486,7 +515,7 @@ def _pieces(files: Sequence[SnapshotFile], offset: int, size: int) -> Iterator[t
 
 
 def _merged(ranges: list[tuple[int, int]], start: int, end: int) -> list[tuple[int, int]]:
-    """``ranges`` with ``[start, end)`` added; adjacent ranges are joined."""
+    """Return the sorted ``ranges`` with ``[start, end)`` added, merging overlapping and adjacent ranges."""
     if start == end:
         return ranges
     at = bisect_right(ranges, (start, end))

@@ -1,7 +1,7 @@
-"""Encodes what the log stores besides its entries: hard state, membership, the place of a snapshot.
+"""Encodes the log's metadata: Raft's hard state, the membership and the position of a snapshot.
 
-They are msgpack arrays, with the members of a set sorted, so that equal values give equal bytes (tests/golden/ has them). The log store,
-the manifests of snapshots and the messages of Raft use them; if a shape here changes, each of these needs a new format number.
+The values are msgpack arrays. Sets are sorted, so equal values have equal bytes (see tests/golden/). The log store,
+snapshot manifests and Raft messages all use these encodings, so changing one requires a new format number in each.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tauraft.records import dataclass
 
 @dataclass(frozen=True, slots=True)
 class LogState:
-    """All that a log has besides its entries."""
+    """The metadata of a log, which is everything that it stores apart from the entries."""
 
     last_index: Index = 0
     base: Index = 0
@@ -40,7 +40,7 @@ def pack(value: Any) -> bytes:
 
 
 def unpack(data: bytes) -> Any:
-    """Raises ``ValueError`` for anything that is not exactly one msgpack value."""
+    """Decode msgpack. Raise ``ValueError`` unless ``data`` is exactly one msgpack value."""
     try:
         return msgpack.unpackb(data, raw=False, strict_map_key=True)
     except ValueError:
@@ -49,11 +49,14 @@ def unpack(data: bytes) -> Any:
         raise ValueError(f"not msgpack: {error}") from error
 
 
-_pack_plain = msgpack.Packer(use_bin_type=True).pack  # ``packb`` makes a packer for each call
+_pack_plain = msgpack.Packer(use_bin_type=True).pack  # reused, because ``packb`` creates a packer for each call
 
 
 def encode_hard_state(hard_state: HardState) -> bytes:
-    """``pack(hard_state_to_plain(hard_state))`` in one call: it is written with every entry."""
+    """Encode Raft's hard state.
+
+    This is a faster ``pack(hard_state_to_plain(hard_state))``, because every append needs it.
+    """
     packed: bytes = _pack_plain([hard_state.term, hard_state.vote, hard_state.commit])
     return packed
 
@@ -76,7 +79,10 @@ def membership_to_plain(membership: Membership) -> list[Any]:
 
 
 def membership_from_plain(plain: Any) -> Membership:
-    """Raises ``ValueError`` or ``TypeError`` if ``plain`` is no membership: it may come from another replica."""
+    """Build a ``Membership`` from decoded msgpack data, which may come from another replica.
+
+    Raise ``ValueError`` or ``TypeError`` if the data is malformed.
+    """
     *groups, auto_leave = plain
     if len(groups) != 4 or type(auto_leave) is not bool:
         raise ValueError("not a membership")
@@ -96,7 +102,7 @@ def snapshot_meta_to_plain(meta: SnapshotMeta) -> list[Any]:
 
 
 def snapshot_meta_from_plain(plain: Any) -> SnapshotMeta:
-    """Raises ``ValueError`` or ``TypeError`` if ``plain`` is not the place of a snapshot."""
+    """Build a ``SnapshotMeta`` from decoded msgpack data. Raise ``ValueError`` or ``TypeError`` if it is malformed."""
     index, term, membership, identifier = plain
     if type(index) is not int or type(term) is not int or type(identifier) is not bytes:
         raise ValueError("not a snapshot's place")

@@ -1,8 +1,8 @@
-"""The key that the nodes and clients of one user on one host share when none was configured (SAFETY 43).
+"""The default encryption key, which one user's nodes and clients on a host share if none is configured (SAFETY 43).
 
-Anyone on the host can connect to a port of the loopback interface. So that other users can neither join nor read along, the first process
-that needs a key writes 32 random bytes to ``<state directory>/key``, with mode 0600: only this user can read it. The file is never
-replaced; whoever removes it must restart the nodes.
+Any user on the host can connect to a loopback port. To keep other users from joining or eavesdropping, the first
+process that needs a key writes 32 random bytes to ``<state directory>/key`` with mode 0600. The file is never replaced.
+If it is removed, the nodes must be restarted.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ KEY_BYTES: Final = 32
 
 
 def user_key(environment: Mapping[str, str] = os.environ, *, entropy: Callable[[int], bytes] = os.urandom) -> bytes:
-    """The key; made if there is none. Raises ``DataDirectoryError`` if others can read or write it."""
+    """Return this user's default encryption key, creating it if necessary.
+
+    Raise ``DataDirectoryError`` if other users can read or write the key file.
+    """
     root = make_state_directory("give this user's nodes and clients an encryption_key", environment)
     path = os.path.join(root, "key")
     with suppress(FileNotFoundError):

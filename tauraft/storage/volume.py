@@ -1,10 +1,11 @@
-"""Takes back directories that a mount has opened for a group.
+"""Restores private permissions on directories that a Kubernetes volume mount has opened to a group.
 
-At each mount Kubernetes' ``fsGroup`` makes all in a volume readable and writable for the volume's group, and marks its directories with
-setgid. What a node has made for its user alone is then open, although nobody but the pod has that group. ``take_back`` closes it again.
+At each mount, Kubernetes' ``fsGroup`` makes everything in a volume readable and writable for the volume's group, and
+sets the setgid bit on its directories. The node's private files then look exposed, although only the pod has that
+group. ``take_back`` removes the group's access again.
 
-Only such a directory is touched: this user's, with setgid, all of it open for the group and nothing for others. Any other that is open was opened by
-somebody, and whoever uses it refuses it.
+Only directories that match this pattern are changed: owned by this user, setgid, fully open to the group and closed to
+others. Any other open directory was opened by a person, so it is left for the caller's own permission checks.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ _BY_MOUNT: Final = stat.S_ISGID | stat.S_IRWXG
 
 
 def take_back(path: str) -> None:
-    """If a mount has opened the directory ``path``, close it and all in it. Does nothing where it is missing, or something else."""
+    """Remove group access from the directory ``path`` and its contents, if a Kubernetes ``fsGroup`` mount granted it.
+
+    Do nothing if ``path`` is missing or its permissions do not look like the result of such a mount.
+    """
     with suppress(FileNotFoundError):
         status = os.lstat(path)
         if (
@@ -30,11 +34,14 @@ def take_back(path: str) -> None:
 
 
 def _close(directory: str) -> None:
-    """The directory itself comes last: if this is interrupted, the next call goes on."""
+    """Recursively remove group access from this user's files in ``directory``.
+
+    The directory itself is changed last, so that an interrupted run is resumed by the next ``take_back``.
+    """
     with os.scandir(directory) as found:
         entries = list(found)
     for entry in entries:
-        with suppress(FileNotFoundError):  # a temporary file of the process that runs the node
+        with suppress(FileNotFoundError):  # a temporary file that the node's process has just removed
             status = entry.stat(follow_symlinks=False)
             if status.st_uid != os.geteuid() or entry.is_symlink():
                 continue
