@@ -1,12 +1,14 @@
-"""Parses and prints addresses of nodes: ``10.0.0.6:4001``, ``/ip4/10.0.0.6/tcp/4001``.
+"""Parses and formats node addresses, such as ``10.0.0.6:4001`` and ``/ip4/10.0.0.6/tcp/4001``.
 
-Inside tauraft an address is a multiaddr: ``/ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT``, with ``/p2p/ID`` if it is known which peer must answer
-there. ``normal`` makes one of what a person writes. Without the id anyone may answer: the handshake proves who it is, and the shared key or
-the allow-list decides whether it is trusted.
+Internally, an address is a multiaddr of the form ``/ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT``. The suffix ``/p2p/ID`` names
+the peer that must answer there. Without it any peer may answer: the handshake proves the peer's identity, and the
+shared key or the allow-list decides whether it is trusted.
 
-``reachable`` gives those of a node's own addresses that others can use; ``as_seen`` corrects a peer's addresses by a connection with it.
+``normal`` converts user input to a multiaddr. ``reachable`` selects the node's own addresses that others can use, and
+``as_seen`` corrects a peer's advertised addresses using the source address of its connection.
 
-Pure: names are looked up elsewhere (``transport.resolver``), and the addresses of network interfaces are passed in.
+This module does no I/O. ``tauraft.engine.resolver`` resolves host names, and callers pass in the addresses of the
+network interfaces.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import Final, TypeAlias
 
 from tauraft.typed import clean
 
-# Members of a cluster: the peer id and the addresses of each.
+# The members of a cluster, each as its peer id and its addresses.
 Contacts: TypeAlias = tuple[tuple[str, tuple[str, ...]], ...]
 
 _HOST: Final = re.compile(
@@ -29,7 +31,7 @@ _KINDS: Final = ("ip4", "ip6", "dns", "dns4", "dns6")
 
 
 def normal(text: str) -> str:
-    """The multiaddr. Raises ``ValueError`` with a clause that says what is wrong.
+    """Convert an address to a multiaddr. Raises ``ValueError`` with the reason if the address is invalid.
 
     >>> normal("10.0.0.6:4001"), normal("[fd00::6]:4001"), normal("db1.internal:4001")
     ('/ip4/10.0.0.6/tcp/4001', '/ip6/fd00::6/tcp/4001', '/dns/db1.internal/tcp/4001')
@@ -63,7 +65,7 @@ def normal(text: str) -> str:
         raise ValueError(f"{port!r} is no port")
     if kind.startswith("dns"):
         if re.fullmatch(r"\d+(\.\d+){3}", host) and any(int(part) > 255 for part in host.split(".")):
-            # No name either: it would be looked up for ever.
+            # Do not accept it as a host name either, because the lookup would be retried forever.
             raise ValueError(f"{host!r} is no IPv4 address: its numbers go up to 255")
         if not _HOST.fullmatch(host):
             raise ValueError(f"{host!r} is no host name")
@@ -75,7 +77,7 @@ def normal(text: str) -> str:
 
 
 def is_address(said: object) -> bool:
-    """Is ``said``, which another node sent, a multiaddr as ``normal`` makes them?"""
+    """Return whether a value received from another node is a valid multiaddr."""
     try:
         return isinstance(said, str) and said.startswith("/") and bool(normal(said))
     except ValueError:
@@ -90,7 +92,10 @@ def _kind_of(host: str) -> str:
 
 
 def split_address(address: str) -> tuple[str, str | None]:
-    """``/ip4/10.0.0.1/tcp/4001/p2p/12D3...`` -> (``/ip4/10.0.0.1/tcp/4001``, ``12D3...``)."""
+    """Split a multiaddr into its location and its peer id, which is None if the address has none.
+
+    For example, ``/ip4/10.0.0.1/tcp/4001/p2p/12D3...`` becomes (``/ip4/10.0.0.1/tcp/4001``, ``12D3...``).
+    """
     place, found, peer_id = address.rpartition("/p2p/")
     if not found:
         return address, None
@@ -98,7 +103,7 @@ def split_address(address: str) -> tuple[str, str | None]:
 
 
 def plain(address: str) -> str:
-    """The address as people write it: ``10.0.0.6:4001``."""
+    """Format a multiaddr as ``HOST:PORT``, for example ``10.0.0.6:4001``."""
     parts = address.split("/")
     if len(parts) < 5 or parts[3] != "tcp":
         return address
@@ -106,18 +111,18 @@ def plain(address: str) -> str:
 
 
 def is_name(address: str) -> bool:
-    """Is its host a name, which has to be looked up?"""
+    """Return whether the address has a host name, which must be resolved, instead of an IP address."""
     return address.startswith("/dns")
 
 
 def is_loopback(address: str) -> bool:
-    """Can only processes of this host reach it?"""
+    """Return whether the address is a loopback address, which only processes on this host can reach."""
     host = _host(address)
     return host == "localhost" if is_name(address) else host is not None and ip_address(host).is_loopback
 
 
 def meant_address(text: str) -> str:
-    """``normal`` of what a person wrote. Raises ``ValueError``, which names it."""
+    """Convert user input to a multiaddr. Raises ``ValueError`` with a message that quotes the input."""
     try:
         return normal(text)
     except ValueError as error:
@@ -125,7 +130,7 @@ def meant_address(text: str) -> str:
 
 
 def meant_peer(text: str) -> str:
-    """``meant_address`` of a place where somebody can be reached."""
+    """Convert user input to the multiaddr of a peer. Raises ``ValueError`` also for a wildcard host or port 0."""
     address = meant_address(text)
     if is_wildcard(address) or address.split("/")[4] == "0":
         raise ValueError(f"{plain(address)!r} is to listen at; nobody can be reached there")
@@ -133,20 +138,23 @@ def meant_peer(text: str) -> str:
 
 
 def is_wildcard(address: str) -> bool:
-    """Does it stand for every address of the host? Others cannot connect to such an address."""
+    """Return whether the address is a wildcard such as ``0.0.0.0``, to which others cannot connect."""
     host = None if is_name(address) else _host(address)
     return host is not None and ip_address(host).is_unspecified
 
 
 def place_at(host: str, port: int | str) -> str:
-    """The multiaddr of an IP address and a port. An IPv4 address that is mapped into IPv6 becomes IPv4 again."""
+    """Build the multiaddr of an IP address and a port. An IPv4-mapped IPv6 address is converted back to IPv4."""
     ip = ip_address(host)
     ip = getattr(ip, "ipv4_mapped", None) or ip
     return f"/ip{ip.version}/{ip}/tcp/{port}"
 
 
 def end_point(address: str) -> tuple[str, int]:
-    """``/ip4/10.0.0.6/tcp/4001`` -> (``10.0.0.6``, 4001). Raises ``ValueError`` for another kind of address, and for one with a name."""
+    """Return the IP address and port of a multiaddr: ``/ip4/10.0.0.6/tcp/4001`` gives (``10.0.0.6``, 4001).
+
+    Raises ``ValueError`` if the address has a host name or is not a TCP address.
+    """
     match split_address(address)[0].split("/"):
         case ["", "ip4" | "ip6", host, "tcp", port]:
             return host, int(port)
@@ -154,16 +162,16 @@ def end_point(address: str) -> tuple[str, int]:
 
 
 def _host(address: str) -> str | None:
-    """The host; None for an address of another kind, which only its transport knows."""
+    """Return the host of a multiaddr, or None if the address has a form that only its own transport understands."""
     parts = address.split("/")
     return parts[2] if len(parts) >= 5 and parts[1] in _KINDS else None
 
 
 def reachable(listening: Sequence[str], interfaces: Callable[[], Iterable[str]]) -> tuple[str, ...]:
-    """Those of the addresses where a node listens that others can use.
+    """Return the addresses at which other nodes can reach a node that listens on ``listening``.
 
-    A wildcard stands for the addresses of the host's ``interfaces``. A loopback address would lead other hosts to themselves: it is left
-    out, unless there is no other.
+    A wildcard is expanded to the addresses of the host's ``interfaces``. Loopback addresses would lead other hosts to
+    themselves, so they are omitted unless there are no other addresses.
     """
     found: dict[str, None] = {}
     for place in listening:
@@ -180,10 +188,11 @@ def reachable(listening: Sequence[str], interfaces: Callable[[], Iterable[str]])
 
 
 def as_seen(told: Sequence[str], remote_ip: str | None) -> tuple[str, ...]:
-    """A peer's addresses as it ``told`` them, reordered by what the connection from ``remote_ip`` shows.
+    """Correct the addresses that a peer advertised (``told``), given that its connection came from ``remote_ip``.
 
-    First comes the address from which it was seen, with the ports that it named: with address translation, containers or several networks,
-    the addresses that it told may be useless here. Its loopback addresses are only useful on its own host.
+    The result begins with ``remote_ip`` combined with the advertised ports, because NAT, containers or multiple
+    networks may make the advertised addresses unreachable from here. Loopback addresses are dropped unless the peer is
+    on this host.
     """
     if remote_ip is None:
         return tuple(told)

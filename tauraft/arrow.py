@@ -1,9 +1,10 @@
-"""Converts rows of SQL to an Arrow table, from which any data frame library can read (``Rows.to_arrow``).
+"""Converts SQL result rows to an Arrow table, which any data frame library can read (``Rows.to_arrow``).
 
-Values arrive as Python values (``tauraft.sql.values``), with DuckDB's name for each column's type. Plain types have their Arrow type, so
-that an empty result has the same columns as a full one; the types of lists, structs and maps follow from their values.
+The values arrive as Python objects (``tauraft.sql.values``), together with DuckDB's type name for each column. Scalar
+types map to fixed Arrow types, so that an empty result has the same schema as a full one. The types of lists, structs
+and maps are inferred from their values.
 
-pyarrow is an extra, ``tauraft[arrow]``. Only this module imports it, when a table is asked for.
+pyarrow comes with the extra ``tauraft[arrow]``. Only this module imports it, and only when a table is requested.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 _DECIMAL: Final = re.compile(r"DECIMAL\((\d+),(\d+)\)")
 _HUGE: Final = frozenset({"HUGEINT", "UHUGEINT"})
-# Times without a zone are UTC, as everywhere in tauraft.
+# Timestamps without a time zone are in UTC, as everywhere in tauraft.
 _TYPES: Final[Mapping[str, Callable[[Any], Any]]] = {
     "BOOLEAN": lambda pa: pa.bool_(),
     "TINYINT": lambda pa: pa.int8(),
@@ -46,19 +47,19 @@ _TYPES: Final[Mapping[str, Callable[[Any], Any]]] = {
 
 
 def table_of(columns: Sequence[str], types: Sequence[str], rows: Sequence[Sequence[Any]]) -> pyarrow.Table:
-    """Raises ``ModuleNotFoundError`` that says what to install."""
+    """Build an Arrow table from SQL rows. Raises ``ModuleNotFoundError`` if pyarrow is not installed."""
     try:
         import pyarrow
     except ModuleNotFoundError as error:
         raise ModuleNotFoundError(
             "an Arrow table needs pyarrow, which is not installed: pip install 'tauraft[arrow]'", name="pyarrow"
         ) from error
-    kinds = types or [""] * len(columns)  # an older node does not send them
+    kinds = types or [""] * len(columns)  # nodes of older releases do not send the types
     arrays = [
         _array(pyarrow, kind, [row[place] for row in rows])
         for place, kind in zip(range(len(columns)), kinds, strict=True)
     ]
-    # Not from_pydict: two columns may have one name.
+    # Avoid from_pydict, because two columns may have the same name.
     return pyarrow.Table.from_arrays(arrays, names=list(columns))
 
 
@@ -76,7 +77,7 @@ def _array(pa: Any, kind: str, values: list[Any]) -> Any:
 
 
 def _map(pa: Any, values: list[Any]) -> Any:
-    """Without a declared type, Arrow would make a struct of a map, with a field for each key."""
+    """Build an Arrow map array. Without an explicit type, Arrow would infer a struct with a field for each key."""
     items = [item for value in values if value is not None for item in value.items()]
     keys, held = pa.array([key for key, _ in items]), pa.array([value for _, value in items])
     if not items:

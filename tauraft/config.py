@@ -1,12 +1,15 @@
-"""Finds and checks options: argument > ``TAURAFT_<OPTION>`` > ``tauraft.toml`` in the working directory > preset.
+"""Collects and validates the options of a cluster, node or client.
 
-``cluster_options``, ``node_options`` and ``client_options`` check all arguments of a constructor, and all that the environment and the file
-have, before anything is started. An error is an ``InvalidOption`` (or ``InvalidNamespace``) that names the option and where it came from.
-Apart from reading that file, the environment and a key file, these functions are pure.
+An option is taken from the first of these sources that sets it: the constructor's argument, the environment variable
+``TAURAFT_<OPTION>``, ``tauraft.toml`` in the working directory, and the preset.
 
-Texts of the environment and the file are converted to the option's type by ``tauraft.typed``, which knows how people write and save them. A variable that is
-set to nothing is not set, unless its option can be empty. Unknown ``TAURAFT_*`` variables and unknown entries of the file are refused, so that a
-mistyped option is not silently ignored.
+``cluster_options``, ``node_options`` and ``client_options`` validate every source before anything is started. An
+invalid value raises ``InvalidOption`` (or ``InvalidNamespace``), which names the option and its source. These functions
+do no I/O apart from reading ``tauraft.toml``, the environment and a key file.
+
+``tauraft.typed`` converts strings from the environment and the file to the option's type. An empty variable counts as
+unset, unless an empty value is valid for its option. Unknown ``TAURAFT_*`` variables and unknown entries in the file
+are rejected, so that a mistyped option is not silently ignored.
 """
 
 from __future__ import annotations
@@ -30,13 +33,16 @@ from tauraft.typed import boolean, clean, decode, listed, meant, number, seconds
 _T = TypeVar("_T")
 _log = get_logger("tauraft.config")
 _KEYS = frozenset({"encryption_key", "key_file"})
-# Variables that are no options of a constructor: the command line, plugins and defaults read them.
+# These variables are not constructor options. The command line, the plugin loader and the default paths read them.
 OTHER_VARIABLES = frozenset({"TAURAFT_STATE_DIR", "TAURAFT_NAMESPACE", "TAURAFT_PLUGIN_AUTOLOAD", "TAURAFT_TOKEN"})
 
 
 @dataclass(frozen=True, slots=True)
 class Preset:
-    """Raft's timing, and how long a new node looks for others. An election time-out is drawn from [election_s, 2 x election_s)."""
+    """Raft's timing parameters, and how long a new node searches for other nodes.
+
+    Each election timeout is drawn at random from the range [election_s, 2 * election_s).
+    """
 
     heartbeat_s: float
     election_s: float
@@ -52,7 +58,7 @@ PRESETS: Mapping[str, Preset] = {
 
 @dataclass(frozen=True, slots=True)
 class ClusterOptions:
-    """The checked options of a ``Cluster``."""
+    """The validated options of a ``Cluster``."""
 
     namespace: str
     data_dir: str | None = None
@@ -88,7 +94,7 @@ class ClusterOptions:
         return PRESETS[self.preset]
 
     def node(self) -> NodeOptions:
-        """The options of the node that a ``Cluster`` has for itself."""
+        """Return the options for the node that a ``Cluster`` creates when it does not share one."""
         shared = {field.name: getattr(self, field.name) for field in fields(NodeOptions)}
         return NodeOptions(**{**shared, "data_dir": self.data_dir or ""})
 
@@ -99,8 +105,9 @@ class ClusterOptions:
 
 @dataclass(frozen=True, slots=True)
 class NodeOptions:
-    """The checked options of a ``Node``, which all its namespaces share. ``data_dir`` "": the default directory of the
-    namespace.
+    """The validated options of a ``Node``, which all its namespaces share.
+
+    An empty ``data_dir`` selects the namespace's default directory.
     """
 
     data_dir: str = ""
@@ -122,7 +129,7 @@ class NodeOptions:
 
 @dataclass(frozen=True, slots=True)
 class ClientOptions:
-    """The checked options of a ``Client``."""
+    """The validated options of a ``Client``."""
 
     namespace: str
     addresses: tuple[str, ...] = ()
@@ -140,17 +147,26 @@ class ClientOptions:
 
 
 def check_address(where: str, value: Any) -> str:
-    """The multiaddr of an address that a person wrote. Raises ``TypeError``, ``InvalidOption``."""
+    """Validate an address that a user entered, and return it as a multiaddr.
+
+    Raises ``TypeError`` or ``InvalidOption``. ``where`` names the option in the error message.
+    """
     return _converted(where, _text(where, value), meant_address)
 
 
 def check_token(where: str, value: Any) -> Invitation:
-    """What a join token says. Raises ``TypeError``, ``InvalidOption``."""
+    """Validate a join token, and return the ``Invitation`` that it contains.
+
+    Raises ``TypeError`` or ``InvalidOption``. ``where`` names the option in the error message.
+    """
     return Invitation.decode(_join_token(where, value).invitation)
 
 
 def cluster_options(namespace: object, given: Mapping[str, Any]) -> ClusterOptions:
-    """Raises ``TypeError``, ``InvalidNamespace``, ``InvalidOption``."""
+    """Combine the arguments of a ``Cluster`` with the environment and ``tauraft.toml``, and validate the result.
+
+    Raises ``TypeError``, ``InvalidNamespace`` or ``InvalidOption``.
+    """
     checked = _gather(ClusterOptions, given)
     options = ClusterOptions(meant_namespace(namespace), **checked)
     if options.expect is not None and options.force_bootstrap:
@@ -161,7 +177,10 @@ def cluster_options(namespace: object, given: Mapping[str, Any]) -> ClusterOptio
 
 
 def node_options(given: Mapping[str, Any]) -> NodeOptions:
-    """Raises ``TypeError``, ``InvalidOption``."""
+    """Combine the arguments of a ``Node`` with the environment and ``tauraft.toml``, and validate the result.
+
+    Raises ``TypeError`` or ``InvalidOption``.
+    """
     options = NodeOptions(**_gather(NodeOptions, given))
     if not options.data_dir:
         raise InvalidOption("a node needs a data_dir", option="data_dir")
@@ -171,14 +190,14 @@ def node_options(given: Mapping[str, Any]) -> NodeOptions:
 
 
 def shared_options(node: NodeOptions) -> dict[str, Any]:
-    """The options that a cluster on ``node`` takes from it."""
+    """Return the options that a cluster inherits from ``node`` when it runs on that node."""
     shared = {field.name: getattr(node, field.name) for field in fields(NodeOptions) if field.name != "key_file"}
     token = None if node.join_token is None else node.join_token.encode().decode()
     return shared | {"encryption_key": [key.encode() for key in node.encryption_key] or None, "join_token": token}
 
 
 def _check_keys(keys: Sequence[Key]) -> None:
-    """Only with a member's key can a node be a member (SAFETY 43)."""
+    """Reject operator and client keys, because only a member key lets a node become a member (SAFETY 43)."""
     for key in keys:
         if key.rank is not Rank.MEMBER:
             raise InvalidOption(
@@ -189,8 +208,10 @@ def _check_keys(keys: Sequence[Key]) -> None:
 
 
 def _check_network(options: ClusterOptions | NodeOptions) -> None:
-    """Without credentials, a node may listen only on loopback (SAFETY 33), and it should be reachable for the nodes with
-    which it is to form a cluster.
+    """Validate the network options against each other.
+
+    A node without credentials may listen only on loopback (SAFETY 33). A node that searches for peers on other hosts
+    should listen on an address that those hosts can reach.
     """
     if not options.insecure and not options.encryption_key and not options.allow and not options.join_token:
         for address in options.listen:
@@ -208,7 +229,9 @@ def _check_network(options: ClusterOptions | NodeOptions) -> None:
                 option="listen",
             )
         elsewhere = [plain(address) for address in options.peers if not is_loopback(address)]
-        if elsewhere:  # no error: peers may be away for good, and this host's own addresses may be among them
+        # This is only a warning, because the peers may be gone permanently, and the list may contain this host's own
+        # addresses.
+        if elsewhere:
             _log.warning(
                 "peers= names %s, but this node listens on loopback alone, so other hosts cannot reach it: %s",
                 elsewhere[0],
@@ -224,10 +247,13 @@ def _check_network(options: ClusterOptions | NodeOptions) -> None:
 
 
 def client_options(namespace: object, given: Mapping[str, Any]) -> ClientOptions:
-    """Raises ``TypeError``, ``InvalidNamespace``, ``InvalidOption``."""
+    """Combine the arguments of a ``Client`` with the environment and ``tauraft.toml``, and validate the result.
+
+    Raises ``TypeError``, ``InvalidNamespace`` or ``InvalidOption``.
+    """
     checked = _gather(ClientOptions, given)
     if given.get("data_dir") is not None and "addresses" not in given:
-        checked.pop("addresses", None)  # an argument has chosen the node already
+        checked.pop("addresses", None)  # the data_dir argument has already selected the node
     return ClientOptions(meant_namespace(namespace), **checked)
 
 
@@ -257,7 +283,8 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
             of_environment[name] = (variable, _Text(text))
     found: dict[str, tuple[str, Any]] = {}
     for source in (of_file, of_environment, {name: (name, value) for name, value in given.items()}):
-        if _KEYS & source.keys():  # a key that is given here replaces a file that is named there, and the other way
+        # A key or key file from this source overrides both options from the sources of lower priority.
+        if _KEYS & source.keys():
             found = {name: said for name, said in found.items() if name not in _KEYS}
         found |= source
     checked = {name: _CHECKS[name](where, value) for name, (where, value) in found.items()}
@@ -279,7 +306,7 @@ def _keys_in(where: str, file: str) -> tuple[Key, ...]:
 
 
 class _Text(str):
-    """A text from the environment or the file, which still has to be converted to the option's type."""
+    """A string from the environment or ``tauraft.toml`` that has not been converted to the option's type yet."""
 
 
 def _converted(where: str, value: str, convert: Callable[[str], _T]) -> _T:
@@ -290,12 +317,18 @@ def _converted(where: str, value: str, convert: Callable[[str], _T]) -> _T:
 
 
 def is_set_outside(option: str) -> bool:
-    """Do the environment or tauraft.toml have it? For programs with a default of their own."""
+    """Return whether the environment or ``tauraft.toml`` sets ``option``.
+
+    Programs that have their own default for an option use this to avoid overriding the user's setting.
+    """
     return bool(clean(os.environ.get(f"TAURAFT_{option.upper()}", ""))) or option in _of_file()
 
 
 def _as_toml(text: str) -> str:
-    """Without what TOML does not allow, and editors and pages add: line ends of old Macs, hard blanks beside ``=``, the marks around code."""
+    """Remove artifacts of editors and web pages that would make ``text`` invalid TOML.
+
+    These are carriage returns used as line endings, non-breaking spaces around ``=``, and Markdown code fences.
+    """
     text = re.sub(r"\r\n?", "\n", text)
     text = re.sub(r"(?m)^ *```.*$", "", text)
     return re.sub(r"(?m)^(\s*[\w.-]+)[ \t\u00a0]*=[ \t\u00a0]*", r"\1 = ", text)
@@ -311,7 +344,7 @@ def _of_file() -> dict[str, Any]:
         raise InvalidOption(f"tauraft.toml cannot be read: {error.strerror}", option="tauraft.toml") from error
     except ValueError as error:
         raise InvalidOption(f"tauraft.toml is no text: {error}; save it as UTF-8", option="tauraft.toml") from error
-    import tomllib  # few have such a file
+    import tomllib  # imported lazily, because few users have a tauraft.toml
 
     try:
         found = tomllib.loads(_as_toml(text))
@@ -319,7 +352,7 @@ def _of_file() -> dict[str, Any]:
         hint = '; quotes are straight in it, like "local"' if set(text) & set("“”„‘’") else ""
         hint = hint or "; texts stand in quotes, and booleans are true or false"
         raise InvalidOption(f"tauraft.toml is not valid TOML: {error}{hint}", option="tauraft.toml") from error
-    table = found.pop("tauraft", {})  # a file of options only needs no [tauraft], and many have one
+    table = found.pop("tauraft", {})  # the [tauraft] header is optional, but many users write one
     return found | table if isinstance(table, dict) else found | {"tauraft": table}
 
 
@@ -330,7 +363,7 @@ def _refuse(where: str, what: str) -> InvalidOption:
 def _text(where: str, value: Any) -> str:
     if not isinstance(value, str):
         raise TypeError(f"{where} is a str, not {type(value).__name__}")
-    return str.__str__(value)  # str() would give the name of a member of ``class Place(str, Enum)``
+    return str.__str__(value)  # for a member of ``class Place(str, Enum)``, str() would return its name
 
 
 def _optional(check: Callable[[str, Any], Any]) -> Callable[[str, Any], Any]:
@@ -357,11 +390,11 @@ def _path(where: str, value: Any) -> str:
     if not isinstance(text, str) or not text or "\0" in text:
         raise _refuse(where, "not a usable path")
     meant_path = clean(text)
-    if isinstance(value, _Text) and meant_path.startswith("~"):  # no shell has seen it
+    if isinstance(value, _Text) and meant_path.startswith("~"):  # no shell has expanded it
         meant_path = os.path.expanduser(meant_path)
         if meant_path.startswith("~"):
             raise _refuse(where, f"{meant_path!r}: this user has no such home directory; give the whole path")
-    # An earlier release took the path as it was typed: what is there stays where it is.
+    # An earlier release used the path exactly as it was typed. Keep using that path if only it exists.
     return text if meant_path != text and os.path.exists(text) and not os.path.exists(meant_path) else meant_path
 
 
@@ -375,7 +408,7 @@ def _boolean(where: str, value: Any) -> bool:
 
 def _join_token(where: str, value: Any) -> Key:
     try:
-        # It is long: mails and terminals break it over several lines.
+        # Tokens are long, so email programs and terminals break them over several lines.
         (token,) = parse_keys("".join(clean(_text(where, value)).split()).encode())
     except ValueError:
         token = None
@@ -506,7 +539,8 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "bootstrap_threshold": _number(0.01, 1, "the window"),
     "force_bootstrap": _boolean,
     "encryption_key": _optional(_keys),
-    "key_file": _optional(lambda where, value: os.path.abspath(_path(where, value))),  # it is read again later
+    # The path is made absolute because the file is read again later.
+    "key_file": _optional(lambda where, value: os.path.abspath(_path(where, value))),
     "allow": _texts,
     "join_token": _optional(_join_token),
     "insecure": _boolean,
@@ -521,7 +555,7 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "on_close": _choice("stay", "leave"),
     "label": _optional(_label),
 }
-# Of these, a variable that is set to nothing says "none".
+# For these options, an empty environment variable means "none" instead of "use the default".
 _MAY_BE_EMPTY: Final = frozenset(
     {"data_dir", "listen", "peers", "addresses", "discovery", "expect", "max_level", "bootstrap_timeout"}
     | {"encryption_key", "key_file", "allow", "join_token", "snapshot_dir", "label"}

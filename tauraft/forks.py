@@ -1,8 +1,9 @@
-"""What a forked child has to do before it uses anything of tauraft, also where Python does not know of the fork (SAFETY 6).
+"""Resets tauraft's state in a forked child, even if Python was not told about the fork (SAFETY 6).
 
-A child has copies of its parent's locks, sockets and engine, without the engine's thread. Each module that owns such a thing gives a function here
-that drops the copy. Python calls them after ``os.fork`` and all that is built on it. A program in C that forks by itself, as uWSGI does, tells Python
-nothing: there the first use notices that the process id is another one, and calls them then.
+A child inherits copies of its parent's locks, sockets and engine, but not the engine thread. Each module that owns such
+a resource registers a callback here that discards the copy. Python runs the callbacks after ``os.fork`` and everything
+built on it. A C program that forks by itself, as uWSGI does, does not notify Python. In that case the callbacks run at
+the first use of tauraft, which notices that the process id has changed.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-S = TypeVar("S")  # a socket of the standard library or of trio: what can be detached from its descriptor
+S = TypeVar("S")  # a standard library or trio socket, or anything else with a ``detach()`` method
 
 _sockets: WeakSet[Any] = WeakSet()
 _calls: list[Callable[[], object]] = []
@@ -21,21 +22,29 @@ _process = os.getpid()
 
 
 def in_child(call: Callable[[], object]) -> None:
-    """Run ``call`` in each forked child, in the order in which they were given. It must not wait, nor raise."""
+    """Register ``call`` to run in each forked child.
+
+    Callbacks run in registration order and must not block or raise.
+    """
     _calls.append(call)
 
 
 def notice() -> None:
-    """Call it before the use of anything that a child may have a copy of, and before a lock that another thread may have had."""
+    """Run the fork callbacks if this process is a forked child in which they have not run yet.
+
+    Call this before using anything that a child may have inherited, and before acquiring a lock that another thread may
+    have held during the fork.
+    """
     if os.getpid() != _process:
         _begin_child()
 
 
 def keep_from_children(sock: S) -> S:
-    """Have each child close its copy of this socket. Call it where the socket is made.
+    """Make every forked child close its copy of this socket. Call this where the socket is created.
 
-    A copy holds the connection open when this process dies: the peer then sees no end, a killed client's locks wait for their session to run
-    out, a dead leader for an election time-out, and its port stays taken.
+    A child's copy would keep the connection open after this process dies, so the peer would not notice the death. A
+    killed client's locks would then be held until its session expires, a dead leader would be replaced only after an
+    election timeout, and the port would stay in use.
     """
     _sockets.add(sock)
     return sock
@@ -43,7 +52,7 @@ def keep_from_children(sock: S) -> S:
 
 def _close_sockets() -> None:
     for sock in list(_sockets):
-        # Detached, so that the object, which is the child's copy, closes nothing else by that number later.
+        # Detach first, so that the socket object cannot later close another file that reuses the descriptor number.
         with suppress(OSError):
             descriptor = sock.detach()
             if descriptor >= 0:
@@ -53,7 +62,7 @@ def _close_sockets() -> None:
 
 def _begin_child() -> None:
     global _process
-    _process = os.getpid()  # first, since the calls may come here again
+    _process = os.getpid()  # set first, because the callbacks may call ``notice`` again
     for call in _calls:
         call()
 

@@ -1,14 +1,16 @@
-"""Shared keys (``key_file=``, ``encryption_key=``): their three ranks, how one is made from another, and how they are written (docs/internals/connections.md).
+"""Derives, parses and formats shared keys (``key_file=``, ``encryption_key=``).
 
-A member's key is 32 random bytes. From it an operator's is made, and from that a client's, by HKDF: so whoever has a key can make the lower
-ones and no higher one. The lower ones also have the public key by which members prove themselves, because what all clients know proves
-no member to them.
+Keys have three ranks. A member key is 32 random bytes. The operator key is derived from it with HKDF, and the client
+key from the operator key. The owner of a key can therefore derive the lower ranks, but never a higher one. Operator and
+client keys also contain the public key with which members authenticate, because a secret that every client knows could
+not prove that a peer is a member. See docs/internals/connections.md.
 
-A *join token* is a key of the rank ``GUEST``, made from a member's and what the token says (``Invitation``). So members know it again without
-having kept it, and nobody can change what it says.
+A *join token* is a key of rank ``GUEST``. It is derived from a member key and from the token's terms (``Invitation``),
+so members can verify a token without storing it, and nobody can alter its terms.
 
-As bytes a key is 32 raw bytes (a member's), or a line of text: 64 hexadecimal digits (a member's), or ``client:`` and the digits. Several
-keys are several lines. What follows a ``#`` is a comment. Not here: what is proven with them (``transport/secure_frames.py``).
+A serialized key is either 32 raw bytes (a member key) or a line of text: 64 hexadecimal digits for a member key, or a
+rank such as ``client:`` followed by the digits. A file lists several keys on separate lines, and ``#`` starts a
+comment. The handshake that uses the keys is in ``transport/secure_frames.py``.
 """
 
 from __future__ import annotations
@@ -28,20 +30,20 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 KEY_BYTES: Final = 32
-MAX_KEYS: Final = 16  # that a node or client may have at a time
+MAX_KEYS: Final = 16  # the most keys that a node or client may use at the same time
 MAX_INVITATION_BYTES: Final = 2_000
 _MAX_FILE_BYTES: Final = 20_000
-_VARIABLE: Final = re.compile(r"(export\s+)?\w+\s*=\s*")  # a line of an environment file
+_VARIABLE: Final = re.compile(r"(export\s+)?\w+\s*=\s*")  # the start of a line in a .env file
 _FORM: Final = "a key is 32 raw bytes, 64 hexadecimal digits, or a line that `tauraft key` wrote"
 
 
 class Rank(Enum):
-    """What a key lets its owner do. Of the first three, each may do what those after it may."""
+    """The privilege level of a key. A member may do all that an operator may, and an operator all that a client may."""
 
     MEMBER = 1
     OPERATOR = 2
     CLIENT = 3
-    GUEST = 4  # has a join token: may ask to become a member, and nothing else
+    GUEST = 4  # the holder of a join token, who may only ask to become a member
 
     def includes(self, other: Rank) -> bool:
         return self.value <= other.value
@@ -58,16 +60,16 @@ _RANKS: Final = {"": Rank.MEMBER} | {rank.word: rank for rank in Rank}
 class Key:
     rank: Rank
     secret: bytes
-    members: bytes = b""  # an Ed25519 public key; empty for a member's key, which has the private one
-    invitation: bytes = b""  # of a join token: its ``Invitation``
+    members: bytes = b""  # the members' Ed25519 public key; empty in a member key, which derives the private key
+    invitation: bytes = b""  # the encoded ``Invitation``, if this key is a join token
 
     @property
     def name(self) -> str:
-        """Tells keys apart, and is no secret. A key and those that were made from it have the same."""
+        """A short identifier of the key that is safe to show. Keys derived from this key have the same name."""
         return hkdf(self._secret_of(Rank.CLIENT), b"tauraft key name 1")[:4].hex()
 
     def derive(self, rank: Rank) -> Key:
-        """The key of a lower rank. Raises ``ValueError`` for a higher one."""
+        """Derive the key of a lower rank. Raises ``ValueError`` for a higher rank or a join token."""
         if not self.rank.includes(rank) or Rank.GUEST in (rank, self.rank):
             raise ValueError(f"a key of rank {rank.word} cannot be made from one of rank {self.rank.word}")
         if rank is self.rank:
@@ -76,12 +78,12 @@ class Key:
         return Key(rank, self._secret_of(rank), members)
 
     def invite(self, invitation: bytes) -> Key:
-        """The join token that says ``invitation``. Only a member's key gives it."""
+        """Create the join token for an encoded ``Invitation``. This key must be a member key."""
         members = self.signing_key().public_key().public_bytes_raw()
         return Key(Rank.GUEST, hkdf(self.secret, b"tauraft join token 1" + invitation), members, invitation)
 
     def proof_for(self, peer_id: str) -> bytes:
-        """Shows to members that this peer has the join token."""
+        """Compute the proof with which ``peer_id`` shows members that it has this join token."""
         return hkdf(self.secret, b"tauraft join proof 1" + peer_id.encode())
 
     def _secret_of(self, rank: Rank) -> bytes:
@@ -91,15 +93,15 @@ class Key:
         return secret
 
     def signing_key(self) -> Ed25519PrivateKey:
-        """By which members prove themselves. Only a member's key gives it."""
-        # Imported here, because most who import this module only read a key.
+        """Derive the private key with which members authenticate. This key must be a member key."""
+        # Imported lazily, because most users of this module only read a key.
         from cryptography.hazmat.primitives.asymmetric import ed25519
 
         assert self.rank is Rank.MEMBER
         return ed25519.Ed25519PrivateKey.from_private_bytes(hkdf(self.secret, b"tauraft members 1"))
 
     def encode(self) -> bytes:
-        """As a line of a file."""
+        """Format the key as one line of a key file."""
         return f"{self.rank.word}:{(self.secret + self.members + self.invitation).hex()}".encode()
 
     def __repr__(self) -> str:
@@ -108,14 +110,16 @@ class Key:
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """What a join token says: for which cluster it is, how many nodes may use it, until when, which (no ``peer_ids``: any), and whether they
-    may ever vote.
+    """The terms of a join token.
+
+    They state which cluster the token is for, how many nodes may use it, when it expires, which peers may use it (any
+    peer if ``peer_ids`` is empty), and whether those nodes may ever become voters.
     """
 
     number: str
     cluster_id: bytes
     uses: int
-    expires_s: int  # since 1970
+    expires_s: int  # Unix time
     peer_ids: tuple[str, ...] = ()
     may_vote: bool = True
 
@@ -127,7 +131,7 @@ class Invitation:
 
     @classmethod
     def decode(cls, data: bytes) -> Invitation:
-        """Raises ``ValueError``."""
+        """Decode the result of ``encode``. Raises ``ValueError`` if the data is malformed."""
         try:
             match msgpack.unpackb(data, use_list=False):
                 case (str(number), bytes(cluster_id), int(uses), int(expires_s), tuple(peer_ids), bool(may_vote)):
@@ -138,8 +142,9 @@ class Invitation:
 
 
 def parse_keys(*parts: bytes) -> tuple[Key, ...]:
-    """The keys that one node or client has: the first encrypts, all decrypt. Raises ``ValueError`` if there is none, if they differ in
-    rank, or if there is anything else.
+    """Parse the keys of one node or client. The first key is used to encrypt, and all of them to decrypt.
+
+    Raises ``ValueError`` if there are no keys or too many, if their ranks differ, or if a part is not a key.
     """
     keys = tuple(key for part in parts for key in _parse(part))
     if not 1 <= len(keys) <= MAX_KEYS:
@@ -152,7 +157,7 @@ def parse_keys(*parts: bytes) -> tuple[Key, ...]:
 
 
 def read_key_file(path: str) -> tuple[Key, ...]:
-    """Raises ``OSError``, and ``ValueError`` as ``parse_keys`` does."""
+    """Read the keys in a key file. Raises ``OSError``, or ``ValueError`` as ``parse_keys`` does."""
     with open(path, "rb") as file:
         return parse_keys(file.read(_MAX_FILE_BYTES))
 
@@ -171,7 +176,7 @@ def _parse(data: bytes) -> tuple[Key, ...]:
         for word in _VARIABLE.sub("", clean(line.partition("#")[0])).split():
             try:
                 found.append(_parse_text(clean(word)))
-            except ValueError:  # never with the text: that may be most of a secret
+            except ValueError:  # never quote the text in the error, since it may be most of a secret
                 raise ValueError(f"{_FORM}; line {number} {_why_no_key(clean(word), len(lines))}") from None
     if not found:
         raise ValueError(f"{_FORM}; this is empty")
@@ -179,7 +184,7 @@ def _parse(data: bytes) -> tuple[Key, ...]:
 
 
 def _why_no_key(word: str, line_count: int) -> str:
-    """What a person can mend, without a character of the word."""
+    """Describe why ``word`` is not a key, without revealing any of its characters."""
     if not all(digit in hexdigits for digit in word):
         return "is no key"
     broken = ", so it may have been broken over several lines" if line_count > 1 and len(word) < 2 * KEY_BYTES else ""
@@ -200,5 +205,5 @@ def _parse_text(text: str) -> Key:
 
 
 def hkdf(secret: bytes, purpose: bytes, salt: bytes = b"") -> bytes:
-    """Another secret of 32 bytes, from which ``secret`` cannot be found: the first block of HKDF-SHA256 (RFC 5869)."""
+    """Derive a 32-byte secret that does not reveal ``secret``, as the first block of HKDF-SHA256 (RFC 5869)."""
     return hmac.digest(hmac.digest(salt, secret, "sha256"), purpose + b"\x01", "sha256")

@@ -1,10 +1,10 @@
-"""Loggers for code that runs on the engine's thread: the program's handlers never run there.
+"""Provides loggers that keep the application's log handlers off the engine thread.
 
-A handler may do anything. It may take seconds (it sends a mail), raise an error (its server is away), or use the cluster itself. On the
-engine's thread, the first would lose all locks of the process, the second would end its replica, and the third would wait for itself.
+A handler may take seconds (to send an email, say), raise an exception, or use the cluster itself. On the engine thread,
+the first would make the process lose all its locks, the second would stop its replica, and the third would deadlock.
 
-So that thread passes its records to another one, which calls the handlers. What other threads log, they
-handle themselves, as usual. The engine says with ``handled_apart`` that it is such a thread.
+The engine thread therefore runs inside ``handled_apart``, which passes its records to a separate thread that calls the
+handlers. All other threads call the handlers themselves, as usual.
 """
 
 from __future__ import annotations
@@ -18,20 +18,23 @@ from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import Final
 
-MAX_RECORDS: Final = 10_000  # that wait for slow handlers; what is more is dropped, and counted
+MAX_RECORDS: Final = 10_000  # records queued for slow handlers; further records are dropped and counted
 END_TIMEOUT_S: Final = 1.0
 
 
 def get_logger(name: str) -> logging.Logger:
-    """As ``logging.getLogger``, for everything that may run on the engine's thread."""
+    """Return a logger, like ``logging.getLogger``, that is safe to use on the engine thread."""
     logger = logging.getLogger(name)
-    logger.addFilter(_pass_on)  # adding it twice changes nothing
+    logger.addFilter(_pass_on)  # adding the same filter twice has no effect
     return logger
 
 
 @contextmanager
 def handled_apart() -> Iterator[None]:
-    """Until this ends, another thread handles what this thread logs. At the end it waits for the handlers, ``END_TIMEOUT_S`` at most."""
+    """Pass the current thread's log records to a background thread for the duration of the ``with`` block.
+
+    On exit, wait at most ``END_TIMEOUT_S`` for the handlers to finish the queued records.
+    """
     records = _here.records = _Records()
     try:
         yield
@@ -41,7 +44,7 @@ def handled_apart() -> Iterator[None]:
 
 
 class _Records:
-    """On the way from one thread to the handlers."""
+    """A queue of log records, with the background thread that passes them to the handlers."""
 
     def __init__(self) -> None:
         self._waiting: SimpleQueue[logging.LogRecord | None] = SimpleQueue()
@@ -53,7 +56,7 @@ class _Records:
         thread = threading.Thread(target=self._run, name="tauraft-log", daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # the system gives this process no more threads: the next record tries again
+        except RuntimeError:  # the process cannot start more threads; the next record tries again
             return
         self._thread = thread
 
@@ -80,7 +83,7 @@ class _Records:
                     logger.warning(
                         "%d messages before this one were dropped: the handlers of this log are too slow", dropped
                     )
-            except Exception:  # of a handler; ``logging`` itself reports those of its own handlers in the same way
+            except Exception:  # a handler failed; report it the way ``logging`` reports its own handler errors
                 if logging.raiseExceptions and sys.stderr is not None:
                     traceback.print_exc()
 
@@ -89,7 +92,10 @@ _here = threading.local()
 
 
 def _pass_on(record: logging.LogRecord) -> bool:
-    """A filter: is the record to be handled by this thread?"""
+    """Queue the record and return False if this thread delegates its logging. Otherwise return True.
+
+    This function is installed as a logging filter.
+    """
     records: _Records | None = getattr(_here, "records", None)
     if records is not None:
         records.put(record)

@@ -1,4 +1,4 @@
-"""Names that people give: those of clusters (namespaces), and of what plugins add."""
+"""Validates the names that users choose for clusters (namespaces) and for the components that plugins add."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from tauraft.errors import InvalidNamespace
 from tauraft.typed import clean
 
 MAX_NAMESPACE_BYTES: Final = 255
-SYSTEM: Final = "tauraft.system"  # the owner of the tables, timers and commands that are no plugin's
+SYSTEM: Final = "tauraft.system"  # the owner of the tables, timers and commands that belong to no plugin
 
 
 def check_namespace(namespace: object) -> str:
-    """Checks a namespace: ``/raft/`` and names of letters in any script, digits and ``-_.``. Raises ``TypeError``,
-    ``InvalidNamespace``.
+    """Validate a namespace and return it. Raises ``TypeError`` or ``InvalidNamespace``.
+
+    A namespace is ``/raft/`` followed by slash-separated parts, made of letters in any script, digits and ``-_.``.
     """
     if type(namespace) is not str:
         raise TypeError(f"a namespace is a str like '/raft/name', not {type(namespace).__name__}")
@@ -41,7 +42,7 @@ def check_namespace(namespace: object) -> str:
 
 
 def _alike(wrong: str) -> str:
-    """A namespace that may be meant by a wrong one: ``demo`` -> ``/raft/demo``."""
+    """Suggest a valid namespace that resembles an invalid one, for example ``/raft/demo`` for ``demo``."""
     parts = re.sub(r"[^\w.\-/]+", "-", wrong.replace("\\", "/")).split("/")
     parts = [part for part in parts if part.strip("-.")]
     named = "/".join(parts[1:] if parts and parts[0].lower() == "raft" else parts)
@@ -49,11 +50,11 @@ def _alike(wrong: str) -> str:
 
 
 def meant_namespace(namespace: object) -> str:
-    """The namespace that a person typed. Raises ``TypeError``, ``InvalidNamespace``."""
+    """Clean up and validate a namespace that a user entered. Raises ``TypeError`` or ``InvalidNamespace``."""
     if isinstance(namespace, str):
         namespace = clean(str.__str__(namespace))
         if not _has_only_letters(namespace):
-            namespace = unicodedata.normalize("NFC", namespace)  # macOS writes an accent as a character of its own
+            namespace = unicodedata.normalize("NFC", namespace)  # macOS stores accents as separate characters
     return check_namespace(namespace)
 
 
@@ -62,7 +63,8 @@ def _has_only_letters(namespace: str) -> bool:
 
 
 def is_plugin_name(name: str) -> bool:
-    """Could a plugin have this name? Names of what plugins add have a dot, as those of their state machines
-    (``acme.dns``). Whether one has it is checked at the start.
+    """Return whether ``name`` is a dotted name such as ``acme.dns``, the form that plugins use for what they add.
+
+    Whether an installed plugin provides that name is checked when the node starts.
     """
     return "." in name and all(part.isidentifier() for part in name.split("."))

@@ -1,12 +1,13 @@
-"""``dataclass``, as the standard library has it, in a tenth of the time.
+"""Provides a drop-in ``dataclass`` decorator that takes a tenth of the time of the standard one.
 
-The standard library writes the source of seven methods for each class and compiles it. For the 500 classes that a node imports, that would be a
-third of its start. Two classes with as many fields have the same methods, apart from the names in them: here each is compiled once for a
-number of fields, and every class gets a copy of its code with its own names; of ``__eq__`` and ``__hash__`` when they are first used.
+The standard library generates and compiles seven methods for each class. For the 500 classes that a node imports, that
+would be a third of its startup time. But two classes with the same number of fields have the same methods, apart from
+the field names. This module therefore compiles each method once per field count, and gives every class a copy of the
+code with its own names. ``__eq__`` and ``__hash__`` are created on first use.
 
-That is done for what nearly all classes here are: ``frozen=True, slots=True``, fields without ``field(...)``, and no such methods of their own.
-Others go to the standard library as they are. What comes out is the same: ``dataclasses.fields``, ``replace``, ``pickle`` and ``match`` work,
-and a plugin's classes need none of this.
+The fast path covers nearly all classes in tauraft: those with ``frozen=True, slots=True``, no ``field(...)`` defaults,
+and no custom versions of the generated methods. Other classes are passed to the standard library. The result is the
+same either way: ``dataclasses.fields``, ``replace``, ``pickle`` and ``match`` work. Plugins do not need this module.
 """
 
 from __future__ import annotations
@@ -30,8 +31,10 @@ else:
 
 @dataclass_transform(frozen_default=True)
 def transient(cls: type[T]) -> type[T]:
-    """A dataclass with slots that only the type checker keeps from being changed. One that refuses it by itself takes three times as long to
-    make. For what every call makes and drops again; never for rows, or what users and plugins are given.
+    """Create a dataclass with slots whose immutability only the type checker enforces.
+
+    Instances of a frozen dataclass take three times as long to create. Use this decorator for short-lived objects that
+    every call creates, and never for rows or for objects that users or plugins receive.
     """
     return _record(cls, refuses_changes=False)
 
@@ -64,7 +67,7 @@ def _record(cls: type[T], refuses_changes: bool = True) -> type[T]:
     init = _method("__init__", names, cls, refuses_changes, hasattr(cls, "__post_init__"))
     init.__defaults__ = defaults or None
     init.__annotations__ = {**{name: field.type for name, field in fields.items()}, "return": None}
-    # Slots are given to a class when it is made, so it is made again.
+    # Slots can only be set when a class is created, so the class is created again.
     body = {**vars(cls), **_ALIKE, **(_REFUSALS if refuses_changes else {})}
     for name in (*own, "__dict__", "__weakref__"):
         body.pop(name, None)
@@ -106,7 +109,10 @@ def _own_fields(cls: type) -> dict[str, dataclasses.Field[Any]] | None:
 
 
 class _AtFirstUse:
-    """Stands for a method, and puts that in its place. Most classes are never compared."""
+    """A descriptor that generates a method on first access and replaces itself with it.
+
+    This saves time, because most classes are never compared or hashed.
+    """
 
     __slots__ = ("_name", "_owner")
 
@@ -135,7 +141,7 @@ def _method(name: str, names: tuple[str, ...], cls: type, refuses_changes: bool 
 
 @cache
 def _template(name: str, count: int, refuses_changes: bool, checks: bool) -> CodeType:
-    """The method of a class whose fields are ``a0``, ``a1``..."""
+    """Compile the method ``name`` for a class with ``count`` fields that are named ``a0``, ``a1`` and so on."""
     names = [f"a{place}" for place in range(count)]
     mine, others = ("(" + "".join(f"{one}.{field}, " for field in names) + ")" for one in ("self", "other"))
     assignment = "    assign(self, {0!r}, {0})" if refuses_changes else "    self.{0} = {0}"
@@ -174,7 +180,7 @@ def _refuse_to_delete(self: Any, name: str) -> None:
 
 
 def _refuse(self: Any, name: str, what: str) -> None:
-    """An ordinary class below a frozen one may have attributes of its own."""
+    """Raise ``FrozenInstanceError``, unless ``name`` is an extra attribute of a subclass that is not a dataclass."""
     if name in self.__dataclass_fields__ or "__dataclass_fields__" in vars(type(self)):
         raise dataclasses.FrozenInstanceError(f"cannot {what} field {name!r}")
 
@@ -190,7 +196,7 @@ def _set_state(self: Any, state: list[Any]) -> None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Standard:
-    """Has what the standard library notes of such a class, and of a field."""
+    """A standard dataclass, from which this module copies the internal metadata of a class and of a field."""
 
     field: int
 

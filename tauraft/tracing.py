@@ -1,12 +1,13 @@
-"""Spans for OpenTelemetry, where the program has set that up: of waits, of items from their producer to their consumer, of cron runs.
+"""Creates OpenTelemetry spans for waits, queue items and cron runs, if the application has configured a tracer.
 
-Only OpenTelemetry's API package is used, and never imported first: a program that has a tracer has imported it. Without one, each of these
-functions returns at once.
+Only OpenTelemetry's API package is used, and only if the application has already imported it, as any application with a
+tracer has. Without a tracer, every function here returns immediately.
 
-An item carries its trace in the usual headers, such as ``traceparent``. Clients without OpenTelemetry pass them on like any header, and an item
-without them begins a trace where it is worked on.
+A queue item carries its trace context from producer to consumer in the standard headers, such as ``traceparent``.
+Clients without OpenTelemetry pass them on like any other header. An item without them starts a new trace in its
+consumer.
 
-Not here: numbers for monitoring (``tauraft.http``).
+Metrics are served by ``tauraft.http``.
 """
 
 from __future__ import annotations
@@ -26,18 +27,18 @@ _NOTHING: Final = nullcontext()
 
 
 def waiting(command: Command[Any]) -> Span:
-    """While a caller waits for what ``command`` asks for, such as a lock."""
+    """Return a span that covers a caller's wait for the resource that ``command`` requests, such as a lock."""
     trace = _trace()
     if trace is None:
         return _NOTHING
-    # The first field of a command is what it is about: a lock's name, or those of several.
+    # The first field of a command names its target: one lock, for example, or several.
     named = getattr(command, fields(command)[0].name)  # type: ignore[arg-type]
     name = ", ".join(named) if isinstance(named, tuple) else str(named)
     return _span(trace, f"{command.fsm}/{command.tag}", {"tauraft.name": name})
 
 
 def running(job: str, scheduled_at: str, attempt: int) -> Span:
-    """While the function of a cron job runs."""
+    """Return a span that covers one run of a cron job's function."""
     trace = _trace()
     if trace is None:
         return _NOTHING
@@ -47,7 +48,7 @@ def running(job: str, scheduled_at: str, attempt: int) -> Span:
 
 
 def putting(queue: str) -> Span:
-    """While items are put."""
+    """Return a span that covers putting items into a queue."""
     trace = _trace()
     return (
         _NOTHING if trace is None else _span(trace, f"send {queue}", _of_queue("send", queue), trace.SpanKind.PRODUCER)
@@ -55,7 +56,9 @@ def putting(queue: str) -> Span:
 
 
 def headers_with_trace(headers: Mapping[str, str], most_bytes: int) -> Mapping[str, str]:
-    """``headers`` and where the present trace is. Without that, if they would become larger than ``most_bytes``."""
+    """Return ``headers`` with the current trace context added, or unchanged if the result would exceed
+    ``most_bytes``.
+    """
     if _trace() is None:
         return headers
     from opentelemetry import propagate
@@ -68,7 +71,10 @@ def headers_with_trace(headers: Mapping[str, str], most_bytes: int) -> Mapping[s
 
 
 class Work:
-    """While a consumer works on an item. The span continues the trace of whoever put it, and is current in the block."""
+    """The span that covers a consumer's work on a queue item.
+
+    It continues the producer's trace, and is the current span until ``ended`` is called.
+    """
 
     def __init__(self, queue: str, id: str, headers: Mapping[str, str], attempt: int) -> None:
         self._span: Any = None
@@ -95,11 +101,12 @@ class Work:
             return
         from opentelemetry import trace
 
-        with suppress(ValueError):  # the block was ended by another task or thread, where the span was never current
+        # The block was exited by another task or thread, in which the span was never current.
+        with suppress(ValueError):
             self._token.var.reset(self._token)
         if isinstance(error, Exception):
             description = type(error).__name__
-            with suppress(Exception):  # the exception's text is code of the program, and may fail itself
+            with suppress(Exception):  # the exception's __str__ is application code and may itself raise
                 description += f": {error}"
                 self._span.record_exception(error)
             self._span.set_status(trace.Status(trace.StatusCode.ERROR, description))
@@ -107,7 +114,7 @@ class Work:
 
 
 def _trace() -> Any:
-    """The module ``opentelemetry.trace`` if this program has a tracer, else None."""
+    """Return the module ``opentelemetry.trace`` if the application has configured a tracer, otherwise None."""
     trace: Any = sys.modules.get("opentelemetry.trace")
     provider = getattr(trace, "get_tracer_provider", None)  # another thread may be importing it
     return None if provider is None or isinstance(provider(), trace.ProxyTracerProvider) else trace
@@ -121,7 +128,7 @@ def _span(trace: Any, name: str, attributes: Mapping[str, str | int], kind: Any 
 
 
 def _of_queue(operation: str, queue: str) -> dict[str, str | int]:
-    """OpenTelemetry's names for what every queue has."""
+    """Return OpenTelemetry's standard messaging attributes for an operation on a queue."""
     return {
         "messaging.system": "tauraft",
         "messaging.operation.name": operation,

@@ -1,10 +1,11 @@
-"""Reads what people type and save: the environment, ``tauraft.toml``, key files, the command line.
+"""Parses user input from the environment, ``tauraft.toml``, key files and the command line.
 
-Editors, shells and other systems add things that nobody sees: a byte order mark, UTF-16, the carriage returns of Windows, blanks, quotes that a
-``.env`` file keeps. ``decode`` and ``clean`` take them away. ``boolean``, ``seconds``, ``whole`` and ``listed`` accept each usual form of a value that can
-mean one thing only. For anything else they raise ``ValueError`` with a clause that says which form is right.
+Editors, shells and other systems add artifacts that are easy to miss: a byte order mark, UTF-16 encoding, Windows line
+endings, whitespace, or quotes left over from a ``.env`` file. ``decode`` and ``clean`` remove them. ``boolean``,
+``seconds``, ``whole`` and ``listed`` accept every common, unambiguous spelling of a value. For anything else they raise
+``ValueError`` with a message that shows the expected form.
 
-Pure, and used for all such input, so that a form that works in one place works everywhere.
+The functions do no I/O. All user input goes through them, so a spelling that works in one place works everywhere.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-# Not seen, and never meant: the marks of byte order and of the direction of text, and blanks without width.
+# Invisible characters that are never intended: the byte order mark, direction marks and zero-width characters.
 _UNSEEN: Final = "\ufeff\u200b\u200c\u200d\u200e\u200f\u2060"
 _QUOTES: Final = {'"': '"', "'": "'", "“": "”", "”": "”", "„": "“”", "‘": "’", "’": "’", "‚": "‘’", "«": "»", "`": "`"}
 _TRUE: Final = frozenset({"1", "true", "yes", "on", "y", "t"})
@@ -34,7 +35,7 @@ _DURATION: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+) *([a-z]*) *")
 
 
 def decode(data: bytes) -> str:
-    """The text of a file. Raises ``ValueError`` if it is none."""
+    """Decode the contents of a text file as UTF-8 or UTF-16. Raises ``ValueError`` if it is neither."""
     for mark, encoding in (
         (codecs.BOM_UTF8, "utf-8-sig"),
         (codecs.BOM_UTF16_LE, "utf-16"),
@@ -42,13 +43,13 @@ def decode(data: bytes) -> str:
     ):
         if data.startswith(mark):
             return data.decode(encoding)
-    if b"\0" in data:  # UTF-16 without a mark: no other text has zeros
+    if b"\0" in data:  # UTF-16 without a byte order mark, since no other text contains NUL bytes
         return data.decode("utf-16-le" if data[1::2].count(0) >= data[::2].count(0) else "utf-16-be")
     return data.decode()
 
 
 def clean(text: str) -> str:
-    """Without what surrounds the value: blanks, line ends, marks that are not seen, and one pair of quotes."""
+    """Strip surrounding whitespace, invisible characters and one pair of quotes from a value."""
     text = _stripped(text)
     if len(text) >= 2 and text[-1] in _QUOTES.get(text[0], "") and text[-1] not in text[1:-1]:
         text = _stripped(text[1:-1])
@@ -70,7 +71,7 @@ def boolean(text: str) -> bool:
 
 
 def number(text: str) -> float:
-    """A plain number."""
+    """Parse a number without a unit. Raises ``ValueError`` for anything else."""
     try:
         return float(clean(text))
     except ValueError:
@@ -78,7 +79,7 @@ def number(text: str) -> float:
 
 
 def seconds(text: str) -> float:
-    """``10``, ``10s``, ``1.5 min``, ``1h30m``: a duration in seconds."""
+    """Parse a duration such as ``10``, ``10s``, ``1.5 min`` or ``1h30m``, and return it in seconds."""
     typed = clean(text)
     try:
         if not math.isnan(alone := float(typed)):
@@ -96,7 +97,7 @@ def seconds(text: str) -> float:
 
 
 def whole(text: str) -> int:
-    """``3``, ``3.0``, as a spreadsheet has it, or ``256MiB``."""
+    """Parse an integer written as ``3``, as ``3.0`` (the way spreadsheets export it), or as a size like ``256MiB``."""
     typed = clean(text)
     found = re.fullmatch(r"([0-9]+) *([KMGT]iB)", typed, re.IGNORECASE)
     if found:
@@ -104,26 +105,26 @@ def whole(text: str) -> int:
     if re.fullmatch(r"[0-9]+ *[KMGT]B?", typed, re.IGNORECASE):
         raise ValueError(f"a whole number, not {typed!r}; a number of bytes can have the unit KiB, MiB or GiB")
     try:
-        return int(re.sub(r"\.0{1,2}$", "", typed))  # 1.000 is a thousand to half of the world
+        return int(re.sub(r"\.0{1,2}$", "", typed))  # reject 1.000, which means a thousand in many locales
     except ValueError:
         raise ValueError(f"a whole number, not {typed!r}") from None
 
 
 def listed(text: str) -> tuple[str, ...]:
-    """Values without blanks in them, separated by commas, semicolons or blanks; or a JSON list of texts."""
+    """Parse a list of values separated by commas, semicolons or whitespace, or a JSON list of strings."""
     typed = clean(text)
     if typed.startswith("[") and typed.endswith("]"):
         try:
             found = json.loads(typed)
         except ValueError:
-            found = None  # an address like [::1]:4001 begins so, too
+            found = None  # an address like [::1]:4001 also begins with a bracket
         if isinstance(found, list) and all(isinstance(part, str) for part in found):
             return tuple(filter(None, map(clean, found)))
     return tuple(filter(None, map(clean, re.split(r"[,;\s]+", typed))))
 
 
 def meant(word: str, known: Iterable[str]) -> str:
-    """A clause that names the known word which was probably meant; empty if none is near."""
+    """Return a "; did you mean ...?" suffix with the known word closest to ``word``, or "" if none is close."""
     from difflib import get_close_matches
 
     names = {re.sub(r"[^a-z0-9]", "", name.lower()): name for name in known}

@@ -1,10 +1,12 @@
-"""Health and numbers of a node over HTTP, for load balancers, supervisors and Prometheus: ``/livez``, ``/readyz`` and ``/metrics``.
+"""Serves a node's health checks and metrics over HTTP: ``/livez``, ``/readyz`` and ``/metrics``.
+
+The endpoints are meant for load balancers, process supervisors and Prometheus::
 
     with tauraft.Cluster("/raft/app") as cluster, tauraft.http.serve(cluster, "127.0.0.1:8080"):
         ...
 
-`tauraft up --http` does the same. It needs the extra ``tauraft[http]``, which is imported only by ``serve``. This room uses the public API alone,
-as anybody's program can: what the answers are made of is ``cluster.metrics()``.
+`tauraft up --http` does the same. Serving needs the extra ``tauraft[http]``, whose packages are imported only by
+``serve``. This package uses only the public API, and builds its responses from ``cluster.metrics()``.
 """
 
 from __future__ import annotations
@@ -18,11 +20,14 @@ __all__ = ["serve"]
 
 
 def serve(cluster: Source, address: str = "127.0.0.1:8080") -> Server:
-    """Serve ``cluster`` at ``address`` (HOST:PORT; port 0: any that is free) until the result is closed, in a thread of its own.
+    """Start an HTTP server for ``cluster`` in a background thread. It runs until the returned server is closed.
 
-    It may be called before the cluster is started: `/readyz` then tells when it is ready. Anyone who reaches the address may read all: names of
-    hosts, queues and jobs, and no values. Raises ``InvalidOption`` for an address that cannot be used, and ``ModuleNotFoundError`` without
-    the extra.
+    ``address`` has the form HOST:PORT, where port 0 selects any free port. You may call this before the cluster is
+    started, and `/readyz` then reports when it is ready. Anyone who can reach the address can read the metrics, which
+    include the names of hosts, queues and jobs, but no stored values.
+
+    Raises ``InvalidOption`` if the address cannot be used, and ``ModuleNotFoundError`` if the extra ``tauraft[http]``
+    is not installed.
     """
     try:
         from tauraft.http.server import Server

@@ -1,4 +1,4 @@
-"""What is answered over HTTP, made of a node's measurements. Pure."""
+"""Builds the bodies of the ``/readyz`` and ``/metrics`` responses from a node's metrics, without any I/O."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Final
 
 from tauraft.types import Sample
 
-MAX_BEHIND: Final = 1_000  # entries; as many as the status warns of
+MAX_BEHIND: Final = 1_000  # in log entries; the status warns at the same threshold
 _PARTS_OF_HISTOGRAMS: Final = ("_bucket", "_sum", "_count")
 _ESCAPED: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 def why_not_ready(samples: Iterable[Sample]) -> str:
-    """Why this node should get no work at the moment; empty if it should."""
+    """Return the reason why this node should not receive traffic now, or "" if it is ready."""
     values = {sample.name: sample.value for sample in samples}
     if "tauraft_has_leader" not in values:
         return "the node is starting, or waits for others to form a cluster with"
@@ -27,7 +27,7 @@ def why_not_ready(samples: Iterable[Sample]) -> str:
 
 
 def exposition(samples: Iterable[Sample]) -> str:
-    """The samples in Prometheus' text format, each metric's together."""
+    """Format the samples in the Prometheus text format, grouped by metric."""
     families: dict[str, list[str]] = {}
     for sample in samples:
         family = _family(sample)

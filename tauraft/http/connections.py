@@ -1,6 +1,7 @@
-"""Bounds the connections of the HTTP server, which anybody may open: each takes one of the files that the node's process may open.
+"""Limits the number of HTTP connections, because anyone may open one and each uses a file descriptor of the node.
 
-There is always room for a new one, so that a supervisor's `/livez` is answered: the oldest is evicted. Browsers connect again by themselves.
+A new connection is always accepted and the oldest one is evicted, so that a supervisor's `/livez` request is always
+answered. Browsers reconnect automatically.
 """
 
 from __future__ import annotations
@@ -11,12 +12,13 @@ from typing import Any, Final
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-MOST_CONNECTIONS: Final = 256  # a process may often open 1,024 files, and a node that cannot open its own ends
-BACKLOG: Final = 64  # as many are accepted at once, before any is evicted
+# Processes are often limited to 1,024 open files, and a node that cannot open its own files stops.
+MOST_CONNECTIONS: Final = 256
+BACKLOG: Final = 64  # this many connections are accepted at once before any is evicted
 
 
 class Connection(H11Protocol):
-    """One that knows its age."""
+    """An HTTP connection that records when it was opened, and evicts the oldest connection if there are too many."""
 
     since: float
 
@@ -24,7 +26,7 @@ class Connection(H11Protocol):
         self.since = self.loop.time()
         super().connection_made(transport)
         if len(self.connections) > MOST_CONNECTIONS:
-            everyone: Any = self.connections  # all of this class
+            everyone: Any = self.connections  # all of them are instances of this class
             oldest = min(everyone, key=attrgetter("since"))
             self.connections.discard(oldest)
             oldest.transport.abort()

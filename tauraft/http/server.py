@@ -1,6 +1,7 @@
-"""The HTTP server: uvicorn in a thread of its own, with an event loop that has nothing to do with the engine's.
+"""Runs the HTTP server: uvicorn in its own thread, with an event loop that is independent of the engine's.
 
-It asks the cluster object, which may be of either kind: blocking methods are called in worker threads, async ones in this loop.
+The cluster object may be blocking or async. Blocking methods are called in worker threads, and async methods in the
+server's event loop.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ TEXT_FORMAT: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class Server:
-    """Serves until ``close``, or the end of its ``with`` block. ``address``: where, with the port that it really has."""
+    """A running HTTP server. It serves until ``close`` is called or its ``with`` block exits.
+
+    ``address`` is the address that it listens on, with the actual port if port 0 was requested.
+    """
 
     def __init__(self, cluster: Source, address: str) -> None:
         self._socket = _bound(address)
@@ -69,7 +73,7 @@ class Server:
         self._thread.start()
 
     def close(self) -> None:
-        """May be called twice."""
+        """Stop the server and wait for its thread to exit. Calling this again has no effect."""
         self._console.has_ended = True
         self._server.should_exit = True
         self._thread.join()
@@ -85,7 +89,11 @@ class Server:
 
 
 def _bound(address: str) -> socket.socket:
-    """A socket that listens there already: an address that is in use is an error of the caller, and a request never comes too early."""
+    """Return a socket that is already listening on ``address``.
+
+    Binding before the server thread starts reports an address in use to the caller, and ensures that no request arrives
+    too early.
+    """
     try:
         _, _, host, _, port, *_ = normal(address).split("/")
         family, kind, protocol, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
@@ -103,7 +111,8 @@ def _bound(address: str) -> socket.socket:
 
 
 def _application(cluster: Any, address: str, console: Console, numbers: Numbers) -> Starlette:
-    ask = Reach(cluster, THREADS)  # however many pages wait for a leader or for SQL, a supervisor is answered
+    # Health checks have their own threads, so they are answered even while console pages wait for a leader or for SQL.
+    ask = Reach(cluster, THREADS)
 
     async def livez(request: Request) -> PlainTextResponse:
         await ask("check_thread")
@@ -143,7 +152,10 @@ def _application(cluster: Any, address: str, console: Console, numbers: Numbers)
 
 
 async def _accompany(ask: Reach, address: str, numbers: Numbers) -> None:
-    """Take the node's measurements, and let `tauraft console` find this address: the cluster keeps it as long as the session."""
+    """Sample the node's metrics periodically, and register ``address`` so that `tauraft console` can find it.
+
+    The cluster stores the address only as long as the session lasts, so it is registered again for each new session.
+    """
     known = 0
     while True:
         try:
@@ -152,9 +164,10 @@ async def _accompany(ask: Reach, address: str, numbers: Numbers) -> None:
             if session not in (0, known):
                 try:
                     await ask("submit", Serve(ask.cluster.whoami().host or "localhost", address))
-                except Refused as refused:  # a client's key
+                except Refused as refused:  # a client key does not permit this
                     _log.info("%s: `tauraft console` does not find %s: %s", ask.cluster.namespace, address, refused)
                 known = session
-        except TauraftError as error:  # it starts, has no leader, or a node of an older release does not know consoles
+        except TauraftError as error:
+            # The node is starting, has no leader, or runs an older release that has no consoles.
             _log.debug("%s: tried again in %g s: %s", ask.cluster.namespace, EVERY_S, error)
         await anyio.sleep(EVERY_S if known else 1.0)
