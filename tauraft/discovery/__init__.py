@@ -1,1 +1,1 @@
-"""Where other nodes may be found."""
+"""Discovery methods, which find the addresses of other nodes."""

@@ -1,10 +1,14 @@
-"""The contracts of discovery. A ``Discoverer`` finds addresses of other nodes for one namespace, and makes this node known to them; a ``Way``
-is what ``discovery=`` names, and makes discoverers.
+"""Defines the interfaces of discovery.
 
-What it finds may be outdated or wrong: formation asks whoever it names, over a transport that proves identities. ``find`` yields a peer
-again when its addresses change, and ends only if nothing more can be found. ``minimum_s`` is how long formation must wait for it, from the
-start of the process (SAFETY 11): the time that it needs to find the nodes that are there. Called in the engine's loop: what
-blocks belongs into ``tauraft.engine.resolver.look_up``.
+A ``Discoverer`` finds the addresses of other nodes for one namespace, and announces this node to them. A ``Way`` is a
+discovery method that ``discovery=`` can name, and it creates the discoverers.
+
+Results may be outdated or wrong. That is safe, because formation contacts each peer over a transport that authenticates
+it. ``find`` yields a peer again when its addresses change, and ends only if nothing more can be found. ``minimum_s`` is
+the time that the discoverer needs to find the existing nodes, and formation waits at least that long from the start of
+the process (SAFETY 11).
+
+All methods are called in the engine's event loop, so run blocking calls through ``tauraft.engine.resolver.look_up``.
 """
 
 from __future__ import annotations
@@ -23,9 +27,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    peer_id: str | None  # None: whoever answers at ``addresses``
+    peer_id: str | None  # None stands for whichever peer answers at ``addresses``
     addresses: tuple[str, ...]
-    is_running: bool = False  # its process was seen just now: if it does not answer, it is busy or stopped
+    is_running: bool = False  # its process was just seen running, so if it does not answer, it is busy or paused
 
 
 class Discoverer(Protocol):
@@ -36,13 +40,14 @@ class Discoverer(Protocol):
     def minimum_s(self) -> float: ...
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
-        """Make this node known, until ``withdraw``. Called again when its addresses change."""
+        """Advertise this node until ``withdraw`` is called. This is called again when the node's addresses change."""
 
     async def withdraw(self) -> None: ...
 
     def look(self) -> Sequence[Found]:
-        """The peers known at this moment, without waiting. Formation calls it once, after ``announce`` and before it
-        decides.
+        """Return the peers that are known now, without waiting.
+
+        Formation calls this after ``announce`` and before its first decision.
         """
 
     def find(self) -> AsyncIterator[Found]: ...
@@ -50,7 +55,11 @@ class Discoverer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class OwnNode:
-    """What a way may use of its node. ``may_join(peer id, namespace)``: is that peer admitted? ``runs(namespace)``: does this node run it?"""
+    """The parts of a node that a discovery method may use.
+
+    ``may_join(peer_id, namespace)`` returns whether that peer is allowed to join the namespace. ``runs(namespace)``
+    returns whether this node runs the namespace.
+    """
 
     transport: Transport
     nursery: trio.Nursery
@@ -59,7 +68,10 @@ class OwnNode:
 
 
 class Way(ABC):
-    """Written ``KIND`` or ``KIND:PLACE``. A node has one object of each kind that it uses, for all its namespaces."""
+    """A discovery method, which users select in ``discovery=`` as ``KIND`` or ``KIND:PLACE``.
+
+    A node has one instance of each kind that it uses, shared by all its namespaces.
+    """
 
     needs_key: ClassVar[bool] = False
 
@@ -68,20 +80,24 @@ class Way(ABC):
 
     @staticmethod
     def check(way: str) -> str | None:
-        """Its normal form; None if it is not written so. Raises ``ValueError`` for a wrong place. Unless overridden, it has no place."""
+        """Validate an entry of ``discovery=`` and return it normalized, or None if it does not have this method's form.
+
+        Raises ``ValueError`` if the PLACE part is invalid. The default implementation accepts only entries without one.
+        """
         return None if ":" in way else way
 
     @staticmethod
     @abstractmethod
     def leads_elsewhere(place: str) -> bool:
-        """Does it find nodes on other hosts, which have to reach this one? Then a node that listens on loopback alone is refused.
+        """Return whether this method finds nodes on other hosts, which must then be able to reach this node.
 
-        Asked without I/O, when options are checked: False if ``place`` does not tell.
+        If it does, a node that listens only on loopback is rejected. This is called during option validation and must
+        do no I/O. Return False if ``place`` alone does not answer the question.
         """
 
     @abstractmethod
     def discoverer(self, place: str, namespace: str, keys: Sequence[bytes]) -> Discoverer:
-        """A new one. Raises ``DataDirectoryError`` if there can be none."""
+        """Create a discoverer for one namespace. Raises ``DataDirectoryError`` if a directory it needs is unusable."""
 
-    def use_keys(self, keys: Sequence[bytes]) -> None:  # noqa: B027 - most ways use no key
-        """The shared keys have changed."""
+    def use_keys(self, keys: Sequence[bytes]) -> None:  # noqa: B027 - most methods use no key
+        """Switch to new shared keys. Called when the node's keys change."""

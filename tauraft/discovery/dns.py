@@ -1,15 +1,17 @@
-"""Finds nodes by a name: every address behind ``dns:NAME:PORT`` is a peer.
+"""Discovers nodes through DNS: every address that ``dns:NAME:PORT`` resolves to is a peer.
 
-Addresses (A, AAAA, the hosts file) are looked up by whoever uses the name, as for a name in ``peers=``. What is done here is to find out
-which names and ports these are:
+This module only determines the host names and ports. Formation resolves them to addresses (A and AAAA records, the
+hosts file), as it does for names in ``peers=``. There are three forms:
 
-- ``dns:NAME:PORT``: that one;
-- ``dns:NAME``: the targets of the SRV records ``_tauraft._tcp.NAME``, as Kubernetes makes them for a port named ``tauraft``; if there are
-  none, NAME itself with this node's own port. A NAME that begins with ``_`` is the full name of the SRV records;
-- ``dns``: the same for the headless service of this pod. In a StatefulSet, ``hostname -f`` says ``POD.SERVICE.NAMESPACE.svc...``.
+- ``dns:NAME:PORT`` uses that name and port.
+- ``dns:NAME`` uses the targets of the SRV records ``_tauraft._tcp.NAME``, which Kubernetes creates for a port named
+  ``tauraft``. If there are none, it uses NAME with this node's own port. A NAME that begins with ``_`` is taken as the
+  full name of the SRV records.
+- ``dns`` does the same for the headless service of this pod. In a StatefulSet, ``hostname -f`` prints
+  ``POD.SERVICE.NAMESPACE.svc...``.
 
-SRV records are asked for again with growing pauses, since hosts come and go. A name server that fails or hangs is no error: it is asked
-again, and the log says so once.
+SRV records are queried repeatedly with backoff, because hosts come and go. A name server that fails or hangs is not
+fatal: the query is retried, and one warning is logged.
 """
 
 from __future__ import annotations
@@ -31,9 +33,11 @@ if TYPE_CHECKING:
 
 log = get_logger("tauraft.discovery")
 
-# A name server may give answers that are this old: 30 s in Kubernetes. So a new node may long be unknown, and the whole window is needed.
+# A name server may return cached answers of this age (30 s in Kubernetes). A new node may therefore stay unknown for a
+# long time, so formation must wait for the whole bootstrap window.
 CACHED_S: Final = 30.0
-# How long name servers may take for SRV records: one of them, and all together. The first may be dead, and resolv.conf has up to three.
+# Timeouts of an SRV query, for one name server and for all together. resolv.conf lists up to three servers, and the
+# first may be down.
 SERVER_S: Final = 1.0
 ANSWER_S: Final = 4.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 2.0, 60.0
@@ -62,14 +66,17 @@ class DnsWay(Way):
 
 
 class NoAnswer(Exception):
-    """Why nothing is known; a clause."""
+    """Raised when a DNS lookup fails. The message is the reason, worded to be embedded in a log line."""
 
 
 Services: TypeAlias = Callable[[str], Sequence[tuple[str, int]]]
 
 
 def services(name: str, resolver: Resolver | None = None) -> Sequence[tuple[str, int]]:
-    """Hosts and ports of the SRV records of this name; blocks. Raises ``NoAnswer`` if no name server answers. ``resolver``: None: this host's."""
+    """Query the SRV records of ``name``, and return their hosts and ports. This call blocks.
+
+    Raises ``NoAnswer`` if no name server answers. If ``resolver`` is None, the host's DNS configuration is used.
+    """
     import dns.exception
     import dns.resolver
 
@@ -87,7 +94,10 @@ def services(name: str, resolver: Resolver | None = None) -> Sequence[tuple[str,
 
 
 def headless_service() -> str:
-    """The name of the service that this pod belongs to; blocks. Raises ``NoAnswer`` if this is no pod of a StatefulSet."""
+    """Return the name of the Kubernetes headless service that this pod belongs to. This call blocks.
+
+    Raises ``NoAnswer`` if this host is not a pod of a StatefulSet.
+    """
     import dns.exception
     import dns.resolver
 
@@ -100,8 +110,11 @@ def headless_service() -> str:
 
 
 def service_of(full_name: str, domains: Sequence[str]) -> str:
-    """``app-0.app.default.svc.cluster.local`` -> ``app.default.svc.cluster.local``. ``domains``: those that are searched for short names; a
-    host directly in one of them belongs to no service. Raises ``NoAnswer``.
+    """Derive the name of a Kubernetes service from the fully qualified name of one of its pods.
+
+    For example, ``app-0.app.default.svc.cluster.local`` gives ``app.default.svc.cluster.local``. ``domains`` are the
+    DNS search domains. A host directly inside one of them belongs to no service. Raises ``NoAnswer`` if the host
+    belongs to none.
     """
     service = full_name.rstrip(".").partition(".")[2]
     if not any(service.endswith(f".{domain}") for domain in domains if domain):
@@ -120,7 +133,10 @@ class DnsDiscoverer:
         services: Services = services,
         headless_service: Callable[[], str] = headless_service,
     ) -> None:
-        """``place``: NAME:PORT, NAME or nothing. The functions block; they are called in a thread."""
+        """Create a discoverer for ``place``, which is NAME:PORT, NAME or empty.
+
+        ``services`` and ``headless_service`` block, so they are called in a worker thread.
+        """
         self._name, _, port = place.partition(":")
         self._services, self._headless_service = services, headless_service
         self._own_port = ""
@@ -129,7 +145,7 @@ class DnsDiscoverer:
         self._has_complained = False
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
-        """Only notes this node's port: others learn of this node by the name server, to which somebody else tells it."""
+        """Remember this node's port. Nothing is published, because the DNS records are managed outside tauraft."""
         self._own_port = next((address.split("/")[4] for address in addresses), "")
 
     async def withdraw(self) -> None: ...
@@ -174,6 +190,6 @@ class DnsDiscoverer:
         for place in places:
             try:
                 addresses.append(normal(place))
-            except ValueError:  # whoever answers may have written anything
+            except ValueError:  # a DNS answer may contain anything
                 log.debug("%s in a SRV record is no address", place)
         self._addresses = addresses or self._addresses

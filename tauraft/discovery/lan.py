@@ -1,13 +1,15 @@
-"""Finds nodes on the same network by multicast DNS. They need a shared key, and nothing else in common.
+"""Discovers nodes on the local network with multicast DNS. The nodes only need to have the same shared key.
 
-Each node publishes a record for each of its namespaces: under a name that is a hash of the namespace and the key, its peer id and addresses,
-encrypted with the key. So others see that there is a service, but neither which nor where, and what they publish is ignored. With
-several keys (while they are changed), the first one publishes, and records of all are read, as with connections.
+Each node publishes one record per namespace. The service name is a hash of the namespace and the key, and the record
+holds the node's peer id and addresses, encrypted with the key. Outsiders can see that a service exists, but not which
+one or where, and their own records are ignored. During a key rotation the first key is used to publish and all keys are
+used to read, as for connections.
 
-``Lan`` is what all namespaces of a node share: one set of sockets, and one thread, in which zeroconf runs with asyncio. Nothing of zeroconf
-is imported or called in the engine's thread. The engine writes what it wants (``Lan._members``, ``LanDiscoverer._record``), always as a whole
-new value, and wakes the thread; records that could be decrypted come back by ``TrioToken.run_sync_soon``. Whatever fails in the thread, as
-when there is no network yet, is tried again.
+All namespaces of a node share one ``Lan``, which has one set of sockets and one thread that runs zeroconf under
+asyncio. zeroconf is never imported or called on the engine thread. The engine publishes the desired state
+(``Lan._members``, ``LanDiscoverer._record``) by replacing whole values, and then wakes the thread. The thread passes
+decrypted records back with ``TrioToken.run_sync_soon``. It retries after any failure, for example while the network is
+not up yet.
 """
 
 from __future__ import annotations
@@ -37,9 +39,10 @@ if TYPE_CHECKING:
 
 log = get_logger("tauraft.discovery")
 
-# How long to look before nobody is there: time for two questions and three announcements from each side.
+# How long to search before concluding that no other node exists. This allows for two queries and three announcements
+# from each side.
 SEARCH_S: Final = 2.5
-# Others forget a node that was killed after this time. Zeroconf raises anything less to 1,125 s.
+# The TTL of a record, after which others forget a killed node. zeroconf raises any lower value to 1,125 s.
 _LIFE_S: Final = 1_200
 _MOST_ADDRESSES_BYTES: Final = 800  # the record must fit into one packet
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
@@ -66,13 +69,13 @@ class LanWay(Way):
 
 
 class Topic:
-    """A namespace under one key: the name of its service, and how its records are encrypted."""
+    """The mDNS service name and the record encryption for one combination of namespace and key."""
 
     def __init__(self, namespace: str, key: bytes) -> None:
         def derived(purpose: bytes) -> bytes:
             return hmac.digest(key, b"tauraft lan 1 %b\0%b" % (purpose, namespace.encode()), "sha256")
 
-        # At most 15 letters and digits, one of them a letter (RFC 6335).
+        # A service name has at most 15 letters and digits, at least one of which is a letter (RFC 6335).
         self.service = f"_t{_letters(derived(b'name'), 14)}._tcp.local."
         self._key = derived(b"record")
         self._cipher = AESGCM(self._key)
@@ -81,18 +84,18 @@ class Topic:
         return f"{_letters(self._digest(b'peer', peer_id.encode()), 26)}.{self.service}"
 
     def seal(self, peer_id: str, addresses: Sequence[str]) -> bytes:
-        """The text of a TXT record, which only opens under this peer's name."""
+        """Encrypt a peer's id and addresses into TXT record data that decrypts only under that peer's record name."""
         places = list(dict.fromkeys(split_address(address)[0] for address in addresses))[:MAX_TOLD_ADDRESSES]
         while len("\n".join(places)) > _MOST_ADDRESSES_BYTES:
             places.pop()
         plain = "\n".join([peer_id, *places]).encode()
-        nonce = self._digest(b"nonce", plain)[:_NONCE_BYTES]  # equal only if the record is, too
+        nonce = self._digest(b"nonce", plain)[:_NONCE_BYTES]  # a nonce repeats only if the plaintext does
         sealed = nonce + self._cipher.encrypt(nonce, plain, self.record_name(peer_id).encode())
         parts = [sealed[start : start + 255] for start in range(0, len(sealed), 255)]
         return b"".join(bytes([len(part)]) + part for part in parts)
 
     def open(self, name: str, text: bytes) -> Found | None:
-        """None: it was not made with this key, or not under this name."""
+        """Decrypt TXT record data. Return None if it was encrypted with another key or for another record name."""
         sealed = b""
         while text:
             sealed, text = sealed + text[1 : 1 + text[0]], text[1 + text[0] :]
@@ -114,22 +117,26 @@ def _letters(digest: bytes, count: int) -> str:
 
 
 class Lan:
-    """This node's part in multicast DNS, for all its namespaces."""
+    """Runs multicast DNS in a background thread for all namespaces of a node."""
 
     def __init__(self, interfaces: Sequence[str] | None = None) -> None:
-        """``interfaces``: their addresses; None: all that there are, also those that come up later."""
+        """Prepare multicast DNS on the interfaces with the given IP addresses.
+
+        If ``interfaces`` is None, all interfaces are used, including those that come up later.
+        """
         self._interfaces = interfaces
         self._members: tuple[LanDiscoverer, ...] = ()
-        self._moves = 0  # how often an address has changed: then there may be another interface
+        self._moves = 0  # counts address changes, each of which may mean a new interface
         self._is_ending = False
-        self._loop: asyncio.AbstractEventLoop | None = None  # the thread sets it before it reads the above
+        # The thread sets this before it reads the attributes above.
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._woken = asyncio.Event()
         self._has_complained = False
 
-    # In the engine.
+    # The following methods run on the engine thread.
 
     async def run(self) -> None:
-        """Runs until it is cancelled; then says goodbye to the others, which takes a quarter of a second."""
+        """Run the mDNS thread until cancelled. On cancellation, send goodbye packets, which takes about 0.25 s."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_thread)
             try:
@@ -139,11 +146,11 @@ class Lan:
                 self.wake()
 
     async def _run_thread(self) -> None:
-        with trio.CancelScope(shield=True):  # it ends by itself, because of ``_is_ending``
+        with trio.CancelScope(shield=True):  # the thread exits by itself when ``_is_ending`` is set
             await run_in_thread(lambda: asyncio.run(self._speak()), limiter=trio.CapacityLimiter(1))
 
     def join(self, discoverer: LanDiscoverer) -> None:
-        """Called again when the node has other addresses."""
+        """Start publishing and browsing for ``discoverer``. This is called again when the node's addresses change."""
         if discoverer in self._members:
             self._moves += 1
         else:
@@ -163,7 +170,7 @@ class Lan:
             with suppress(RuntimeError):  # the thread has ended
                 self._loop.call_soon_threadsafe(self._woken.set)
 
-    # In the thread.
+    # The following methods run on the mDNS thread.
 
     async def _speak(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -171,7 +178,7 @@ class Lan:
         while not self._is_ending:
             try:
                 await self._take_part()
-            except Exception as error:  # of the system or the library: the node goes on without
+            except Exception as error:  # an OS or zeroconf error must not stop the node
                 if not self._has_complained:
                     self._has_complained = True
                     log.warning(
@@ -185,7 +192,7 @@ class Lan:
                 pause_s = min(pause_s * 2, _LONGEST_PAUSE_S)
 
     async def _take_part(self) -> None:
-        """Publish and look for what the members want, until the end or an error."""
+        """Publish and browse on behalf of the registered discoverers, until shutdown or an error."""
         moves, joined = self._moves, set[LanDiscoverer]()
         zeroconf = self._open()
         goodbyes: list[asyncio.Future[None]] = []
@@ -200,7 +207,7 @@ class Lan:
                     moves = self._moves
                     await zeroconf.async_update_interfaces()
                     for one in members:
-                        await one.stop_looking()  # ``follow`` asks again, on the new interfaces too
+                        await one.stop_looking()  # ``follow`` starts browsing again, also on the new interfaces
                 for one in members:
                     await one.follow(zeroconf)
                 goodbyes = [goodbye for goodbye in goodbyes if not goodbye.done()]
@@ -224,12 +231,12 @@ class Lan:
 
 
 class LanDiscoverer:
-    """One namespace's part in a ``Lan``."""
+    """Discovers the nodes of one namespace through the node's shared ``Lan``."""
 
     name = "lan"
 
     def __init__(self, lan: Lan, namespace: str, keys: Sequence[bytes]) -> None:
-        """``keys``: the shared ones; at least one."""
+        """Create a discoverer for ``namespace``. ``keys`` must contain at least one shared key."""
         self._lan, self._namespace = lan, namespace
         self._topics = tuple(Topic(namespace, key) for key in keys)
         self._token: trio.lowlevel.TrioToken | None = None
@@ -237,17 +244,17 @@ class LanDiscoverer:
         self._addresses: tuple[str, ...] = ()
         self._record = b""
         self._has_searched = False
-        self._found: dict[str, Found] = {}  # by the name of the record
+        self._found: dict[str, Found] = {}  # keyed by record name
         self._changed = trio.Event()
-        # Of the thread.
+        # Only the mDNS thread uses these attributes.
         self._published: AsyncServiceInfo | None = None
         self._browsers: list[AsyncServiceBrowser] = []
 
-    # In the engine.
+    # The following methods run on the engine thread.
 
     @property
     def minimum_s(self) -> float:
-        """Infinite until the network was asked for ``SEARCH_S``, which begins when there is one."""
+        """The time that formation must wait. It is infinite until a working network was searched for ``SEARCH_S``."""
         return SEARCH_S if self._has_searched else inf
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
@@ -257,7 +264,7 @@ class LanDiscoverer:
         self._lan.join(self)
 
     async def use_keys(self, keys: Sequence[bytes]) -> None:
-        """From now on, once it has announced."""
+        """Switch to new shared keys and publish the record again. Call this only after ``announce``."""
         self._topics = tuple(Topic(self._namespace, key) for key in keys)
         await self.announce(self._peer_id, self._addresses)
 
@@ -288,15 +295,15 @@ class LanDiscoverer:
     def _searched(self) -> None:
         self._has_searched = True
 
-    # In the thread.
+    # The following methods run on the mDNS thread.
 
     async def follow(self, zeroconf: AsyncZeroconf) -> None:
-        """Publish the record, if it is new, and begin to look for others."""
+        """Publish this node's record if it has changed, and start browsing for other nodes if not started yet."""
         from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo
 
         record, topic = self._record, self._topics[0]
         name = topic.record_name(self._peer_id)
-        if self._published is not None and self._published.name != name:  # it has another key now
+        if self._published is not None and self._published.name != name:  # the key has changed
             await zeroconf.async_unregister_service(self._published)
             self._published = None
         if self._published is None or self._published.text != record:
@@ -305,7 +312,7 @@ class LanDiscoverer:
                 topic.service, name, port=0, properties=record, server=name, host_ttl=_LIFE_S, other_ttl=_LIFE_S
             )
             if is_new:
-                # Nobody else has this name, so others need not be asked for it first.
+                # The name is unique, so there is no need to probe the network for conflicts first.
                 await zeroconf.async_register_service(self._published, cooperating_responders=True)
             else:
                 await zeroconf.async_update_service(self._published)
@@ -322,7 +329,7 @@ class LanDiscoverer:
             await browser.async_cancel()
 
     async def end(self, zeroconf: AsyncZeroconf) -> list[Any]:
-        """Returns the goodbye that is being sent, if there is one."""
+        """Stop browsing and unpublish the record. Return a list with the pending goodbye announcement, if any."""
         await self.stop_looking()
         published, self._published = self._published, None
         return [] if published is None else [await zeroconf.async_unregister_service(published)]

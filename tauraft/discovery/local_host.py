@@ -1,13 +1,17 @@
-"""Finds the nodes of the same user on the same host, by one small file for each node in a directory that only the user can write.
+"""Discovers the same user's nodes on this host through a private directory that has one small file per node.
 
-``<directory>/<peer id>.json`` has addresses, pid, the host's boot id and the process's start time. It is written under a temporary name and
-renamed, so that a reader sees all of it or nothing. It is ignored and removed if its process has ended: the pid is unused, or belongs to a
-process that started at another time or after another boot. In another container a pid means nothing; so the process also keeps a lock on its file
-for as long as it lives. A node in a container with a network of its own, which listens on loopback alone, cannot be reached: that is logged. Files and directories of other users, links, and directories that others may
-write to are never trusted. The directory is read every 50 ms at first, later less often, up to every ``SLOWEST_S``.
+``<directory>/<peer id>.json`` holds the node's addresses, its pid, its process start time and the host's boot id. The
+file is written under a temporary name and then renamed, so readers never see a partial file.
 
-A node that announced itself earlier is seen at the first look, and one that announces itself later sees us. So ``minimum_s`` is 0, if
-``announce`` is called before ``find``.
+A file is ignored and removed once its process has exited, which means that the pid is unused or belongs to a process
+with another start time or boot id. A pid is meaningless in another container, so each process also holds a lock on its
+file for as long as it lives. A node in a container with its own network that listens only on loopback cannot be
+reached, which is logged. Symbolic links, files and directories of other users, and directories that others can write to
+are never trusted.
+
+The directory is polled every 50 ms at first, backing off to ``SLOWEST_S``. The first poll finds every node that
+announced itself earlier, and nodes that announce themselves later find this one. ``minimum_s`` can therefore be 0,
+provided that ``announce`` is called before ``find``.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ from tauraft.storage.volume import take_back
 
 _log = get_logger("tauraft.discovery")
 FASTEST_S = 0.05
-SLOWEST_S = 10.0  # a new node finds this one, and greets it, at its first look
+SLOWEST_S = 10.0  # polling can be slow, because a new node finds and contacts this one on its first poll
 _LARGEST_BYTES = 16 << 10
 _PEER_ID = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 
@@ -55,16 +59,19 @@ class LocalHostDiscoverer:
     minimum_s = 0.0
 
     def __init__(self, directory: Path) -> None:
-        """``directory``: one for each namespace; it is made if it is missing, with its parents."""
+        """Create a discoverer that uses ``directory``, which must be separate for each namespace.
+
+        ``announce`` creates the directory and its parents if they are missing.
+        """
         self._directory = directory
         self._own: Path | None = None
         self._record = b""
-        self._lock: int | None = None  # the descriptor of the file, which is locked
+        self._lock: int | None = None  # the descriptor that holds the lock on this node's file
         self._out_of_reach: set[str] = set()
         _all.add(self)
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
-        """Raises ``DataDirectoryError`` if others may write to the directory."""
+        """Write this node's file. Raises ``DataDirectoryError`` if other users can write to the directory."""
         if not _PEER_ID.fullmatch(peer_id):
             raise ValueError(f"{peer_id!r} is not a peer id")
         self._directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -80,7 +87,7 @@ class LocalHostDiscoverer:
     def _write(self, target: Path) -> None:
         temporary = self._directory / f".{target.stem}.{os.urandom(8).hex()}"
         descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        with suppress(OSError):  # a file system without locks: then only its own container finds this node
+        with suppress(OSError):  # without file locks, only nodes in the same container find this node
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.write(descriptor, self._record)
         temporary.rename(target)
@@ -103,7 +110,7 @@ class LocalHostDiscoverer:
         pause_s = FASTEST_S
         while True:
             if self._own is not None and not self._own.exists():
-                with suppress(OSError):  # a cleaner removed it, or an older release in another container
+                with suppress(OSError):  # a temp file cleaner, or an older release in another container, removed it
                     self._write(self._own)
             for found in self.look():
                 if found.peer_id is not None and told.get(found.peer_id) != found.addresses:
@@ -114,7 +121,7 @@ class LocalHostDiscoverer:
             pause_s = min(pause_s * 1.5, SLOWEST_S)
 
     def look(self) -> list[Found]:
-        """The nodes that are there now, except this one."""
+        """Return the other nodes that are running on this host now."""
         if not self._is_ours():
             return []
         found = []
@@ -128,7 +135,7 @@ class LocalHostDiscoverer:
 
     def _is_ours(self) -> bool:
         try:
-            take_back(str(self._directory))  # the volume may have been mounted once more
+            take_back(str(self._directory))  # the volume may have been remounted
             status = self._directory.lstat()
         except OSError:
             return False
@@ -155,7 +162,7 @@ class LocalHostDiscoverer:
         is_elsewhere = bool(pids) and pids != name_of_space("pid")
         try:
             is_running = is_locked if is_elsewhere or boot != boot_id() else process_start(pid) == start
-        except OSError:  # no descriptor is free: the next look tells
+        except OSError:  # no file descriptor is free; the next poll will try again
             return None
         if not is_running:
             path.unlink(missing_ok=True)
@@ -179,7 +186,10 @@ def _is_on_loopback(address: str) -> bool:
 
 
 def _is_locked(descriptor: int) -> bool:
-    """By another process. One that only looks takes a shared lock for a moment."""
+    """Return whether another process holds an exclusive lock on the file.
+
+    The test briefly acquires a shared lock, so processes that test at the same time do not mislead each other.
+    """
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -193,7 +203,10 @@ _all: WeakSet[LocalHostDiscoverer] = WeakSet()
 
 
 def _free_locks_in_child() -> None:
-    """A copy of the descriptor would keep the lock after the parent has ended (SAFETY 6)."""
+    """Close the inherited lock descriptors in a forked child.
+
+    They would otherwise keep the files locked after the parent has exited (SAFETY 6).
+    """
     for discoverer in list(_all):
         discoverer.free_lock()
 

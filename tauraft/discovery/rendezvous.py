@@ -1,11 +1,14 @@
-"""Finds nodes by any node that is known: it remembers who asked it for which namespace, and tells them of each other.
+"""Discovers nodes through a known node, which remembers who asked about each namespace and introduces them.
 
-``Rendezvous`` is the side of the node that is asked. Every node has one, for all namespaces, also those that it does not run itself. It
-remembers a peer for ``LIFE_S`` after that one asked last. A node that asks has a proven peer id and, if there is a shared key, has proven that too:
-the transport lets nobody else in. The addresses are those that the transport knows of it. ``RendezvousDiscoverer`` is the side that asks,
-again and again; if there are several nodes behind a name, it asks all of them, since others may ask any.
+``Rendezvous`` is the server side. Every node runs one for all namespaces, including those that it does not run itself.
+It remembers a peer for ``LIFE_S`` after that peer's last request, and returns the addresses that the transport knows
+for it. The transport has already authenticated the peer's id and, if one is configured, the shared key.
 
-One message each way over a stream of the transport, as in ``formation.messages``: msgpack, strictly decoded.
+``RendezvousDiscoverer`` is the client side, which polls the server. If a host name resolves to several nodes, it asks
+all of them, because other clients may have asked any one.
+
+Each exchange is one request and one response on a transport stream. As in ``formation.messages``, they are msgpack and
+are decoded strictly.
 """
 
 from __future__ import annotations
@@ -36,19 +39,19 @@ from tauraft.transport.transport import (
 
 log = get_logger("tauraft.discovery")
 
-PROTOCOL: Final = "/~rendezvous"  # no namespace has a "~", so this name cannot be one
+PROTOCOL: Final = "/~rendezvous"  # a namespace cannot contain "~", so this name cannot clash with one
 LIFE_S: Final = 180.0
-# About 20 MB at worst. Of more, those are forgotten that asked longest ago.
+# These limits allow about 20 MB in the worst case. Beyond them, the least recent requests are forgotten.
 MOST_NAMESPACES: Final = 2_000
 MOST_PEERS: Final = 64
-# Two nodes that ask at the same moment: the second is told of the first, which hears from it within this time.
+# If two nodes ask at the same moment, the second learns of the first and contacts it within this time.
 MEET_S: Final = CONNECT_TIMEOUT_S
 _AGAIN_S: Final = LIFE_S / 3
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """The sender looks for others of ``namespace``, and may be told to them."""
+    """A request for the other nodes of ``namespace``. It also registers the sender, so that they can find it."""
 
     namespace: str
 
@@ -86,19 +89,24 @@ class RendezvousWay(Way):
 
 
 class Rendezvous:
-    """What this node remembers of those that ask it."""
+    """The rendezvous server, which remembers the peers that asked about each namespace and introduces them."""
 
     def __init__(
         self, transport: Transport, *, may_join: Callable[[str, str], bool], is_here: Callable[[str], bool]
     ) -> None:
-        """``may_join(peer id, namespace)``: is it to be told of others? ``is_here``: does this node run the namespace?"""
+        """Start serving rendezvous requests on ``transport``.
+
+        ``may_join(peer_id, namespace)`` returns whether that peer may learn about the others. ``is_here(namespace)``
+        returns whether this node runs the namespace.
+        """
         self._transport = transport
         self._may_join, self._is_here = may_join, is_here
-        self._asked: dict[str, dict[str, float]] = {}  # namespace -> peer id -> when; the latest ones stand last
+        # Maps namespace -> peer id -> time of the last request, with the most recent entries last.
+        self._asked: dict[str, dict[str, float]] = {}
         transport.serve(PROTOCOL, self.handle)
 
     async def handle(self, stream: MessageStream) -> None:
-        """Answer one question of a peer."""
+        """Answer one rendezvous request from a peer."""
         try:
             ask: Ask = _ASK.decode((await stream.receive())[0])
             check_namespace(ask.namespace)
@@ -106,7 +114,7 @@ class Rendezvous:
             log.info("a question of %s was not answered: %s", stream.peer_id, error)
             return
         if self._may_join(stream.peer_id, ask.namespace):
-            with suppress(StreamClosed):  # it did not wait
+            with suppress(StreamClosed):  # the peer did not wait for the answer
                 stream.send(_ANSWER.encode(Answer(self.meet(stream.peer_id, ask.namespace))))
 
     def meet(self, peer_id: str, namespace: str) -> tuple[Seen, ...]:
@@ -127,12 +135,15 @@ class Rendezvous:
 
 
 class RendezvousDiscoverer:
-    """Asks the nodes at one address for others of a namespace."""
+    """Polls the rendezvous nodes at one address for the other nodes of a namespace."""
 
     name = "rendezvous"
 
     def __init__(self, address: str, namespace: str, transport: Transport, own: Rendezvous) -> None:
-        """``own``: the one of this node, which may itself be at ``address``."""
+        """Create a discoverer that polls ``address``.
+
+        ``own`` is this node's rendezvous server, which is used directly if ``address`` leads to this node.
+        """
         self._address, self._namespace = address, namespace
         self._transport, self._own = transport, own
         self._found: dict[str, Found] = {}
@@ -141,14 +152,17 @@ class RendezvousDiscoverer:
 
     @property
     def minimum_s(self) -> float:
-        """Infinite until the rendezvous has answered twice: until then, one that asks at the same moment may be unknown."""
+        """The time that formation must wait. It is infinite until the rendezvous has answered twice.
+
+        The first answer may omit a node that asked at the same moment.
+        """
         return MEET_S if self._answers > 1 else inf
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
-        """Does nothing: to ask is to be known, and the transport tells the addresses."""
+        """Do nothing, because each request registers this node and the transport advertises its addresses."""
 
     async def withdraw(self) -> None:
-        """Does nothing: the rendezvous forgets this node after a while."""
+        """Do nothing, because the rendezvous forgets this node ``LIFE_S`` after its last request."""
 
     def look(self) -> Sequence[Found]:
         return [found for _, found in sorted(self._found.items())]
@@ -164,7 +178,7 @@ class RendezvousDiscoverer:
             await trio.sleep(MEET_S if self._answers < 2 else _AGAIN_S)
 
     async def _ask_all(self) -> bool:
-        """Ask each node behind the address. Has any answered?"""
+        """Query every node that the address resolves to, and return whether any of them answered."""
         answers: list[tuple[Seen, ...]] = []
         errors: list[Exception] = []
 

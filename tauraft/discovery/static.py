@@ -1,4 +1,4 @@
-"""Finds the peers that the user named with ``peers=``. They are hints: one that does not answer is no error."""
+"""Reports the peers that the user listed in ``peers=``. They are only hints, so an unreachable one is not an error."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ class StaticDiscoverer:
 
     def __init__(self, peers: Sequence[str]) -> None:
         self._peers = tuple(peers)
-        # A named peer may start at the same moment: it is found because it is asked again within this time.
+        # A listed peer may be starting at the same moment. It is still found, because it is retried within this time.
         self.minimum_s = CONNECT_TIMEOUT_S if self._peers else 0.0
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
-        """Does nothing: others do not learn of this node in this way."""
+        """Do nothing, because a static list of peers cannot advertise this node to others."""
 
     async def withdraw(self) -> None: ...
 

@@ -1,7 +1,8 @@
-"""The ways that ``discovery=`` can name. Each is a ``Way`` in a file of its own, with its grammar and limits, and has one line in ``WAYS``.
+"""The registry of the discovery methods that ``discovery=`` can name.
 
-``check_way``, ``leads_elsewhere`` and ``needs_key`` are asked when options are checked, ``Ways`` when a node runs. Modules are imported when
-their way is used, since some take long.
+Each method is a ``Way`` subclass in its own module, which defines its syntax and limits, and has one line in ``WAYS``.
+Option validation calls ``check_way``, ``leads_elsewhere`` and ``needs_key``, and a running node uses ``Ways``. A
+method's module is imported only when it is used, because some are slow to import.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from tauraft.errors import DataDirectoryError
 from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name
 
-# How each is written, its module here, and its class.
+# Maps each discovery method to its syntax, its module in this package, and its class.
 WAYS: Final = {
     "local": ("local", "local_host", "LocalWay"),
     "lan": ("lan", "lan", "LanWay"),
@@ -26,7 +27,7 @@ _log = get_logger("tauraft.discovery")
 
 
 def check_way(way: str) -> str:
-    """An entry of ``discovery=`` in its normal form. Raises ``ValueError`` with a sentence that says what is wrong."""
+    """Validate an entry of ``discovery=`` and return it normalized. Raises ``ValueError`` if it is invalid."""
     kind = way.partition(":")[0]
     if is_plugin_name(way):
         return way
@@ -55,17 +56,20 @@ def _class_of(kind: str) -> type[Way]:
 
 
 class Ways:
-    """Those of one node. ``wanted``, ``peers``: of ``discovery=`` and ``peers=``."""
+    """The discovery methods of one node. ``wanted`` and ``peers`` are the values of ``discovery=`` and ``peers=``."""
 
     def __init__(self, wanted: Sequence[str], peers: Sequence[str], node: OwnNode) -> None:
         self._wanted = [way.partition(":") for way in wanted if not is_plugin_name(way)]
         self._peers = peers
-        # Any node may be the rendezvous of others, whatever it uses itself.
+        # Any node may serve as the rendezvous for others, whichever methods it uses itself.
         kinds = dict.fromkeys(["rendezvous", *(kind for kind, _, _ in self._wanted)])
         self._ways = {kind: _class_of(kind)(node) for kind in kinds}
 
     def discoverers(self, namespace: str, keys: Sequence[bytes]) -> list[Discoverer]:
-        """New ones, for a namespace that starts. Raises ``DataDirectoryError`` if there can be none."""
+        """Create the discoverers for a namespace that is starting.
+
+        Raises ``DataDirectoryError`` if a method's directory is unusable and there are no ``peers=`` to fall back on.
+        """
         found: list[Discoverer] = []
         if self._peers:
             from tauraft.discovery.static import StaticDiscoverer

@@ -1,4 +1,4 @@
-"""How nodes that know of each other become one cluster: who founds it, and who joins."""
+"""Cluster formation: decides which of the discovered nodes founds the cluster, and lets the others join it."""
 
 from tauraft.formation.decide import Options
 from tauraft.formation.driver import Formation, Formed, formation_namespace, formation_protocol

@@ -1,19 +1,20 @@
-"""Decides the next step of a node that is not in a cluster yet, from what is on its disk, which peers it met, and its
-age.
+"""Decides the next step for a node that is not in a cluster yet.
 
-In:  a ``Situation`` (own record, reports of peers and how long ago each answered, discoverers, options).
-Out: one ``Step``; the driver performs it and asks again. No clocks, no I/O.
+The input is a ``Situation``: the node's stored state and age, the peers' reports and how long ago each answered, the
+discoverers, and the options. The output is one ``Step``. The driver performs that step and then asks again. This module
+reads no clocks and does no I/O.
 
-The rules, in order of priority (docs/internals/forming.md):
+The *genesis* is the record that founds a cluster. These are the rules in order of priority (docs/internals/forming.md):
 
-- a node with a membership on disk never founds a cluster; it looks for its members, without limit;
-- a node whose cluster was dissolved into another one joins that one, or whatever that was dissolved into, and no other;
-- if a peer is in a cluster already, ask that cluster to join it; a node with a join token does nothing else;
-- with ``expect=N``: wait for N identities, refuse if there are more, then choose one genesis by Paxos;
-- otherwise the node with the lowest peer id, of those that did not start late, writes the genesis, once *every*
-  undecided peer that can be reached has said that it defers to it. A peer keeps to that until the other is silent or
-  defers to a third. So of two nodes that hear each other at most one writes a genesis, even if they disagree on who
-  else exists.
+- A node with a membership on disk never founds a cluster. It keeps searching for its members indefinitely.
+- A node whose cluster was dissolved into another one joins only that cluster, or that cluster's own successor.
+- If a peer is already in a cluster, the node asks to join that cluster. A node with a join token does nothing else.
+- With ``expect=N``, the node waits for N nodes, refuses to continue if there are more, and then uses Paxos to choose
+  one genesis.
+- Otherwise the node with the lowest peer id, among those that did not start late, writes the genesis. It does so only
+  after *every* reachable undecided peer has reported that it defers to this node. A peer keeps deferring until the
+  chosen node falls silent or defers to a third one. Of two nodes that can reach each other, at most one therefore
+  writes a genesis, even if they disagree about which other nodes exist.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Options:
     expect: int | None = None
     force_bootstrap: bool = False
     max_voters: int = 5
-    must_join: bool = False  # it has a join token, and so there is a cluster
+    must_join: bool = False  # the node has a join token, so a cluster already exists
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,23 +49,24 @@ class DiscovererView:
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """A peer that this node has heard of. ``report`` None: it has never answered.
+    """What this node knows about one peer. ``report`` is None if the peer has never answered.
 
-    ``is_awaited``: wait for it although it does not answer and the window is over, because it was not asked yet, or
-    because its process was seen to run. ``was_met``: it exists for certain; False: only a discoverer names it.
+    ``is_awaited`` means that formation keeps waiting for the peer even after the bootstrap window, because the peer has
+    not been contacted yet or its process was seen running. ``was_met`` is True if the peer certainly exists, and False
+    if only a discoverer has reported it.
     """
 
     peer_id: str
     report: PeerReport | None = None
     since_answer_s: float = 0.0
-    agreed_rounds: int = 0  # consecutive answers with the same set of undecided peers as ours
+    agreed_rounds: int = 0  # consecutive answers that listed the same undecided peers as this node knows
     is_awaited: bool = False
     was_met: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class SilentAddress:
-    """An address given without a peer id, at which nobody has answered. ``is_awaited``: it was not tried yet."""
+    """An address without a peer id at which no node has answered. ``is_awaited`` is True until it has been tried."""
 
     address: str
     is_awaited: bool = False
@@ -82,8 +84,9 @@ class Situation:
     defers_to: str | None = None
     silent_after_s: float = SILENT_AFTER_S
     silent_addresses: tuple[SilentAddress, ...] = ()
-    dissolved: tuple[Dissolved, ...] = ()  # the clusters that it was in, the last one at the end
-    began_s: float = 0.0  # its age when it began to look for others; much, if it is a new namespace of an old node
+    dissolved: tuple[Dissolved, ...] = ()  # the dissolved clusters that this node was in, most recent last
+    # The node's age when it began to search. This is large for a new namespace on a long-running node.
+    began_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +96,7 @@ class ContactKnownMembers:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Exchange known peers with these now: they have not answered yet."""
+    """The step that contacts ``peers``, which have not answered yet, to exchange lists of known peers."""
 
     peers: tuple[str, ...]
     reason: str
@@ -101,7 +104,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Exchange known peers with all, and decide again at ``until_age_s`` or when a message comes."""
+    """The step that keeps exchanging lists of known peers, and decides again at ``until_age_s`` or on a message."""
 
     until_age_s: float | None
     reason: str
@@ -122,7 +125,11 @@ class JoinCluster:
 
 @dataclass(frozen=True, slots=True)
 class WriteGenesis:
-    """``learners``: founders that do not vote at first. They will ask to join; nothing is sent to them."""
+    """The step that founds the cluster by writing its first record, the genesis.
+
+    ``learners`` are the other founding nodes, which do not vote at first. Nothing is sent to them, because they will
+    ask to join.
+    """
 
     voters: tuple[Voter, ...]
     learners: tuple[str, ...]
@@ -130,7 +137,7 @@ class WriteGenesis:
 
 @dataclass(frozen=True, slots=True)
 class DeferTo:
-    """Name ``peer_id`` as the founder in every report from now on, and wait."""
+    """The step that names ``peer_id`` as the founder in all further reports, and waits for it to found the cluster."""
 
     peer_id: str
     reason: str
@@ -143,7 +150,9 @@ class StartAlone:
 
 @dataclass(frozen=True, slots=True)
 class Propose:
-    """Run one ballot among ``acceptors`` (this node included) for a genesis of ``voters``."""
+    """The step that runs one Paxos ballot among ``acceptors``, including this node, to found a cluster of
+    ``voters``.
+    """
 
     acceptors: tuple[str, ...]
     voters: tuple[Voter, ...]
@@ -194,7 +203,7 @@ def decide(situation: Situation) -> Step:
 
 
 def live_undecided(situation: Situation) -> list[PeerReport]:
-    """The reports of the peers that take part in founding, sorted by peer id."""
+    """Return the reports of the reachable peers that are not in a cluster yet, sorted by peer id."""
     reports = [
         peer.report
         for peer in situation.peers
@@ -211,8 +220,8 @@ def _is_member(peer: PeerView) -> bool:
 
 
 def _cluster_to_join(situation: Situation) -> JoinCluster | None:
-    # Members that answer come first, and of those the ones with a leader. If two clusters have met, the one with the higher id may
-    # dissolve, so join the other (SAFETY 9).
+    # Prefer members that answer, and among those the ones that have a leader. If two clusters have met, the one with
+    # the higher id may dissolve, so join the other one (SAFETY 9).
     reports = [peer.report for peer in situation.peers if peer.report is not None]
     followed = successors(situation.dissolved, reports)
     found = [
@@ -236,7 +245,11 @@ def _cluster_to_join(situation: Situation) -> JoinCluster | None:
 
 
 def successors(dissolved: tuple[Dissolved, ...], reports: Iterable[PeerReport]) -> frozenset[bytes] | None:
-    """The cluster that the last one of this node was dissolved into, and those that followed it, as others report. None: any will do."""
+    """Return the ids of the clusters that this node may join, or None if it may join any.
+
+    A node whose cluster was dissolved may join only the cluster that it was dissolved into, or a later successor that
+    peers report.
+    """
     if not dissolved:
         return None
     next_of = {one.cluster_id: one.into for report in reports for one in report.dissolved}
@@ -288,8 +301,8 @@ def _without_expect(situation: Situation, own: Voter) -> Step:
     unanswered = [one.address for one in situation.silent_addresses if one.is_awaited or age < window]
     if unanswered:
         return Wait(max(window, age), f"nobody has answered at {', '.join(unanswered)} yet")
-    # Their agreement is needed even after the window: founding a cluster without a live peer that may found one, too,
-    # would split it.
+    # The peers must agree even after the bootstrap window. A live peer that has not agreed might found a cluster too,
+    # which would result in two clusters.
     missing = [report.peer_id for report in reports if report.defers_to != situation.peer_id]
     if missing:
         return Wait(None, f"waiting for {', '.join(missing)} to agree that this node founds the cluster")
@@ -305,8 +318,8 @@ def _author(situation: Situation, reports: list[PeerReport]) -> str:
     by_id = {report.peer_id: report for report in reports}
     promised = by_id.get(situation.defers_to or "")
     if promised is not None:
-        # Keep deferring to the same peer, unless it defers to another itself. If two defer to each other, the lower one
-        # founds.
+        # Keep deferring to the same peer, unless it defers to another node itself. If two nodes defer to each other,
+        # the one with the lower id founds the cluster.
         is_mutual = promised.defers_to == situation.peer_id
         if promised.defers_to is None or (is_mutual and promised.peer_id < situation.peer_id):
             return promised.peer_id
@@ -321,7 +334,8 @@ def _author(situation: Situation, reports: list[PeerReport]) -> str:
     limit_s = situation.options.bootstrap_threshold * situation.options.bootstrap_timeout_s
     oldest = max(ages.values())
     author = min(peer_id for peer_id, age in ages.items() if oldest - age <= limit_s)
-    # Near the limit for lateness, two nodes may disagree on who is late: so follow the author's own deferral.
+    # Near the threshold, two nodes may disagree about which of them started late. So if the chosen author defers to
+    # another node, follow that choice.
     chain: list[str] = []
     while author not in chain:
         chain.append(author)
@@ -333,11 +347,11 @@ def _author(situation: Situation, reports: list[PeerReport]) -> str:
 
 
 def _rival(situation: Situation, reports: list[PeerReport]) -> str | None:
-    """Another node that would found the cluster, too, and to which this one should defer: otherwise both wait for each other's agreement
-    for ever.
+    """Return another would-be founder to which this node should defer, or None.
 
-    This happens if nodes have different windows: one may consider another late that does not consider itself late. The one to which more
-    peers defer founds; if these are equal, the lower one, when the window is over.
+    Without this rule, two would-be founders would wait for each other's agreement forever. That can happen if nodes
+    have different bootstrap windows, so that one considers another late that does not consider itself late. The node to
+    which more peers defer founds the cluster. In a tie, the lower peer id wins once the window is over.
     """
     words = Counter(report.defers_to for report in reports)
     own = words[situation.peer_id]

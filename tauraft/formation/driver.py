@@ -1,11 +1,12 @@
-"""Collects what ``decide`` needs to know, performs its steps over a ``Transport``, and answers other nodes that are forming.
+"""Runs cluster formation: gathers the input for ``decide``, performs its steps, and answers other nodes.
 
-A ``Formation`` lives as long as the node's replica of a namespace. ``form()`` runs until this node has a genesis and a place in the
-cluster; ``handle`` answers Hello, Join and Paxos messages before, during and after that. It has a protocol of its own
-(``formation_protocol(namespace)``), separate from the namespace's commands.
+A ``Formation`` lives as long as the node's replica of a namespace. ``form()`` runs until this node belongs to a cluster
+and has its genesis, the record that founded it. ``handle`` answers Hello, Join and Paxos messages before, during and
+after that. These messages use their own protocol (``formation_protocol(namespace)``), separate from the namespace's
+commands.
 
-The order matters: a record is durable before the answer that depends on it is sent, and the node reports the state ``member`` only when the
-genesis is on disk. Age, random numbers and the store are passed in.
+Two ordering rules must hold. A record is durable before any answer that depends on it is sent, and the node reports the
+state ``member`` only once the genesis is on disk. The clock, the random numbers and the store are passed in.
 """
 
 from __future__ import annotations
@@ -43,31 +44,35 @@ log = get_logger("tauraft.formation")
 
 ROUND_S = 0.05
 SLOWEST_ROUND_S = 1.0
-# A greeting costs some milliseconds of processor time. In each round, n nodes greet each other in n * n/2 pairs, perhaps all on one
-# machine: without longer rounds, twenty nodes would do nothing else.
+# A Hello costs a few milliseconds of CPU time. In each round, n nodes exchange Hellos in n * n / 2 pairs, possibly all
+# on one machine. Rounds must grow with n, or twenty nodes would have no time for anything else.
 ROUND_PER_PAIR_S = 0.005
 LONGEST_ROUND_S = 5.0
 ANSWER_TIMEOUT_S = 2.0
-# How long a founder waits until the others know what they have chosen. They also learn it when they next greet somebody.
+# How long a founder spends notifying the other voters of the chosen genesis. A voter that misses the notification
+# learns the result from its next Hello.
 TELL_FOUNDERS_S = 0.25
-# A handshake costs both ends about ten milliseconds of processor time. If all were made at once, none would end in time. So only a few are
-# tried at a time, and fewer, after longer pauses, when they time out.
+# A handshake costs each side about 10 ms of CPU time. If all handshakes ran at once, none would finish in time. So only
+# a few run concurrently, and timeouts reduce that number and lengthen the pauses.
 GREETINGS_AT_ONCE = 4
 LONGEST_PAUSE_S = 5.0
 LOWER_CALLS_AFTER_S = 0.5
-RUNNING_TIMEOUT_S = 60.0  # for a peer whose process a discoverer sees running: it is too busy to answer, or stopped
+RUNNING_TIMEOUT_S = 60.0  # how long to wait for a peer whose process is running but too busy to answer, or paused
 LOOK_AT_LAG_S = 0.1
-MAX_REFERRALS = 3  # how many times to follow the name of another leader
+MAX_REFERRALS = 3  # how many redirects to another leader to follow
 
 
 class FormationRefused(TauraftError):
-    """This node cannot become a member; the text says why. Nothing was written."""
+    """Raised when this node cannot become a member. The message gives the reason, and nothing was written to disk."""
 
     code = "formation-refused"
 
 
 class FormationStore(Protocol):
-    """The namespace's records. Saving is durable when it returns; called in the engine's loop."""
+    """Stores a namespace's formation records. It is called in the engine's event loop.
+
+    Each ``save_*`` method returns only when the record is durable.
+    """
 
     def load_genesis(self) -> Genesis | None: ...
     def save_genesis(self, genesis: Genesis) -> None: ...
@@ -76,11 +81,11 @@ class FormationStore(Protocol):
 
 
 class Membership(Protocol):
-    """The node's replica, once there is one, as formation uses it."""
+    """The interface through which formation uses the node's replica, once that replica is running."""
 
     def leader(self) -> KnownPeer | None: ...
     async def is_pristine(self) -> bool | None:
-        """Has nobody written to the cluster? None if no majority confirms that it is still there."""
+        """Return whether the cluster has never been written to, or None if no majority confirms that it is live."""
 
     async def join(
         self, request: messages.JoinRequest
@@ -89,7 +94,7 @@ class Membership(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Formed:
-    """``members``: the members of the cluster, if one has let this node in."""
+    """The result of formation. ``members`` lists the cluster's members if this node joined an existing cluster."""
 
     genesis: Genesis
     members: tuple[messages.MemberAddresses, ...] = ()
@@ -99,16 +104,16 @@ class Formed:
 class _Peer:
     addresses: tuple[str, ...] = ()
     report: PeerReport | None = None
-    answered_at_s: float = 0.0  # by ``_active_age_s``, as all times here
+    answered_at_s: float = 0.0  # measured with ``_active_age_s``, like all times here
     agreed_rounds: int = 0
     found_at_s: float = 0.0
     asked_at_s: float | None = None
-    told: object = None  # the content of our last report to it
-    has_refused: bool = False  # it does not admit this node, or cannot talk with it, and will not answer
-    was_met: bool = False  # by this node, or by one that this node has met; a discoverer alone may be wrong
+    told: object = None  # the content of the last report that this node sent to the peer
+    has_refused: bool = False  # the peer rejects this node or is incompatible with it, so it will not answer
+    was_met: bool = False  # met by this node or by a node that this node has met; a discoverer alone may be wrong
 
 
-_FORMATION: Final = "/~formation"  # no namespace has a "~", so this name cannot be one
+_FORMATION: Final = "/~formation"  # a namespace cannot contain "~", so this name cannot clash with one
 
 
 def formation_protocol(namespace: str) -> str:
@@ -116,12 +121,12 @@ def formation_protocol(namespace: str) -> str:
 
 
 def formation_namespace(protocol: str) -> str | None:
-    """The namespace that this formation protocol is for; None if it is no formation protocol."""
+    """Return the namespace that a formation protocol name belongs to, or None for any other protocol name."""
     return protocol.removesuffix(_FORMATION) if protocol.endswith(_FORMATION) else None
 
 
 def _bounded(addresses: tuple[str, ...]) -> tuple[str, ...]:
-    """The first of the addresses that another node names for a peer, so that all peers together fit into a message."""
+    """Truncate a peer's list of addresses to ``MET_BYTES``, so that the addresses of all peers fit in one message."""
     sizes = accumulate(len(address.encode()) for address in addresses)
     return tuple(address for address, size in zip(addresses, sizes, strict=True) if size <= MET_BYTES)
 
@@ -143,10 +148,15 @@ class Formation:
         admits: Callable[[str], bool] = lambda peer_id: True,
         keep_keys: Callable[[tuple[bytes, ...]], object] = lambda keys: None,
     ) -> None:
-        """``request``: who this node is. ``age_s``: the time since the process started. ``waiting`` is called with what
-        the node waits for. ``dissolved``: the clusters that it was in before; it joins what became of the last one. ``admits``: may this
-        peer belong to the cluster? As a member, this node greets nobody else: that peer would believe that it could join. ``keep_keys`` is called
-        with the members' keys when a join token has let this node in.
+        """Prepare formation for one namespace, and start answering formation messages.
+
+        - ``request`` identifies this node when it asks to join.
+        - ``age_s`` returns the time since the process started.
+        - ``waiting`` is called with a description of what the node is waiting for.
+        - ``dissolved`` lists the clusters that the node was in before. It joins the successor of the last one.
+        - ``admits`` returns whether a peer may belong to the cluster. Once it is a member, this node sends no Hello to
+          other peers, because they would conclude that they can join.
+        - ``keep_keys`` is called with the member keys after a join token has admitted this node.
         """
         self._transport = transport
         self._namespace = namespace
@@ -163,46 +173,53 @@ class Formation:
         self._genesis = store.load_genesis()
         self._acceptor = Acceptor(store.load_acceptor())
         self._defers_to: str | None = None
-        self._refusal = ""  # why a peer would not talk with this node
-        self._wrong_key: WrongKey | None = None  # of a peer that this node called
+        self._refusal = ""  # the reason why a peer refused to talk to this node
+        self._wrong_key: WrongKey | None = None  # set if a peer that this node contacted has a different key
         self._round = 0
         self._membership: Membership | None = None
         self._heard = trio.Event()
         self._announced: tuple[str, ...] | None = None
-        self._began_s = 0.0  # this node's age when it began to look for others
+        self._began_s = 0.0  # this node's age when it began to search for others
         self._lost_s = 0.0
         self._calls: set[trio.CancelScope] = set()
         self._dissolved, self._admits = dissolved, admits
         for peer_id, addresses in dissolved[-1].contacts if dissolved else ():
             if peer_id != transport.peer_id:
                 self._peer(peer_id).addresses = addresses
-        # Called when a member of another cluster, or one that has left this cluster, greets this node.
+        # Called on a Hello from a member of another cluster, or from a node that has left this cluster.
         self.met_another: Callable[[PeerReport], object] = lambda report: None
         transport.serve(self._protocol, self.handle)
 
     def became_member(self, membership: Membership) -> None:
-        """The replica runs: from now on it decides about requests to join."""
+        """Forward all further join requests to ``membership``. Called once the node's replica is running."""
         self._membership = membership
 
     async def invite(self, peer_id: str, addresses: Sequence[str]) -> bool:
-        """Tell a node that looks for a cluster about this one; it then asks to join. False: it cannot be reached."""
+        """Tell a node that is searching for a cluster about this one, so that it asks to join.
+
+        Return False if the node cannot be reached.
+        """
         return await self._call(peer_id, messages.Hello(self._report()), addresses) is not None
 
     async def meet(self, peer_id: str | None, addresses: Sequence[str]) -> PeerReport | None:
-        """Greet one node, or whoever is at ``addresses``. Returns what it reports, if it answers; raises nothing."""
+        """Send a Hello to a peer, or to whichever node is at ``addresses`` if ``peer_id`` is None.
+
+        Return that node's report, or None if it does not answer. This method does not raise.
+        """
         answer = await self._call(peer_id, messages.Hello(self._report()), addresses)
         return answer.report if isinstance(answer, messages.HelloAnswer) else None
 
     def is_of_another_cluster(self, report: PeerReport) -> bool:
-        """Is it of a member of another cluster, or of one that has left this cluster?"""
+        """Return whether ``report`` comes from a member of another cluster, or from a node that has left this one."""
         own = None if self._genesis is None else self._genesis.cluster_id
         return own is not None and (
             report.cluster_id not in (None, own) or own in [one.cluster_id for one in report.dissolved]
         )
 
     async def ask_again(self, known: Sequence[KnownPeer]) -> tuple[messages.MemberAddresses, ...]:
-        """Ask the cluster that this disk belongs to to take this node back. Returns its members if this node is a member now, or always
-        was.
+        """Ask the cluster that this node's stored data belongs to to admit the node again.
+
+        Return the cluster's members if the node is now a member, or still was one. Otherwise return an empty tuple.
         """
         genesis = self._genesis
         for peer in known:
@@ -213,7 +230,7 @@ class Formation:
                     break
                 report = await self.meet(via, self._peer(via).addresses)
                 if report is None or self.is_of_another_cluster(report):
-                    break  # that one would take this node for a new one
+                    break  # another cluster would admit this node as a new member
                 answer = await self._call(via, self._request)
                 via = None
                 match answer:
@@ -238,8 +255,9 @@ class Formation:
             await discoverer.withdraw()
 
     async def form(self) -> Formed:
-        """Runs until this node has a place in a cluster, however long that takes; meanwhile ``waiting`` is told why.
-        Raises ``FormationRefused``.
+        """Found or join a cluster, however long that takes, and report the reason for each wait to ``waiting``.
+
+        Raises ``FormationRefused`` if this node cannot become a member.
         """
         self._announced = tuple(self._transport.addresses)
         self._began_s = self._age_s()
@@ -255,7 +273,7 @@ class Formation:
             tasks.start_soon(self._greet_new)
             try:
                 outcome: Formed | TauraftError = await self._rounds()
-            except (FormationRefused, WrongKey) as error:  # raised below, so that callers get no exception group
+            except (FormationRefused, WrongKey) as error:  # re-raised below, so that callers get no exception group
                 outcome = error
             tasks.cancel_scope.cancel()
         if isinstance(outcome, TauraftError):
@@ -263,14 +281,14 @@ class Formation:
         return outcome
 
     async def is_at(self, addresses: tuple[str, ...]) -> None:
-        """If these are new addresses of this node, make it known there."""
+        """Announce this node through all discoverers again if its addresses have changed."""
         if self._announced in (None, addresses):
             return
         self._announced = addresses
         for discoverer in self._discoverers:
             try:
                 await discoverer.announce(self._transport.peer_id, addresses)
-            except (OSError, TauraftError) as error:  # it stays known where it was
+            except (OSError, TauraftError) as error:  # the previous addresses stay announced
                 log.warning("%s: discovery by %s: %s", self._namespace, discoverer.name, error)
 
     async def _discover(self, discoverer: Discoverer) -> None:
@@ -278,8 +296,10 @@ class Formation:
             self._found(found)
 
     async def _note_lag(self) -> None:
-        """Notice when this process got no processor time. Then it could hear nobody, and that time counts neither as
-        the peers' silence nor towards the window.
+        """Measure the time during which this process was not scheduled.
+
+        The node could not receive anything then, so that time counts neither as silence of its peers nor towards the
+        bootstrap window.
         """
         while True:
             before_s = self._age_s()
@@ -291,7 +311,7 @@ class Formation:
                     scope.deadline += lost_s
 
     def _active_age_s(self) -> float:
-        """This process's age, without the time in which it got no processor."""
+        """Return the age of this process, excluding the time during which it was not scheduled."""
         return self._age_s() - self._lost_s
 
     def _found(self, found: Found) -> None:
@@ -314,7 +334,8 @@ class Formation:
             if self._wrong_key is not None and self._is_alone_for_good():
                 raise self._wrong_key
             if self._refusal and isinstance(step, steps.StartAlone | steps.WriteGenesis):
-                # A node that this one was told to find refuses it: nobody wants a second cluster of that name beside it.
+                # A configured peer refuses this node. Founding a second cluster with the same name beside that peer is
+                # never what the user wants.
                 raise FormationRefused(self._refusal)
             formed = await self._perform(step)
             if formed is not None:
@@ -328,10 +349,10 @@ class Formation:
             pause_s = max(min(pause_s * 1.2, SLOWEST_ROUND_S), self._least_round_s())
 
     def _is_alone_for_good(self) -> bool:
-        """Is the window over without an answer from anybody who has this node's key?
+        """Return whether the bootstrap window has passed without an answer from any node that has the same key.
 
-        An address that leads to somebody with another key is no reason to give up: as long as there are others, or may
-        yet be, it counts as one that does not answer.
+        One address that leads to a node with a different key is no reason to give up. While other peers exist or may
+        still appear, that address merely counts as unresponsive.
         """
         return (
             self._searches
@@ -342,7 +363,7 @@ class Formation:
 
     @property
     def _searches(self) -> bool:
-        """Does it look for others?"""
+        """Whether this node is still searching for other nodes."""
         return self._genesis is None and (bool(self._dissolved) or not self._options.force_bootstrap)
 
     def _least_round_s(self) -> float:
@@ -379,7 +400,7 @@ class Formation:
             case steps.Refuse(reason):
                 raise FormationRefused(reason)
             case steps.Wait() | steps.Ask():
-                # This node defers to nobody any more: the peer that it deferred to has fallen silent.
+                # Stop deferring, because the peer that this node deferred to has fallen silent.
                 self._defers_to = None
         return None
 
@@ -400,8 +421,8 @@ class Formation:
                         if voter.peer_id != self._transport.peer_id:
                             tasks.start_soon(self._call, voter.peer_id, messages.Chosen(chosen))
             return formed
-        # Other nodes chose this genesis, and perhaps their proposer is gone. One of its voters may defer to this node
-        # and would wait for ever: so tell them in each round, until they report the state "member".
+        # Other nodes chose this genesis, and their proposer may be gone. One of its voters may be deferring to this
+        # node and would wait forever. So notify the voters in each round until they report the state "member".
         for voter in chosen.voters:
             await self._call(voter.peer_id, messages.Chosen(chosen))
         return None
@@ -416,7 +437,7 @@ class Formation:
                     if genesis.namespace != self._namespace:
                         raise FormationRefused(f"{via} is a member of {genesis.namespace}, not of {self._namespace}")
                     if keys:
-                        self._keep_keys(keys)  # first: without them, what follows is of no use
+                        self._keep_keys(keys)  # store the keys first, because the genesis is useless without them
                     self._store.save_genesis(genesis)
                     self._genesis = genesis
                     return Formed(genesis, members)
@@ -430,8 +451,8 @@ class Formation:
         return None
 
     async def _propose(self, acceptors: tuple[str, ...], own: Genesis) -> Genesis | None:
-        # A ballot must have only one genesis, even if this node restarts and proposes another. So its ballot is higher than all that its
-        # own disk has promised, and its own promise is on disk before anybody hears of the ballot.
+        # A ballot must carry only one genesis, even if this node restarts and proposes another. So the new ballot is
+        # higher than any that this node has promised, and its own promise is on disk before any peer sees the ballot.
         promised = self._acceptor.record.promised
         self._round = max(self._round, 0 if promised is None else promised.round) + 1
         proposer = Proposer(Ballot(self._round, self._transport.peer_id), own, self._options.expect or len(acceptors))
@@ -485,10 +506,10 @@ class Formation:
         return answer
 
     async def _exchange(self, pause_s: float) -> None:
-        """Exchange reports with all known peers. Skip those that greeted this node within ``pause_s``, unless its own report has changed
-        since.
+        """Exchange reports with all peers that have answered before.
 
-        If there is a cluster to join, two of its members are enough.
+        Skip a peer that was heard from within ``pause_s``, unless this node's report has changed since. If there is a
+        cluster to join, contact only two of its members.
         """
         saying, now_s = self._saying(), self._active_age_s()
         members = self._live_members()
@@ -524,8 +545,10 @@ class Formation:
         )
 
     async def _greet_new(self) -> None:
-        """Greet peers that have never answered. This is separate from the rounds, so that waiting for silent peers does
-        not make others look silent.
+        """Keep sending Hellos to the peers that have never answered.
+
+        This runs separately from the rounds, so that waiting for unresponsive peers does not make the others look
+        silent.
         """
         pause_s, at_once = ROUND_S, GREETINGS_AT_ONCE
         while True:
@@ -534,7 +557,8 @@ class Formation:
             unheard += [(peer_id, peer) for peer_id, peer in sorted(self._peers.items()) if peer.report is None]
             to_greet = sorted(unheard, key=lambda one: one[1].asked_at_s or 0.0)
             if len(to_greet) > at_once:
-                # If two nodes find each other, one calls at once, and the other only a little later.
+                # If two nodes discover each other, the one with the higher id connects at once and the other a little
+                # later.
                 to_greet = [
                     one
                     for one in to_greet
@@ -552,11 +576,11 @@ class Formation:
             await trio.sleep(pause_s * self._random.uniform(0.5, 1.5))
 
     def _saying(self) -> object:
-        """The part of this node's report by which others decide."""
+        """Return the part of this node's report that affects the decisions of its peers."""
         return self._defers_to, self._genesis is None, frozenset(self._met())
 
     def _met(self) -> dict[str, _Peer]:
-        """The peers that exist for certain. Only they count as founders, and only they are named to others."""
+        """Return the peers that certainly exist. Only these count as founders and are reported to other nodes."""
         return {peer_id: peer for peer_id, peer in sorted(self._peers.items()) if peer.was_met}
 
     async def _hello(self, peer_id: str | None, addresses: tuple[str, ...]) -> None:
@@ -570,7 +594,7 @@ class Formation:
     async def _call(
         self, peer_id: str | None, message: messages.Message, addresses: Sequence[str] | None = None
     ) -> messages.Message | None:
-        """Send one message and return the answer; None if none came. A message may be repeated without harm."""
+        """Send one message and return the answer, or None if none arrives. All formation messages are idempotent."""
         if addresses is None and peer_id in self._peers:
             addresses = self._peers[peer_id].addresses
         limit_s = ANSWER_TIMEOUT_S * (5 if isinstance(message, messages.JoinRequest) else 1)
@@ -613,7 +637,7 @@ class Formation:
                     await stream.aclose()
             if isinstance(answer, messages.HelloAnswer):
                 if answer.report.peer_id != stream.peer_id:
-                    return None  # it speaks for another one
+                    return None  # the report claims to come from a different peer
                 self._heard_from(stream.peer_id, answer.report)
             return answer
         return None
@@ -627,7 +651,10 @@ class Formation:
             self._calls.remove(scope)
 
     async def handle(self, stream: MessageStream) -> None:
-        """Answer one message of a peer. Its identity is that of the stream, whatever the message claims."""
+        """Answer one message from a peer.
+
+        The sender is the stream's authenticated peer, whatever the message claims.
+        """
         try:
             message = messages.decode((await stream.receive())[0])
             if stream.rank is Rank.GUEST and not isinstance(message, messages.Hello | messages.JoinRequest):
@@ -663,8 +690,8 @@ class Formation:
                     and not message.token
                     and Voter(message.peer_id, message.incarnation) in founders
                 ):
-                    # A founder that does not know it yet. No leader is asked, because there may be none before this
-                    # founder starts.
+                    # The sender is a founder but does not know that yet. Do not ask a leader, because there may be none
+                    # until this founder starts.
                     return messages.JoinAccepted(self._genesis, self._founders(self._genesis))
                 if self._membership is None:
                     contacts = self._dissolved[-1].contacts if self._dissolved else ()
@@ -681,7 +708,7 @@ class Formation:
                 if message.ballot.peer_id != sender:
                     return messages.BallotRefused(message.ballot, None)
                 if self._dissolved:
-                    return None  # it is to join a cluster that is there, and helps nobody to found another
+                    return None  # this node must join an existing cluster, so it does not help to found another
                 return self._vote(message)
         return None
 
@@ -702,7 +729,7 @@ class Formation:
             self._heard.set()
         is_same_process = last is not None and last.incarnation == report.incarnation
         if last is not None and is_same_process and 0 < last.age_s - report.age_s <= ANSWER_TIMEOUT_S * 2:
-            return  # overtaken by a newer report; if the age is much lower, the process has restarted
+            return  # a newer report has already arrived (a much lower age would mean a restart)
         peer.report, peer.answered_at_s, peer.was_met = report, self._active_age_s(), True
         if report.addresses:
             peer.addresses = _bounded(report.addresses)
@@ -716,7 +743,10 @@ class Formation:
         peer.agreed_rounds = peer.agreed_rounds + 1 if theirs == ours else 0
 
     def _may_know(self, peer_id: str) -> bool:
-        """May this peer be remembered? Once there is a cluster, whoever comes joins it and need not be."""
+        """Return whether this node may store state about ``peer_id``.
+
+        Once a cluster exists, new peers simply join it and need not be remembered.
+        """
         return peer_id in self._peers or (self._genesis is None and len(self._peers) < MAX_MET)
 
     def _report(self) -> PeerReport:

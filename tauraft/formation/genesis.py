@@ -1,15 +1,15 @@
-"""The genesis of a cluster, and how ``expect=N`` nodes choose exactly one (single-decree Paxos).
+"""Defines the genesis of a cluster, and the single-decree Paxos with which ``expect=N`` nodes choose exactly one.
 
-A ``Genesis`` is written once and never changes: the cluster's id and its first voters. Its encoding has a format number and refuses unknown
-ones: a node must never misread which cluster it belongs to.
+A ``Genesis`` holds the cluster's id and its first voters. It is written once and never changes. Its encoding has a
+format number, and unknown formats are rejected, because a node must never misread which cluster it belongs to.
 
-``Acceptor`` and ``Proposer`` are pure. An acceptor returns its new ``AcceptorRecord`` with the answer; **the record must be on disk before
-the answer is sent**. Ballots are (round, peer id), so two proposers never use the same one, and a proposer that restarts takes a higher
-round than its own record has promised. If a proposer hears of accepted geneses, it proposes the one with the highest ballot instead of its
-own. More than N/2 promises and more than N/2 acceptances are needed, so any two choices share an acceptor. Invariant: all geneses that are
-ever chosen are the same.
+``Acceptor`` and ``Proposer`` do no I/O. An acceptor updates its ``AcceptorRecord`` as it answers, and **the record must
+be on disk before the answer is sent**. A ballot is a pair (round, peer id), so two proposers never use the same one. A
+proposer that restarts uses a higher round than its own record has promised. If a proposer learns of accepted geneses,
+it proposes the one with the highest ballot instead of its own. A choice needs more than N/2 promises and more than N/2
+acceptances, so any two choices share an acceptor. The invariant is that every genesis ever chosen is the same.
 
-Not here: who proposes when (``decide``), and files and messages (``driver``).
+``decide`` determines which node proposes and when, and ``driver`` handles the files and messages.
 """
 
 from __future__ import annotations
@@ -57,9 +57,10 @@ class Genesis:
 
 @dataclass(frozen=True, slots=True)
 class Dissolved:
-    """A cluster that this node was in, and that was dissolved into the cluster ``into`` (docs/internals/forming.md).
+    """A cluster that this node belonged to before it was dissolved into the cluster ``into``.
 
-    ``had_data``: somebody had written to it. ``contacts``: members of the other one, with their addresses then.
+    ``had_data`` is True if the dissolved cluster had been written to. ``contacts`` lists the members of ``into`` with
+    their addresses at that time. See docs/internals/forming.md.
     """
 
     cluster_id: bytes
@@ -82,7 +83,7 @@ class AcceptedGenesis:
 
 @dataclass(frozen=True, slots=True)
 class AcceptorRecord:
-    """All that an acceptor must remember after a crash."""
+    """The state that a Paxos acceptor must remember across a crash."""
 
     promised: Ballot | None = None
     accepted: AcceptedGenesis | None = None
@@ -116,7 +117,7 @@ def encode_genesis(genesis: Genesis) -> bytes:
 
 
 def decode_genesis(data: bytes) -> Genesis:
-    """Raises ``CodecError``."""
+    """Decode a stored genesis record. Raises ``CodecError`` if it is damaged or has an unknown format."""
     file: _GenesisFile = _decode(_GENESIS.decode, data)
     _check_format(file.format)
     return file.genesis
@@ -127,7 +128,7 @@ def encode_acceptor(record: AcceptorRecord) -> bytes:
 
 
 def decode_acceptor(data: bytes) -> AcceptorRecord:
-    """Raises ``CodecError``."""
+    """Decode a stored Paxos acceptor record. Raises ``CodecError`` if it is damaged or has an unknown format."""
     file: _AcceptorFile = _decode(_ACCEPTOR.decode, data)
     _check_format(file.format)
     return file.record
@@ -138,7 +139,7 @@ def encode_dissolved(clusters: Sequence[Dissolved]) -> bytes:
 
 
 def decode_dissolved(data: bytes) -> tuple[Dissolved, ...]:
-    """Raises ``CodecError``."""
+    """Decode the stored list of dissolved clusters. Raises ``CodecError`` if it is damaged or has an unknown format."""
     file: _DissolvedFile = _decode(_DISSOLVED.decode, data)
     _check_format(file.format)
     return file.clusters
@@ -159,7 +160,7 @@ def _check_format(found: int) -> None:
 
 
 def choose_voters(candidates: Sequence[Voter], max_voters: int) -> tuple[Voter, ...]:
-    """The lowest peer ids, an odd number of them, at most ``max_voters``."""
+    """Choose the first voters: an odd number of candidates, at most ``max_voters``, with the lowest peer ids."""
     count = min(len(candidates), max_voters)
     if count % 2 == 0:
         count -= 1
@@ -170,14 +171,16 @@ NEVER_ASKED = AcceptorRecord()
 
 
 class Acceptor:
-    """The acceptor of one node. ``record`` must be on disk before the answer that was just returned is sent."""
+    """The Paxos acceptor of one node. After each call, write ``record`` to disk before sending the answer."""
 
     def __init__(self, record: AcceptorRecord = NEVER_ASKED) -> None:
         self.record = record
 
     def prepare(self, ballot: Ballot) -> AcceptedGenesis | Ballot | None:
-        """A ``Ballot``: refused, because that one was promised. Otherwise promised, with the genesis accepted before,
-        if any.
+        """Handle a Paxos prepare request.
+
+        If a higher ballot was already promised, refuse by returning that ``Ballot``. Otherwise promise ``ballot``, and
+        return the previously accepted genesis or None.
         """
         if self.record.promised is not None and ballot < self.record.promised:
             return self.record.promised
@@ -185,7 +188,10 @@ class Acceptor:
         return self.record.accepted
 
     def accept(self, ballot: Ballot, genesis: Genesis) -> Ballot | None:
-        """None: accepted. A ``Ballot``: refused, because that one was promised."""
+        """Handle a Paxos accept request.
+
+        Return None if it is accepted, or else the higher ``Ballot`` already promised.
+        """
         if self.record.promised is not None and ballot < self.record.promised:
             return self.record.promised
         self.record = AcceptorRecord(ballot, AcceptedGenesis(ballot, genesis))
@@ -193,7 +199,7 @@ class Acceptor:
 
 
 class Proposer:
-    """One ballot of one proposer: it collects promises, then acceptances, then ``chosen`` is set."""
+    """The Paxos proposer for one ballot. It collects promises, then acceptances, and then sets ``chosen``."""
 
     def __init__(self, ballot: Ballot, own: Genesis, expect: int) -> None:
         self.ballot = ballot
@@ -205,20 +211,23 @@ class Proposer:
         self._acceptances: set[str] = set()
 
     def promised(self, sender: str, ballot: Ballot, accepted: AcceptedGenesis | None) -> bool:
-        """True exactly once: when a majority has promised, and ``proposal`` is to be sent to all."""
+        """Record a promise from an acceptor.
+
+        Return True exactly once, when a majority has promised. The caller must then send ``proposal`` to all acceptors.
+        """
         if ballot != self.ballot or self.proposal is not None:
             return False
         self._promises[sender] = accepted
         if len(self._promises) < self._majority:
             return False
         before = [promise for promise in self._promises.values() if promise is not None]
-        # An accepted genesis may have been chosen already, without this node's knowledge. That can only be the one with
-        # the highest ballot.
+        # An accepted genesis may already have been chosen without this node's knowledge. If so, it is the one with the
+        # highest ballot.
         self.proposal = max(before, key=lambda one: one.ballot).genesis if before else self._own
         return True
 
     def accepted(self, sender: str, ballot: Ballot) -> bool:
-        """True once a majority has accepted: ``chosen`` is the cluster's genesis."""
+        """Record an acceptance. Return True once a majority has accepted, which makes ``chosen`` the genesis."""
         if ballot != self.ballot or self.proposal is None:
             return False
         self._acceptances.add(sender)

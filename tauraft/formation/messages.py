@@ -1,7 +1,9 @@
-"""The messages between nodes that are forming a cluster: one msgpack frame ``[format, tag, fields]`` each, strictly decoded.
+"""Defines the messages that nodes exchange while forming a cluster.
 
-A frame does not say who sent it, because the transport has proven the peer id of the stream; a message with another ``peer_id`` is refused
-by the receiver. Ages are seconds since the sender's process started, by its monotonic clock, so no clocks are compared (SAFETY 11).
+Each message is one msgpack frame ``[format, tag, fields]`` and is decoded strictly. A frame does not identify its
+sender, because the transport has authenticated the stream's peer id. The receiver rejects a message that claims a
+different ``peer_id``. Ages are seconds since the sender's process started, measured by its monotonic clock, so the
+clocks of different hosts are never compared (SAFETY 11).
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ FORMAT: Final = 1
 
 class State(Enum):
     UNDECIDED = "undecided"
-    DECIDING = "deciding"  # a genesis is being written: wait for it
+    DECIDING = "deciding"  # the node is writing a genesis, so others should wait for it
     MEMBER = "member"
     ARCHIVED = "archived"  # its cluster was dissolved into the cluster ``cluster_id``, which it is about to join
 
@@ -34,10 +36,11 @@ class KnownPeer:
 
 @dataclass(frozen=True, slots=True)
 class PeerReport:
-    """What a node reports of itself, in a Hello and in the answer to it.
+    """A node's description of itself, sent in a ``Hello`` and in the answer to one.
 
-    ``is_pristine``: has nobody written to its cluster? Only said to members of other clusters, and only if a majority has confirmed it
-    just now. ``dissolved``: the clusters that it was in before, the last one at the end.
+    ``is_pristine`` states whether the node's cluster has never been written to. It is set only for members of other
+    clusters, and only if a majority has just confirmed it. ``dissolved`` lists the clusters that the node was in
+    before, most recent last.
     """
 
     peer_id: str
@@ -71,7 +74,8 @@ class JoinRequest:
     addresses: tuple[str, ...]
     machine_id: str
     disk_device: int
-    token: bytes = b""  # what this node's join token says, and the proof that it has it; empty without one
+    # The join token's invitation, and the proof that this node has the token. Both are empty without a token.
+    token: bytes = b""
     proof: bytes = b""
 
     def __post_init__(self) -> None:
@@ -91,7 +95,7 @@ class MemberAddresses:
 class JoinAccepted:
     genesis: Genesis
     members: tuple[MemberAddresses, ...]
-    keys: tuple[bytes, ...] = ()  # the members', for a node that came with a join token
+    keys: tuple[bytes, ...] = ()  # the member keys, sent only to a node that joined with a join token
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,8 +135,10 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class BallotRefused:
-    """Answers Prepare or Accept. ``promised``: the higher ballot that was promised; None: there are more identities
-    than expected.
+    """The rejection of a Paxos ``Prepare`` or ``Accept``.
+
+    ``promised`` is the higher ballot that the acceptor has promised. It is None if the request was rejected for another
+    reason, such as more nodes than expected.
     """
 
     ballot: Ballot
@@ -141,8 +147,9 @@ class BallotRefused:
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """Tells the voters of a chosen genesis to start, if the proposer that found it chosen is none of them. Answered
-    with HelloAnswer.
+    """Notifies a voter that Paxos has chosen ``genesis``, so that it starts its replica.
+
+    The proposer sends it even if it is not one of the voters itself. The reply is a ``HelloAnswer``.
     """
 
     genesis: Genesis
@@ -153,7 +160,7 @@ Message: TypeAlias = (
     | Prepare | Promise | Accept | Accepted | BallotRefused | Chosen
 )  # fmt: skip
 
-# A tag is never given to another message.
+# Never reuse a tag for a different message.
 _TAGS: Final[dict[int, type[Any]]] = {
     1: Hello, 2: HelloAnswer, 3: JoinRequest, 4: JoinAccepted, 5: JoinRefused, 6: NotLeader,
     7: Prepare, 8: Promise, 9: Accept, 10: Accepted, 11: BallotRefused, 12: Chosen,
@@ -169,7 +176,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(frame: bytes) -> Message:
-    """Raises ``CodecError``."""
+    """Decode a formation message. Raises ``CodecError`` if it is too large, malformed or of an unknown type."""
     if len(frame) > MAX_FORMATION_BYTES:
         raise CodecError(f"a formation message of {len(frame)} bytes: the limit is {MAX_FORMATION_BYTES}")
     parts = unpack_bytes(frame)

@@ -1,4 +1,4 @@
-"""Addresses without a peer id, and the names among them: where they lead, who answers there, and which of them are silent."""
+"""Tracks the configured addresses that have no peer id: what they resolve to, and which node answers at each."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ from tauraft.transport.transport import PeerUnreachable
 
 log = get_logger("tauraft.formation")
 
-SPEAK_AFTER_S: Final = 3.0  # until then, others may just be starting
-# While hosts start, a name may get more addresses, and a name server may start later than this node.
+SPEAK_AFTER_S: Final = 3.0  # do not log a wait before this time, because other nodes may just be starting
+# Names are resolved repeatedly. A name may gain addresses while hosts start, and the name server may start later than
+# this node.
 LOOK_UP_AGAIN_S: Final = 2.0
 SLOWEST_LOOK_UP_S: Final = 10.0
 
 
 @dataclass(slots=True)
 class Place:
-    """A node that answers here names its own peer id."""
+    """One resolved address. ``owner`` is the peer id of the node that answered there, if any has."""
 
     addresses: tuple[str]
     found_at_s: float
@@ -33,16 +34,19 @@ class Place:
 
 
 class Places:
-    """``age_s``: the time since this process started."""
+    """The addresses without a peer id that formation must contact, including host names, which it keeps resolving.
+
+    ``age_s`` returns the time since this process started.
+    """
 
     def __init__(
         self, namespace: str, resolve: Callable[[str], Awaitable[Sequence[str]]], age_s: Callable[[], float]
     ) -> None:
         self._namespace, self._resolve, self._age_s = namespace, resolve, age_s
-        self._named: dict[str, tuple[str, ...]] = {}  # for each address that was given: the places that it stands for
+        self._named: dict[str, tuple[str, ...]] = {}  # maps each given address to the addresses it resolves to
         self._places: dict[str, Place] = {}
         self._new_name = trio.Event()
-        self._unknown: set[str] = set()  # names that could not be looked up, which the log has said
+        self._unknown: set[str] = set()  # names whose failed lookup has already been logged
 
     def add(self, addresses: Iterable[str]) -> None:
         for address in addresses:
@@ -51,7 +55,7 @@ class Places:
             self._resolved(address, () if is_name(address) else (address,))
 
     async def look_up_names(self) -> None:
-        """Again and again, until cancelled."""
+        """Resolve all host names repeatedly, with backoff, until cancelled."""
         pause_s, began_s = LOOK_UP_AGAIN_S, self._age_s()
         while True:
             async with trio.open_nursery() as tasks:
@@ -79,7 +83,7 @@ class Places:
         self._resolved(address, places)
 
     def _resolved(self, address: str, places: Sequence[str]) -> None:
-        # Earlier results are kept: a host that restarts is missing from the answer for a while.
+        # Keep earlier results, because a restarting host is missing from DNS answers for a while.
         self._named[address] = tuple(dict.fromkeys((*self._named.get(address, ()), *places)))
         for place in places:
             self._places.setdefault(place, Place((place,), self._age_s()))

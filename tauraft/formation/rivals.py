@@ -1,7 +1,8 @@
-"""Which of two clusters of one namespace dissolves into the other when they meet (SAFETY 9, docs/internals/forming.md).
+"""Decides which of two clusters with the same namespace dissolves into the other when they meet (SAFETY 9).
 
-Both sides decide by this one function. A side may have an older view of the other: "somebody has written to it" stays true, so at worst
-both wait for the next meeting. Whether the own cluster may dissolve is checked again when that entry is applied.
+Both sides use the same function. One side may have an outdated view of the other, but a cluster that has been written
+to never becomes pristine again, so at worst both wait for their next meeting. Whether a cluster may dissolve is checked
+again when that log entry is applied. See docs/internals/forming.md.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from tauraft.records import dataclass
 @dataclass(frozen=True, slots=True)
 class Side:
     cluster_id: bytes
-    is_pristine: bool  # nobody has written to it
+    is_pristine: bool  # the cluster has never been written to
 
 
 class Outcome(Enum):
