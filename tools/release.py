@@ -26,7 +26,7 @@ PROGRAMS: Final = (
     "tests/docs/pages.py", "tests/docs/test_snippets.py", "tests/examples/", "tests/cluster/harness.py",
 )  # fmt: skip
 LEFT_OUT: Final = (
-    "docs/_ext/", "docs/conf.py", "docs/internals/", "docs/pictures/", "examples/deploy/",
+    "docs/_ext/", "docs/conf.py", "docs/decisions/", "docs/internals/", "docs/pictures/", "examples/deploy/",
     "tests/examples/test_acme_counter.py", "tests/examples/test_deploy.py",
 )  # fmt: skip
 SUFFIXES: Final = (".md", ".py", ".toml")
@@ -34,9 +34,10 @@ PACKAGES: Final = ("", "plugins", "primitives", "integrations")
 
 
 def keep(commit: str) -> Path:
-    """Writes the files; returns their folder."""
+    """Write the files and return their folder. For a release that is already recorded, the log is left as it is."""
     short = _git("rev-parse", "--short=7", f"{commit}^{{commit}}").decode().strip()
     place = RELEASED / short
+    is_new = not (place / "surface.txt").exists()
     place.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
         tree = Path(directory)
@@ -44,7 +45,7 @@ def keep(commit: str) -> Path:
             archive.extractall(tree, filter="data")
         (place / "programs.tar.gz").write_bytes(_packed(tree))
         declare(tree, tree)
-        path = os.environ | {"PYTHONPATH": os.pathsep.join(str(tree / folder) for folder in PACKAGES)}
+        path = os.environ | {"PYTHONPATH": os.pathsep.join([*(str(tree / folder) for folder in PACKAGES), str(ROOT)])}
         surface = subprocess.run(
             [sys.executable, "-P", ROOT / "tools" / "surface.py"],
             env=path,
@@ -52,9 +53,9 @@ def keep(commit: str) -> Path:
             stdout=subprocess.PIPE,
             check=True,
         )
-        subprocess.run(
-            [sys.executable, "-P", RELEASED / "entries.py", place / "entries.gz"], env=path, cwd=tree, check=True
-        )
+        if is_new:
+            record = [sys.executable, "-P", RELEASED / "entries.py", place / "entries.gz"]
+            subprocess.run(record, env=path, cwd=tree, check=True)
     (place / "surface.txt").write_bytes(surface.stdout)
     return place
 

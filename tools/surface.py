@@ -31,7 +31,7 @@ from pathlib import Path
 from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-# What pages and examples import from. A module's helpers are no part of it: then the names stand here.
+# The modules that pages and examples import from. Where only some names of a module are public, they are listed.
 MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft": (),
     "tauraft.commands": (),
@@ -42,6 +42,7 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft.events": (),
     "tauraft.fencing": (),
     "tauraft.fsm": (),
+    "tauraft.fsm.checks": (),
     "tauraft.handle": (),
     "tauraft.hookspecs": (),
     "tauraft.http": (),
@@ -57,6 +58,8 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft_integrations.limits": (),
     "tauraft_integrations.starlette": (),
     "tauraft_integrations.tooz": (),
+    "tauraft_plugins.counters.fsm": ("Counters",),
+    "tauraft_primitives.once.messages": ("Begin", "Begun", "Finish"),
 }
 # What plugins bring, and tauraft calls: a program of a release has what was asked for then.
 WRITTEN_BY_PLUGINS: Final = frozenset({"Channel", "Discoverer", "LogStore", "MessageStream", "Transport"})
@@ -117,7 +120,7 @@ def _tree() -> Path:
 def _public_names(module: ModuleType, is_brief: bool) -> set[str]:
     """What it lists or defines, and what it imports for others (``from x import y as y``). Not brief: all that can be had from it."""
     if module.__name__ == "tauraft":
-        return set(module._MODULE_OF)
+        return set(vars(module).get("_ROOM_OF") or module._MODULE_OF)  # the first release has the former
     listed = set(getattr(module, "__all__", ()))
     if not is_brief:
         return listed | {name for name in dir(module) if not name.startswith("_")}
@@ -126,7 +129,7 @@ def _public_names(module: ModuleType, is_brief: bool) -> set[str]:
     assert module.__file__ is not None
     for node in ast.parse(Path(module.__file__).read_text(encoding="utf-8")).body:
         match node:
-            case ast.ClassDef(name=name) | ast.FunctionDef(name=name):
+            case ast.ClassDef(name=name) | ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
                 listed.add(name)
             case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
                 listed.add(name)

@@ -1,4 +1,4 @@
-"""What the directories beside this file have in them, written and read by the public API alone. Each release can run it.
+"""What the directories beside this file have in them, written and read by the public API alone.
 
 ``python content.py DIRECTORY`` is a member; it does what it is told, a line each: ``make.py`` starts three.
 """
@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import sys
 import threading
+import time
+from datetime import UTC, datetime
 from typing import Any
 
 import acme_counter
@@ -14,9 +16,62 @@ import acme_counter.fsm
 
 import tauraft
 from tauraft.commands import Put
+from tests.released import acme_orders
+from tests.released.acme_orders import Address, Line, Order, Priority, Status
 
 KEPT, OTHER = "/raft/kept", "/raft/Other_1"
+ORDER_ERRORS = ["unknown-order", "order-closed", "still-open", "command-failed"]
 NUMBERS = [f"many/{number:02}" for number in range(40)]
+FULL_ORDER = Order(
+    Status.OPEN, Priority.URGENT, (Line("nail", 200), Line("saw", price=12.25)), Address("Köln", 3), "courier",
+    datetime(2031, 5, 4, 3, 2, 1, 123456, UTC), b"\x00\xff", True,
+)  # fmt: skip
+
+
+def place_orders(cluster: Any, prefix: str) -> None:
+    """Store rows of the third-party plugin: one without defaults, one with nothing else, and each enum member."""
+    full = FULL_ORDER
+    details = (full.priority, full.address, full.carrier, full.due, full.note, {"a": True})
+    cluster.submit(acme_orders.Place(f"{prefix}/full", list(full.lines), *details))
+    for status in Status:
+        name = f"{prefix}/{status.value}"
+        cluster.submit(acme_orders.Place(name))
+        if status is not Status.OPEN:
+            cluster.submit(acme_orders.Settle(name, status))
+    cluster.submit(acme_orders.Collect(f"{prefix}/shipped"))
+    assert errors_of_orders(cluster, prefix) == ORDER_ERRORS
+
+
+def errors_of_orders(cluster: Any, prefix: str) -> list[str]:
+    """Send a command for each way in which the third-party plugin fails, and return the error codes."""
+    codes = []
+    for command in (
+        acme_orders.Settle(f"{prefix}/none"),
+        acme_orders.Settle(f"{prefix}/shipped"),
+        acme_orders.Settle(f"{prefix}/open", Status.OPEN),
+        acme_orders.Split(f"{prefix}/full"),
+    ):
+        try:
+            cluster.submit(command)
+        except tauraft.TauraftError as error:
+            codes.append(error.code)
+    return codes
+
+
+def wrong_orders(cluster: Any, prefix: str) -> list[str]:
+    """Describe each difference from what ``place_orders`` wrote."""
+    orders = {"full": FULL_ORDER} | {status.value: Order(status) for status in Status}
+    expected_and_found = {
+        f"the order {prefix}/{name}": (repr(order), repr(cluster.query(acme_orders.GetOrder(f"{prefix}/{name}"))))
+        for name, order in orders.items()
+    }
+    return _differences(
+        expected_and_found
+        | {
+            "receipts": (1, cluster.query(acme_orders.CountReceipts(f"{prefix}/shipped"))),
+            "errors": (ORDER_ERRORS, errors_of_orders(cluster, prefix)),
+        }
+    )
 
 
 def before_the_snapshot(cluster: Any) -> None:
@@ -34,11 +89,13 @@ def before_the_snapshot(cluster: Any) -> None:
     queue.put(b"later", id="m4", delay=3_000_000)
     cluster.schedules.put("cleanup", "30 2 * * *", timezone="Europe/Berlin")
     cluster.latch("ready", 3).count_down()
+    place_orders(cluster, "snapshot")
 
 
 def after_the_snapshot(cluster: Any) -> None:
     """In the log alone. Commands refer to revisions: so they have an effect only if these are counted as the release did."""
     kv = cluster.kv
+    place_orders(cluster, "log")
     try:
         cluster.transaction(Put("never", b"1"), Put("never", b"2"), acme_counter.messages.Add("visits", 2**60))
     except tauraft.Refused:
@@ -85,6 +142,10 @@ def what_is_missing(cluster: Any) -> list[str]:
         "a result": (b"done", cluster.once("migration").result()),
         "a latch": (2, cluster.latch("ready", 3).info().left),
     }  # fmt: skip
+    return _differences(expected_and_found)
+
+
+def _differences(expected_and_found: dict[str, tuple[Any, Any]]) -> list[str]:
     return [
         f"{name}: {found!r}, not {expected!r}"
         for name, (expected, found) in expected_and_found.items()
@@ -94,14 +155,17 @@ def what_is_missing(cluster: Any) -> list[str]:
 
 def main() -> None:
     import tauraft.storage.data_dir
+    from tauraft.machine.levels import NEWEST
 
-    tauraft.storage.data_dir._MACHINE_ID_FILES = ()  # so that any machine may open the directory
-    node = tauraft.Node(data_dir=sys.argv[1], preset="local", plugins=[acme_counter.fsm]).start()
+    tauraft.storage.data_dir.read_machine_id = lambda: ""  # so that any machine may open the directory
+    node = tauraft.Node(data_dir=sys.argv[1], preset="local", plugins=[acme_counter.fsm, acme_orders]).start()
     clusters = [node.cluster(name, expect=3, session_ttl=600).start() for name in (KEPT, OTHER)]
     print("started", flush=True)
     for line in sys.stdin:
         match line.strip():
             case "before":
+                while clusters[0].status().level < NEWEST:
+                    time.sleep(0.05)
                 before_the_snapshot(clusters[0])
                 clusters[1].kv.put("other", b"1")
             case "snapshot":

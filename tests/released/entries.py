@@ -1,6 +1,9 @@
 """Log entries of a release with what each made of the state: today's code must make the same of them (docs/running.md, "Updating").
 
-    python tests/released/entries.py FILE    with the release's tree on the path: plays random commands of all bundled plugins, and writes them
+    python tests/released/entries.py FILE    with the release's tree on the path: plays random commands and writes them
+
+The commands are those of all bundled plugins and of a third-party plugin. The log passes through each level that the
+release has.
 
 Any command may come with any arguments: names from a few, numbers also from earlier answers, so that tokens fit. What is refused counts too,
 since its error is stored as the answer.
@@ -14,6 +17,7 @@ import sys
 import types
 import typing
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from enum import Enum
 from random import Random
 from typing import Any
@@ -23,15 +27,22 @@ import msgpack
 from tauraft.core.messages import Entry, EntryKind
 from tauraft.fsm import Command
 from tauraft.fsm.payloads import decode_answer
+from tauraft.machine import levels
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
-from tauraft.machine.registry import Registry, load_plugins
+from tauraft.machine.registry import load_plugins
+from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import Activate, Close, KeepAlive, Open, SetWall, Tick, Transaction, Withdraw
+from tauraft.protocol.system import Activate, Close, KeepAlive, Open, Retire, SetWall, Tick, Transaction, Withdraw
+from tests.released import acme_orders
 
 SECOND_NS = 1_000_000_000
 DIGEST_BYTES = 6
 NAMES = ("a", "b", "c/1", "c/2", "")
+
+
+def new_machine() -> Machine:
+    return Machine(load_plugins([acme_orders]))
 
 
 def play(machine: Machine, entries: list[bytes]) -> Iterator[bytes]:
@@ -52,8 +63,8 @@ class Story:
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
-        self.registry = load_plugins()
-        self.machine = Machine(self.registry)
+        self.machine = new_machine()
+        self.registry = self.machine.registry
         self.entries: list[bytes] = []
         self.digests = bytearray()
         self.now_ns, self.wall_ns = SECOND_NS, 1_700_000_000 * SECOND_NS
@@ -63,11 +74,35 @@ class Story:
         self.sent: dict[tuple[int, int], Command[Any]] = {}
         kinds = [kind for (fsm, _), (kind, _) in sorted(self.registry._messages.items()) if fsm != "tauraft.system"]
         self.commands = [kind for kind in kinds if issubclass(kind, Command)]
+        self.commands += [kind for kind in self.commands if kind.fsm == acme_orders.ORDERS] * 3
 
     def run(self, count: int) -> None:
+        """Commit about ``count`` entries at each level."""
         self.commit(
             [self.system(Activate(name, version, digest)) for name, version, digest in self.registry.supported()]
         )
+        for level in range(levels.OLDEST, levels.NEWEST + 1):
+            self.commit([self.system(Activate(SYSTEM, level, levels.DIGEST))])
+            self.run_random(count // 2)
+            self.end_a_busy_session()
+            self.run_random(count // 2)
+        self.commit([self.system(Retire(acme_orders.ORDERS))])
+        self.run_random(50)
+
+    def end_a_busy_session(self) -> None:
+        """Close a session with more waits and unacknowledged grants than one entry withdraws."""
+        self.commit([self.system(Open(b"busy %d" % len(self.entries), b"", 200 * SECOND_NS, "peer", "busy", 1, None))])
+        session = max(self.sequences)
+        commands = [acme_orders.Place("shipped"), acme_orders.Settle("shipped"), acme_orders.Place("open")]
+        commands += [acme_orders.Collect(order) for order in ("shipped", "open") for _ in range(60)]
+        encoded = map(self.registry.encode, commands)
+        self.commit([Item(session, sequence, 0, 0, payload, None) for sequence, payload in enumerate(encoded, 1)])
+        self.commit([self.system(Close(session))])
+        while session in self.sequences:
+            self.now_ns += SECOND_NS // 10
+            self.commit([self.system(Tick())])
+
+    def run_random(self, count: int) -> None:
         for _ in range(count):
             self.now_ns += self.random.choice((10**6, 10**8, 10**9, 3 * 10**10))
             self.wall_ns += self.random.choice((10**6, 10**8, 10**9, 3 * 10**10))
@@ -133,6 +168,8 @@ class Story:
             return tuple(
                 self.value(one, name) for one in (arguments[:1] * count if arguments[-1] is ... else arguments)
             )
+        if origin is list:
+            return [self.value(arguments[0], name) for _ in range(random.randrange(5))]
         if origin is dict or getattr(origin, "__name__", "") == "Mapping":
             return {self.value(arguments[0], name): self.value(arguments[1], name) for _ in range(random.randrange(2))}
         if hint is type(None):
@@ -152,6 +189,8 @@ class Story:
             return random.choice((random.choice(self.numbers), random.randrange(5), self.numbers[-1]))
         if hint is float:
             return random.choice((0.5, 2.0, 60.0))
+        if hint is datetime:
+            return datetime.fromtimestamp(random.randrange(2**40) / 1000, UTC)
         if hint is bytes:
             return random.choice((b"", b"x", b"value"))
         if hint is str:
@@ -185,12 +224,10 @@ def _numbers(value: Any) -> list[int]:
 
 def main(file: str) -> None:
     story = Story(1)
-    story.run(4_000)
+    story.run(4_000 // levels.NEWEST)
     with gzip.GzipFile(file, "wb", mtime=0) as packed:
         packed.write(msgpack.packb([story.entries, bytes(story.digests)]))
-    again = Machine(Registry())
-    again = Machine(load_plugins())
-    assert b"".join(play(again, story.entries)) == story.digests
+    assert b"".join(play(new_machine(), story.entries)) == story.digests
     answered = len({type(command).__name__ for command in story.sent.values()})
     print(f"{len(story.entries)} entries, {story.machine.revision} revisions, {answered} kinds of commands")
 

@@ -31,7 +31,7 @@ def release(commit: str, directory: Path) -> dict[str, str]:
     folders = ("", "plugins", "primitives", "integrations", "examples/acme_counter/v1/src")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("TAURAFT_")}
     (directory / "state").mkdir(mode=0o700)
-    paths = os.pathsep.join(str(directory / folder) for folder in folders)
+    paths = os.pathsep.join([*(str(directory / folder) for folder in folders), str(ROOT)])
     return {**inherited, "PYTHONPATH": paths, "TAURAFT_STATE_DIR": str(directory / "state")}
 
 

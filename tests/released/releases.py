@@ -8,7 +8,9 @@ from typing import Any
 
 PLACE = Path(__file__).parent
 ROOT = PLACE.parents[1]
-RELEASES = sorted(file.parent.name for file in PLACE.glob("*/surface.txt"))
+# The highest cluster level of each release, oldest release first. The first one had no levels.
+LEVELS = {"816798e": 0, "26de0d3": 1, "c2bb2a7": 2}
+RELEASES = list(LEVELS)
 
 
 def differences(kind: str, release: str) -> list[dict[str, Any]]:

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tauraft.machine.apply import Machine
 from tauraft.machine.batch import decode_batch
-from tauraft.machine.registry import load_plugins
-from tests.released.entries import play, read
+from tests.released.entries import new_machine, play, read
+from tests.released.releases import LEVELS
 
 RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/entries.gz"))
 
@@ -18,9 +17,10 @@ RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/ent
 def test_each_entry_makes_the_same_of_the_state_as_it_did_there(release: str) -> None:
     """If this fails, members of that release would get another state from the entry: ask the level for the new behaviour."""
     entries, digests = read(str(Path(__file__).parent / release / "entries.gz"))
-    machine = Machine(load_plugins())
+    machine = new_machine()
     for data, found, expected in zip(entries, play(machine, entries), digests, strict=True):
         if found != expected:
             commands = [machine.registry.decode(payload) for _, _, _, _, payload, *_ in decode_batch(data).items]
             raise AssertionError(f"entry {machine.applied_index} makes another state than with {release}: {commands}")
     assert machine.revision > len(entries)
+    assert machine.level == LEVELS[release]

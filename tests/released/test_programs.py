@@ -1,6 +1,6 @@
 """Pages and examples of each release run with today's tauraft, by the tests that the release had for them.
 
-A page whose code all stands in today's, and an example that is the same, are left out: the tests of today's run them.
+Each program runs only once. A page or an example is left out if a later release, or the working tree, has the same code.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import os
 import subprocess
 import sys
 import tarfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -29,10 +28,16 @@ def unpacked(release: str, where: Path) -> Path:
 
 
 @pytest.fixture(params=RELEASES)
-def tree(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """The release's, with what is known to differ put right."""
-    tree = unpacked(request.param, tmp_path / request.param)
-    for known in differences("page", request.param):
+def trees(request: pytest.FixtureRequest, tmp_path: Path) -> list[Path]:
+    """The tree of a release, followed by those of all later releases and by the working tree."""
+    releases = RELEASES[RELEASES.index(request.param) :]
+    return [*(corrected(release, tmp_path / release) for release in releases), ROOT]
+
+
+def corrected(release: str, where: Path) -> Path:
+    """Unpack a release and apply the known differences to its pages."""
+    tree = unpacked(release, where)
+    for known in differences("page", release):
         page = tree / known["file"]
         text = page.read_text(encoding="utf-8")
         assert text.count(known["was"]) == 1, known
@@ -48,11 +53,18 @@ def code(page: Path) -> set[tuple[str, ...]]:
     return {(snippet.language, snippet.mark, snippet.note, snippet.text) for snippet in found}
 
 
-def changed_examples(tree: Path) -> Iterator[str]:
-    for file in (tree / "examples").rglob("*.py"):
-        today = ROOT / file.relative_to(tree)
-        if not today.exists() or today.read_bytes() != file.read_bytes():
-            yield file.relative_to(tree / "examples").parts[0].removesuffix(".py")
+def changed_examples(tree: Path, later: list[Path]) -> set[str]:
+    """Return the names of the examples that none of the ``later`` trees has in the same form."""
+
+    def changed_in(other: Path) -> set[str]:
+        files = [file.relative_to(tree) for file in (tree / "examples").rglob("*.py")]
+        return {
+            file.parts[1].removesuffix(".py")
+            for file in files
+            if not (other / file).exists() or (other / file).read_bytes() != (tree / file).read_bytes()
+        }
+
+    return set.intersection(*map(changed_in, later))
 
 
 def run(tests: list[str], tree: Path, *path: Path) -> None:
@@ -63,12 +75,13 @@ def run(tests: list[str], tree: Path, *path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_pages_and_examples_of_a_release_run(tree: Path) -> None:
+def test_pages_and_examples_of_a_release_run(trees: list[Path]) -> None:
+    tree, *later = trees
     for page in tree.rglob("*.md"):
-        if code(page) <= code(ROOT / page.relative_to(tree)):
+        if any(code(page) <= code(other / page.relative_to(tree)) for other in later):
             page.unlink()
     tests = ["tests/docs/test_snippets.py"] if list(tree.glob("docs/**/*.md")) else []
-    changed = set(changed_examples(tree))
+    changed = changed_examples(tree, later)
     for file in sorted((tree / "tests" / "examples").glob("test_*.py")):
         if any(f'"{name}' in file.read_text(encoding="utf-8") for name in changed):
             tests.append(str(file.relative_to(tree)))
@@ -76,8 +89,9 @@ def test_pages_and_examples_of_a_release_run(tree: Path) -> None:
         run(tests, tree)
 
 
-def test_a_plugin_written_for_a_release_passes_its_own_tests(tree: Path) -> None:
-    if "acme_counter" in changed_examples(tree):
+def test_a_plugin_written_for_a_release_passes_its_own_tests(trees: list[Path]) -> None:
+    tree, *later = trees
+    if "acme_counter" in changed_examples(tree, later):
         package = tree / "examples" / "acme_counter" / "v2"
         declare(package, package / "src")
         run(["tests"], package, package / "src")

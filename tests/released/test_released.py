@@ -17,14 +17,17 @@ from typing import Any
 
 import pytest
 
+from tauraft.machine.levels import NEWEST
 from tauraft.node.first_release import ARCHIVE
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError, eventually
+from tests.released.releases import RELEASES
 from tools.quick_python import run
 
 pytestmark = pytest.mark.middle
 HERE = Path(__file__).parent
 KEPT, OTHER = "/raft/kept", "/raft/Other_1"
 WHAT_IS_MISSING = "__import__('tests.released.content', fromlist=['']).what_is_missing(cluster)"
+WRONG_ORDERS = "__import__('tests.released.content', fromlist=['']).wrong_orders(cluster, {!r})"
 
 
 @pytest.fixture
@@ -65,14 +68,28 @@ def content_of(folder: Path) -> dict[str, str]:
     return {str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
-def test_three_members_of_26de0d3_start_and_have_everything(processes: Processes) -> None:
-    unpack("26de0d3", processes.directory)
+def install_orders(processes: Processes) -> None:
+    with open(processes.directory / "site" / "acme_counter-1.dist-info" / "entry_points.txt", "a") as entry_points:
+        entry_points.write("acme_orders = tests.released.acme_orders\n")
+
+
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_three_members_of_a_release_start_and_have_everything(processes: Processes, release: str) -> None:
+    unpack(release, processes.directory)
+    has_orders = release != "26de0d3"
+    if has_orders:
+        install_orders(processes)
     members = [begin(processes, number) for number in range(3)]
     for member in members:
         member.answer(60)
     for member in members:
         assert member.ask(WHAT_IS_MISSING) == []
         assert member.ask("len(cluster.members())") == 3
+    eventually(lambda: members[0].ask("cluster.status().level") == NEWEST, "the cluster reaches the newest level")
+    if has_orders:
+        for member in members:
+            assert [member.ask(WRONG_ORDERS.format(where)) for where in ("snapshot", "log")] == [[], []]
+        assert members[0].ask("cluster.sql('SELECT count(*) FROM acme_orders_orders')[0][0]") == 8
     token = int(members[0].ask("cluster.kv.get('token').value.decode()"))
     assert members[1].ask("cluster.lock('another').acquire().token") > token
 

@@ -2,10 +2,35 @@
 
 from __future__ import annotations
 
+import re
+import tarfile
+
 import pytest
 
 from tests.released.releases import PLACE, RELEASES, differences
-from tools.surface import broken_by, surface
+from tools.surface import MODULES, broken_by, surface
+
+IMPORT = re.compile(r"^ *from (tauraft[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE)
+
+
+def test_each_recorded_release_is_tested() -> None:
+    assert {file.parent.name for file in PLACE.glob("*/surface.txt")} == set(RELEASES)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_surface_has_each_name_that_pages_and_examples_import(release: str) -> None:
+    """If this fails, add the module to ``MODULES`` in ``tools/surface.py`` and record the release again."""
+    imported = set()
+    with tarfile.open(PLACE / release / "programs.tar.gz") as archive:
+        for name in archive.getnames():
+            content = archive.extractfile(name)
+            if content is not None and not name.startswith("tests/"):
+                for module, names in IMPORT.findall(content.read().decode()):
+                    imported |= {f"{module}.{one}" for one in re.findall(r"(\w+)(?: as \w+)?", names)}
+    lines = (PLACE / release / "surface.txt").read_text(encoding="utf-8").splitlines()
+    recorded = {line.split()[1].partition("(")[0] for line in lines}
+    assert "tauraft_primitives.once.messages.Begin" in imported
+    assert imported - recorded - set(MODULES) == set()
 
 
 @pytest.mark.middle
