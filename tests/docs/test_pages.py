@@ -20,6 +20,21 @@ def test_links_to_files_lead_somewhere(page: Path) -> None:
     assert [link for link in links if not (page.parent / link).exists()] == []
 
 
+def anchors(page: Path) -> set[str]:
+    """Return the anchors of a page's headings, as both MyST and GitHub derive them."""
+    text = re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
+    headings = re.findall(r"^#+ (.+)$", text, flags=re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("page", PAGES, ids=named)
+def test_links_to_headings_lead_somewhere(page: Path) -> None:
+    links = re.findall(r"\]\(((?:[\w./-]+\.md)?)#([^)\s]+)\)", page.read_text(encoding="utf-8"))
+    assert [
+        f"{file}#{anchor}" for file, anchor in links if anchor not in anchors(page.parent / file if file else page)
+    ] == []
+
+
 @pytest.mark.parametrize("page", PAGES, ids=named)
 def test_python_compiles(page: Path) -> None:
     for snippet in fenced(page, "python"):
@@ -50,7 +65,7 @@ def test_a_page_has_one_title_and_no_line_that_is_too_wide(page: Path) -> None:
 
 def test_the_readme_begins_with_how_to_install_it_and_a_short_start() -> None:
     readme = ROOT / "README.md"
-    (install,) = fenced(readme, "console")
+    (install, *_) = fenced(readme, "console")
     assert install.startswith("$ pip install")
     (start, *_) = fenced(readme, "python")
     assert len(start.splitlines()) <= 20

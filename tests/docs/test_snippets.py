@@ -1,23 +1,28 @@
 """Every piece of code in the pages runs, is checked by a type checker, or is a command that exists.
 
-- ``python`` runs, in the order of the page, which is one module: ``cluster`` is a started cluster in memory, of this page alone.
-  A line that ends in ``# -> text`` is an expression whose ``repr`` is that text.
-- ``sql`` is asked of that cluster, and gives at least one row.
-- ``<!-- file: name.py -->`` above a fence: a file of that name, which what follows may import.
-- ``<!-- typed -->`` above a fence: what needs several hosts, or runs for ever; it is checked, not run (tests/typing).
-- ``console``: each ``$ tauraft ...`` names commands and options that there are.
-- ``toml`` is a file of options that is accepted.
+- ``python`` fences run in the order of the page, as one module. ``cluster`` is a started in-memory cluster that
+  belongs to this page. A line that ends in ``# -> text`` is an expression whose ``repr`` must be that text.
+- ``<!-- program -->`` marks a complete program. It runs in a module of its own, without ``cluster``.
+- ``<!-- output -->`` marks a ``text`` fence that shows what the preceding ``python`` fence prints. The two must be
+  equal, except for a number that follows the word "token" or "revision".
+- ``<!-- file: name.py -->`` marks a file of that name, which later fences may import.
+- ``<!-- typed -->`` marks code that needs several hosts or runs forever. It is only type-checked (tests/typing).
+- ``sql`` fences are sent to the page's cluster, and must return at least one row.
+- In ``console`` fences, each ``$ tauraft ...`` must name commands and options that exist.
+- ``toml`` fences must be accepted as a configuration file.
 """
 
 from __future__ import annotations
 
 import ast
+import io
 import re
 import shlex
 import sys
 import textwrap
 import threading
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -28,9 +33,9 @@ import pytest
 import tauraft
 from tauraft import config
 from tauraft.cli.main import root
-from tests.docs.pages import DOCS, PAGES, Snippet, named, snippets
+from tests.docs.pages import DOCS, PAGES, ROOT, Snippet, named, snippets
 
-RUN = [page for page in PAGES if DOCS in page.parents and snippets(page, "python", "sql")]
+RUN = [ROOT / "README.md", *(page for page in PAGES if DOCS in page.parents and snippets(page, "python", "sql"))]
 
 
 @pytest.fixture
@@ -54,7 +59,13 @@ def test_the_code_of_a_page_runs(
     monkeypatch.setitem(sys.modules, module.__name__, module)
     vars(module).update(tauraft=tauraft, cluster=cluster, _told=told)
     before = set(threading.enumerate())
-    for snippet in snippets(page, "python", "sql"):
+    printed = ""
+    for snippet in snippets(page, "python", "sql", "text"):
+        if snippet.language == "text":
+            if snippet.mark == "output":
+                assert without_counters(printed) == without_counters(snippet.text), f"{snippet.where}:\n{printed}"
+            continue
+        printed = ""
         if snippet.mark == "typed":
             continue
         if snippet.mark == "file":
@@ -62,17 +73,25 @@ def test_the_code_of_a_page_runs(
         elif snippet.language == "sql":
             assert len(cluster.sql(snippet.text)) > 0, f"{snippet.where}: no row"
         else:
-            run(snippet, vars(module))
+            printed = run(snippet, {"__name__": "__main__"} if snippet.mark == "program" else vars(module))
     left = [thread.name for thread in set(threading.enumerate()) - before if not thread.daemon]
     assert left == [], "threads that the page leaves running"
 
 
-def run(snippet: Snippet, module: dict[str, Any]) -> None:
+def without_counters(output: str) -> str:
+    """Mask tokens and revisions, which depend on how many commands the cluster ran in the background."""
+    return re.sub(r"\b(token|revision) \d+\b", r"\1 N", output)
+
+
+def run(snippet: Snippet, module: dict[str, Any]) -> str:
+    """Run the snippet in the given namespace, and return what it printed."""
     lines = snippet.text.splitlines()
     tree = Expectations(lines, snippet.where).visit(ast.parse(snippet.text, snippet.where))
     # Lines of a traceback are those of the page.
     ast.increment_lineno(tree, snippet.line)
-    exec(compile(ast.fix_missing_locations(tree), str(snippet.page), "exec"), module)
+    with redirect_stdout(io.StringIO()) as output:
+        exec(compile(ast.fix_missing_locations(tree), str(snippet.page), "exec"), module)
+    return output.getvalue()
 
 
 class Expectations(ast.NodeTransformer):
@@ -103,6 +122,13 @@ def test_what_a_page_says_of_a_value_is_looked_at() -> None:
     snippet = Snippet(DOCS / "x.md", 1, "python", "if True:\n    1 + 1  # -> 3\n")
     with pytest.raises(AssertionError):
         run(snippet, {"_told": told})
+
+
+def test_only_tokens_and_revisions_may_differ_from_the_output_shown() -> None:
+    printed = run(Snippet(DOCS / "x.md", 1, "python", "print('report 1, token', 6 * 7)\n"), {})
+    assert without_counters(printed) == without_counters("report 1, token 9\n")
+    assert without_counters(printed) != without_counters("report 2, token 42\n")
+    assert without_counters(printed) != without_counters("report 1, token None\n")
 
 
 COMMANDS = [
