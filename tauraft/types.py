@@ -1,4 +1,8 @@
-"""The data classes that calls return, shared by all handles. They are immutable. Times are datetimes in UTC, durations float seconds."""
+"""The immutable data classes that the cluster's own calls return, and those that all primitives share.
+
+Times are datetimes in UTC, and durations are seconds as floats. The result types of a bundled primitive, such as
+``LockInfo``, are defined beside its messages in ``tauraft_primitives``. They can be imported from here too.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeVar, overload
 
-from tauraft.errors import InvalidArgument
+import tauraft
 from tauraft.records import dataclass
 
 if TYPE_CHECKING:
@@ -21,15 +25,6 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 Consistency: TypeAlias = Literal["linearizable", "lease", "stale"]
 Revision: TypeAlias = int
 Bytes: TypeAlias = bytes | str  # str is stored as UTF-8; results are always bytes
-# How a job runs: see ``cluster.cron``.
-Misfire: TypeAlias = Literal["latest", "all", "earliest", "skip"]
-Overlap: TypeAlias = Literal["forbid", "allow", "queue_one", "replace"]
-Delivery: TypeAlias = Literal["at_least_once", "at_most_once"]
-Gap: TypeAlias = Literal["run_after", "skip"]
-Repeat: TypeAlias = Literal["first", "both"]
-
-OnLoss: TypeAlias = Literal["break", "shrink", "ignore"]
-TickState: TypeAlias = Literal["FIRED", "RUNNING", "OK", "FAILED", "LOST", "SKIPPED"]
 
 
 _NAME: Final = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
@@ -186,63 +181,6 @@ class Examination:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """A key with its value. ``expires_in``: in how many seconds; None: never. ``version``: how often it was written
-    since it was created.
-    """
-
-    key: str
-    value: bytes
-    revision: Revision
-    created_revision: Revision
-    version: int
-    lease: int | None = None
-    expires_in: float | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class PutResult:
-    """The result of ``put(return_previous=True)``."""
-
-    revision: Revision
-    previous: Entry | None
-
-
-@dataclass(frozen=True, slots=True)
-class Compare:
-    """A condition of ``kv.transaction``: ``Compare("k", "value", "==", b"x")``, ``Compare("k", "exists", "==", True)``.
-
-    For a missing key the numbers are 0, and its value is equal to no other.
-    """
-
-    key: str
-    field: Literal["value", "revision", "version", "created_revision", "exists"]
-    op: Literal["==", "!=", "<", "<=", ">", ">="]
-    operand: bytes | int | bool
-
-    def __post_init__(self) -> None:
-        wanted = {"value": bytes, "exists": bool}.get(self.field, int)
-        if type(self.operand) is not wanted:
-            raise TypeError(f"{self.field} is compared with {wanted.__name__}, not {type(self.operand).__name__}")
-        if self.field not in ("value", "revision", "version", "created_revision", "exists"):
-            raise InvalidArgument(f"field is {self.field!r}; it is value, revision, version, created_revision or exists",
-                                  option="field")  # fmt: skip
-        if self.op not in (("==", "!=") if self.field == "exists" else ("==", "!=", "<", "<=", ">", ">=")):
-            raise InvalidArgument(f"{self.field} is not compared by {self.op!r}", option="op")
-
-
-@dataclass(frozen=True, slots=True)
-class TransactionResult:
-    """``results``: the answers of what was run, in order. ``revision``: that of the last command; if nothing was run, that of the
-    transaction.
-    """
-
-    succeeded: bool
-    revision: Revision
-    results: tuple[Any, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class Page(Sequence[R], Generic[R]):
     """A part of a listing; all of it is the state at ONE revision. ``cursor``: for the next page; None: this was the
     last one.
@@ -301,251 +239,72 @@ class Rows(Sequence[tuple[Any, ...]]):
         return iter(self.rows)
 
 
-@dataclass(frozen=True, slots=True)
-class LockBreak:
-    """An operator took the lock from its ``holder``: who did, when and why."""
+# ---- result types that released programs and pickles look up here ----
 
-    by: Owner
-    at: datetime
-    reason: str
-    holder: Owner
-    token: int
+# Imported on first use, so that a program loads only the primitives that it uses. New types are not added to this table.
+_MOVED: Final = {
+    "barriers": ("BarrierInfo", "GateInfo", "LatchInfo", "OnLoss"),
+    "cron": ("Delivery", "Gap", "JobInfo", "Misfire", "Overlap", "Repeat", "TickRow", "TickState"),
+    "elections": ("ElectionInfo", "Leader"),
+    "groups": ("GroupInfo", "GroupMember"),
+    "kv": ("Compare", "Entry", "LeaseInfo", "PutResult", "TransactionResult"),
+    "locks": ("LockBreak", "LockInfo"),
+    "once": ("OnceInfo",),
+    "partitions": ("PartitionInfo", "PartitionsInfo"),
+    "queues": ("Enqueued", "Item", "QueueStats"),
+    "rates": ("RateInfo",),
+    "rwlocks": ("RwLockInfo",),
+    "semaphores": ("SemaphoreInfo",),
+}
 
+if TYPE_CHECKING:
+    from tauraft_primitives.barriers.messages import (
+        BarrierInfo as BarrierInfo,
+        GateInfo as GateInfo,
+        LatchInfo as LatchInfo,
+        OnLoss as OnLoss,
+    )
+    from tauraft_primitives.cron.messages import (
+        Delivery as Delivery,
+        Gap as Gap,
+        JobInfo as JobInfo,
+        Misfire as Misfire,
+        Overlap as Overlap,
+        Repeat as Repeat,
+        TickRow as TickRow,
+        TickState as TickState,
+    )
+    from tauraft_primitives.elections.messages import ElectionInfo as ElectionInfo, Leader as Leader
+    from tauraft_primitives.groups.messages import GroupInfo as GroupInfo, GroupMember as GroupMember
+    from tauraft_primitives.kv.messages import (
+        Compare as Compare,
+        Entry as Entry,
+        LeaseInfo as LeaseInfo,
+        PutResult as PutResult,
+        TransactionResult as TransactionResult,
+    )
+    from tauraft_primitives.locks.messages import LockBreak as LockBreak, LockInfo as LockInfo
+    from tauraft_primitives.once.messages import OnceInfo as OnceInfo
+    from tauraft_primitives.partitions.messages import PartitionInfo as PartitionInfo, PartitionsInfo as PartitionsInfo
+    from tauraft_primitives.queues.messages import Enqueued as Enqueued, Item as Item, QueueStats as QueueStats
+    from tauraft_primitives.rates.messages import RateInfo as RateInfo
+    from tauraft_primitives.rwlocks.messages import RwLockInfo as RwLockInfo
+    from tauraft_primitives.semaphores.messages import SemaphoreInfo as SemaphoreInfo
+else:
+    _HOME_OF = {
+        name: f"tauraft_primitives.{primitive}.messages" for primitive, names in _MOVED.items() for name in names
+    }
+    __all__ = [
+        "NOBODY", "Bytes", "Consistency", "Examination", "Finding", "Member", "MemberHealth", "MemberKeys", "Owner", "Page",
+        "Revision", "Rows", "Sample", "Status", "TableInfo", "instant",
+    ]  # fmt: skip
+    __all__ += list(_HOME_OF)
 
-@dataclass(frozen=True, slots=True)
-class LockInfo:
-    """The state of a lock. ``waiters``: in the order in which they will get it. ``last_break``: the last time an
-    operator took it from its holder.
-    """
+    def __getattr__(name):
+        if name not in _HOME_OF:
+            raise AttributeError(f"module 'tauraft.types' has no attribute {name!r}")
+        value = globals()[name] = getattr(tauraft._whole(_HOME_OF[name]), name)
+        return value
 
-    name: str
-    holder: Owner | None
-    token: int | None
-    reason: str | None
-    since: datetime | None
-    waiters: tuple[Owner, ...]
-    last_break: LockBreak | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Enqueued:
-    """The result of a put into a queue. ``duplicate``: the queue already has an item with that id, put at ``revision``."""
-
-    id: str
-    duplicate: bool
-    revision: Revision
-
-
-@dataclass(frozen=True, slots=True)
-class Item:
-    """An item of a queue. ``reason``: why it is dead; ``history``: how its last attempts ended, oldest first."""
-
-    id: str
-    body: bytes
-    headers: Mapping[str, str] = field(default_factory=dict)
-    group: str | None = None
-    attempts: int = 0
-    reason: str | None = None
-    history: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class QueueStats:
-    """``ready`` includes items that wait behind an earlier item of their group. ``oldest_age``: seconds since the
-    oldest item that is ready, delayed or claimed was put; None if there is none.
-    """
-
-    ready: int
-    delayed: int
-    claimed: int
-    dead: int
-    oldest_age: float | None
-
-
-@dataclass(frozen=True, slots=True)
-class SemaphoreInfo:
-    """The state of a semaphore. ``available`` is below 0 while more permits are held than a smaller ``resize`` allows."""
-
-    name: str
-    permits: int
-    available: int
-    holders: tuple[Owner, ...]
-    waiters: tuple[Owner, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Leader:
-    """Who leads an election. ``token``: fences what the leader does; ``since``: when it was elected."""
-
-    owner: Owner
-    value: bytes
-    token: int
-    since: datetime
-
-
-@dataclass(frozen=True, slots=True)
-class ElectionInfo:
-    """The state of an election. ``candidates``: in the order in which they will be elected."""
-
-    name: str
-    leader: Leader | None
-    candidates: tuple[Owner, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class TickRow:
-    """One time at which a job was due, and what became of it. OK, FAILED, LOST and SKIPPED are final (``reason`` says
-    why).
-
-    ``token`` fences the last run that was started; 0: there was none. ``until``: if a SKIPPED row stands for many
-    times, the last of them.
-    """
-
-    job: str
-    scheduled_at: datetime
-    state: TickState
-    runner: Owner | None
-    token: int
-    attempts: int
-    started: datetime | None
-    finished: datetime | None
-    error: str | None
-    reason: str | None
-    until: datetime | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class JobInfo:
-    """A cron job. ``spec``: as it was written. ``next_at``: when it is due next, without jitter; None: paused, or never. ``version``: how
-    often its schedule was set.
-    """
-
-    name: str
-    spec: str | None
-    timezone: str
-    paused: bool
-    next_at: datetime | None
-    version: int
-
-
-@dataclass(frozen=True, slots=True)
-class BarrierInfo:
-    """The state of a double or cyclic barrier. ``arrived``: how many wait for the others, or are inside. ``parties``: how many it needs
-    now; fewer than at first if it has shrunk. ``generation``: how many rounds it has completed.
-    """
-
-    name: str
-    parties: int
-    arrived: int
-    generation: int
-    broken: bool
-
-
-@dataclass(frozen=True, slots=True)
-class GateInfo:
-    """The state of a gate, and who waits for it."""
-
-    name: str
-    is_open: bool
-    waiters: tuple[Owner, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class LatchInfo:
-    """The state of a latch. ``left``: how many counts are missing; 0 once it is open."""
-
-    name: str
-    count: int
-    left: int
-    waiters: tuple[Owner, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class RwLockInfo:
-    """The state of a lock for readers and writers. ``waiters``: both kinds, in the order in which they will get it."""
-
-    name: str
-    readers: tuple[Owner, ...]
-    writer: Owner | None
-    waiters: tuple[Owner, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class LeaseInfo:
-    """A lease. ``session``: that of its owner. ``keys``: how many keys are attached to it."""
-
-    id: int
-    token: int
-    session: int
-    ttl: float
-    keys: int
-
-
-@dataclass(frozen=True, slots=True)
-class RateInfo:
-    """The state of a rate limit. ``available``: how many tokens can be taken now. ``full_in``: seconds until all are
-    available again.
-    """
-
-    name: str
-    rate: float
-    burst: int
-    available: int
-    full_in: float
-    waiters: int
-
-
-@dataclass(frozen=True, slots=True)
-class OnceInfo:
-    """The state of something that runs only once. ``runner``: who runs it, or ran it. ``since``: when that began;
-    ``result`` and ``finished``: set when it is done.
-    """
-
-    name: str
-    state: Literal["idle", "running", "done"]
-    runner: Owner | None
-    token: int | None
-    since: datetime | None
-    finished: datetime | None
-    result: bytes | None
-    waiters: tuple[Owner, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class GroupMember:
-    """A member of a group. ``token``: fences what it does as a member."""
-
-    id: str
-    owner: Owner
-    metadata: bytes
-    since: datetime
-    token: int
-
-
-@dataclass(frozen=True, slots=True)
-class GroupInfo:
-    """A group. ``members``: sorted by id."""
-
-    name: str
-    members: tuple[GroupMember, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class PartitionInfo:
-    """A partition. ``holder``: who has it; None: nobody at the moment. ``next``: who will get it, if that is somebody
-    else.
-    """
-
-    partition: int
-    holder: Owner | None
-    token: int | None
-    next: Owner | None
-
-
-@dataclass(frozen=True, slots=True)
-class PartitionsInfo:
-    """Partitions and those who share them. ``workers``: in the order in which they joined."""
-
-    name: str
-    workers: tuple[Owner, ...]
-    partitions: tuple[PartitionInfo, ...]
+    def __dir__():
+        return sorted({*globals(), *_HOME_OF})

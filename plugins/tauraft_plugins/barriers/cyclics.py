@@ -22,7 +22,7 @@ from typing import ClassVar
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.records import dataclass
-from tauraft.types import BarrierInfo, Owner
+from tauraft.types import Owner
 from tauraft_plugins.barriers.waiting import broken
 from tauraft_primitives.barriers.messages import (
     CYCLICS,
@@ -31,6 +31,7 @@ from tauraft_primitives.barriers.messages import (
     Arrive,
     Arrived,
     AskCyclic,
+    BarrierInfo,
     CyclicRow,
     GiveUp,
     Reset,

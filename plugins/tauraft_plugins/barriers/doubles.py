@@ -18,11 +18,12 @@ from typing import ClassVar
 from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.records import dataclass
-from tauraft.types import BarrierInfo, Owner
+from tauraft.types import Owner
 from tauraft_plugins.barriers.waiting import broken
 from tauraft_primitives.barriers.messages import (
     DOUBLES,
     AskDouble,
+    BarrierInfo,
     Depart,
     DoubleRow,
     Enter,

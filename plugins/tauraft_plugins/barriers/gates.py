@@ -10,9 +10,8 @@ from dataclasses import replace
 from typing import ClassVar
 
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
-from tauraft.types import GateInfo
 from tauraft_plugins.barriers.waiting import Waiter
-from tauraft_primitives.barriers.messages import GATES, AskGate, CloseGate, OpenGate, PassGate
+from tauraft_primitives.barriers.messages import GATES, AskGate, CloseGate, GateInfo, OpenGate, PassGate
 from tauraft_primitives.locks.messages import WouldWait
 
 

@@ -12,9 +12,16 @@ from typing import ClassVar
 
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
-from tauraft.types import LatchInfo
 from tauraft_plugins.barriers.waiting import Waiter, broken
-from tauraft_primitives.barriers.messages import LATCHES, AskLatch, AwaitLatch, CountDown, LatchRow, ResetLatch
+from tauraft_primitives.barriers.messages import (
+    LATCHES,
+    AskLatch,
+    AwaitLatch,
+    CountDown,
+    LatchInfo,
+    LatchRow,
+    ResetLatch,
+)
 from tauraft_primitives.locks.messages import WouldWait
 
 

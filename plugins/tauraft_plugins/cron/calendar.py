@@ -20,7 +20,6 @@ from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from functools import lru_cache
 from typing import Final
 
-from tauraft.types import Gap, Repeat
 from tauraft_plugins.cron.zones import Zone
 from tauraft_primitives.cron.messages import (
     LAST,
@@ -28,6 +27,8 @@ from tauraft_primitives.cron.messages import (
     LAST_WEEKDAY,
     SECOND_US,
     Calendar,
+    Gap,
+    Repeat,
     Schedule,
 )
 

@@ -29,7 +29,7 @@ from typing import Any, ClassVar, Final, Literal
 from tauraft.errors import InvalidCommand, NotHolder, Refused
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens
-from tauraft.types import NOBODY, JobInfo, Owner, Sample, TickRow
+from tauraft.types import NOBODY, Owner, Sample
 from tauraft_plugins.cron.calendar import micros, moment, zone_of
 from tauraft_plugins.cron.due import MAX_CAUGHT_UP, advanced, grace_us, jitter_us, next_undecided, set_back, what_is_due
 from tauraft_plugins.cron.rows import JobRow, Owed, Run, Runner, Stand
@@ -50,6 +50,7 @@ from tauraft_primitives.cron.messages import (
     GiveBack,
     GraceEnds,
     History,
+    JobInfo,
     ListJobs,
     NextTicks,
     Overdue,
@@ -59,6 +60,7 @@ from tauraft_primitives.cron.messages import (
     Serve,
     Start,
     Tick,
+    TickRow,
     Trigger,
     as_row,
 )

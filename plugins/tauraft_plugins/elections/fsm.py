@@ -18,7 +18,7 @@ from tauraft.errors import NoCandidate, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.records import dataclass
-from tauraft.types import ElectionInfo, Leader, Owner, instant
+from tauraft.types import Owner, instant
 from tauraft_plugins.portions import portion
 from tauraft_primitives.elections.messages import (
     ELECTIONS,
@@ -27,9 +27,11 @@ from tauraft_primitives.elections.messages import (
     AskElection,
     Campaign,
     CampaignStanding,
+    ElectionInfo,
     ElectionsPage,
     GetLeader,
     GiveBackTerm,
+    Leader,
     Leads,
     ListElections,
     Proclaim,

@@ -12,13 +12,13 @@ from typing import ClassVar
 from tauraft.errors import MemberExists, NotHolder
 from tauraft.fsm import FSM, Context, Table, answers, applies, session_ended
 from tauraft.fsm.holds import IssuesTokens
-from tauraft.types import GroupMember
 from tauraft_plugins.portions import portion
 from tauraft_primitives.groups.messages import (
     GROUPS,
     MAX_LISTED,
     MAX_LISTED_BYTES,
     GiveBackMember,
+    GroupMember,
     IsMember,
     Join,
     Joined,

@@ -25,17 +25,19 @@ from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, appl
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.limits import PAGE_BYTES
 from tauraft.records import dataclass
-from tauraft.types import Compare, Entry, LeaseInfo, Page, PutResult
+from tauraft.types import Page
 from tauraft_plugins.portions import portion
 from tauraft_primitives.kv.messages import (
     KV,
     NANOSECONDS,
     AdoptLease,
+    Compare,
     CompareAndSet,
     Count,
     Delete,
     DeleteRange,
     DescribeLease,
+    Entry,
     Expire,
     Get,
     GrantLease,
@@ -43,8 +45,10 @@ from tauraft_primitives.kv.messages import (
     Keys,
     LeaseEnds,
     LeaseGrant,
+    LeaseInfo,
     Put,
     PutIf,
+    PutResult,
     RenewLease,
     RevokeLease,
     Row,

@@ -28,7 +28,7 @@ from typing import ClassVar
 from tauraft.errors import Deadlock, NotHolder
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens
-from tauraft.types import LockBreak, LockInfo, Sample, instant
+from tauraft.types import Sample, instant
 from tauraft_plugins.locks.deadlock import Edge, find_cycle
 from tauraft_plugins.portions import portion
 from tauraft_primitives.locks.messages import (
@@ -49,7 +49,9 @@ from tauraft_primitives.locks.messages import (
     Holds,
     Info,
     ListLocks,
+    LockBreak,
     LockExplained,
+    LockInfo,
     QueuePosition,
     Release,
     Renew,

@@ -15,7 +15,7 @@ from tauraft.errors import NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.records import dataclass
-from tauraft.types import OnceInfo, Owner, instant
+from tauraft.types import Owner, instant
 from tauraft_plugins.portions import portion
 from tauraft_primitives.locks.messages import WouldWait
 from tauraft_primitives.once.messages import (
@@ -28,6 +28,7 @@ from tauraft_primitives.once.messages import (
     GiveBackTurn,
     GiveUpTurn,
     HasTurn,
+    OnceInfo,
 )
 
 

@@ -18,7 +18,7 @@ from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.records import dataclass
-from tauraft.types import Owner, PartitionInfo, PartitionsInfo
+from tauraft.types import Owner
 from tauraft_primitives.locks.messages import WouldWait
 from tauraft_primitives.partitions.messages import (
     PARTITIONS,
@@ -29,6 +29,8 @@ from tauraft_primitives.partitions.messages import (
     HoldsPartition,
     JoinWorkers,
     LeaveWorkers,
+    PartitionInfo,
+    PartitionsInfo,
     ReleasePartition,
     TakenPartition,
     TakePartition,

@@ -29,7 +29,7 @@ from tauraft.errors import StaleClaim
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.limits import PAGE_BYTES
-from tauraft.types import Enqueued, Item, QueueStats, Sample
+from tauraft.types import Sample
 from tauraft_plugins.portions import portion
 from tauraft_plugins.queues.rows import Content, Key, Place, Waiter
 from tauraft_primitives.queues.messages import (
@@ -44,10 +44,12 @@ from tauraft_primitives.queues.messages import (
     Declare,
     Due,
     Enqueue,
+    Enqueued,
     Expire,
     Extend,
     Forget,
     GiveBack,
+    Item,
     ItemRow,
     ItemState,
     Length,
@@ -57,6 +59,7 @@ from tauraft_primitives.queues.messages import (
     Pop,
     Purge,
     QueueRow,
+    QueueStats,
     Redrive,
     Stats,
     Swept,

@@ -19,9 +19,9 @@ from typing import ClassVar
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, withdraws
 from tauraft.records import dataclass
-from tauraft.types import Owner, RateInfo
+from tauraft.types import Owner
 from tauraft_primitives.locks.messages import WouldWait
-from tauraft_primitives.rates.messages import RATES, AskRate, Retune, TakeTokens, TokensDue, TryTokens
+from tauraft_primitives.rates.messages import RATES, AskRate, RateInfo, Retune, TakeTokens, TokensDue, TryTokens
 
 NANOSECONDS = 1_000_000_000
 MAX_FORGOTTEN = 2  # with each command

@@ -16,7 +16,7 @@ from typing import ClassVar, Literal
 from tauraft.errors import Deadlock, NotHolder, UpgradeRefused
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
 from tauraft.records import dataclass
-from tauraft.types import Owner, RwLockInfo
+from tauraft.types import Owner
 from tauraft_plugins.turns import GivenInTurn
 from tauraft_primitives.locks.messages import Grant, QueuePosition
 from tauraft_primitives.rwlocks.messages import (
@@ -27,6 +27,7 @@ from tauraft_primitives.rwlocks.messages import (
     HoldsRw,
     ReleaseRw,
     RwInfo,
+    RwLockInfo,
     RwStanding,
 )
 

@@ -15,7 +15,7 @@ from typing import ClassVar
 from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
 from tauraft.records import dataclass
-from tauraft.types import Owner, SemaphoreInfo
+from tauraft.types import Owner
 from tauraft_plugins.turns import GivenInTurn
 from tauraft_primitives.locks.messages import Grant, QueuePosition
 from tauraft_primitives.semaphores.messages import (
@@ -27,6 +27,7 @@ from tauraft_primitives.semaphores.messages import (
     PermitsStanding,
     ReleasePermits,
     Resize,
+    SemaphoreInfo,
 )
 
 MAX_IDLE = 10_000

@@ -18,7 +18,6 @@ from tauraft import errors
 from tauraft.fsm import Command
 from tauraft.fsm.checks import check_count
 from tauraft.handle import Here, Holder, check_callback, check_name, check_patience, must_have_run
-from tauraft.types import BarrierInfo, GateInfo, LatchInfo, OnLoss
 from tauraft_primitives.barriers.messages import (
     MAX_COUNT,
     MAX_PARTIES,
@@ -31,14 +30,18 @@ from tauraft_primitives.barriers.messages import (
     AskGate,
     AskLatch,
     AwaitLatch,
+    BarrierInfo,
     CloseGate,
     CountDown,
     Depart,
     Enter,
     Entered,
+    GateInfo,
     GiveBackPlace,
     GiveUp,
+    LatchInfo,
     Leave,
+    OnLoss,
     OpenGate,
     PassGate,
     Reset,

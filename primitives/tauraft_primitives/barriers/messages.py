@@ -8,12 +8,14 @@ back if the caller was interrupted. ``patience``: seconds that the caller will w
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final, Literal, TypeAlias
 
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import Checked, Name, check_count, one_of
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, BarrierInfo, GateInfo, LatchInfo, OnLoss, Owner
+from tauraft.types import NOBODY, Owner
+
+OnLoss: TypeAlias = Literal["break", "shrink", "ignore"]
 
 GATES: Final = "tauraft.gates"
 LATCHES: Final = "tauraft.latches"
@@ -30,6 +32,38 @@ LossPolicy: TypeAlias = Annotated[OnLoss, check_on_loss]
 
 
 # ---- gates ----
+
+
+@dataclass(frozen=True, slots=True)
+class BarrierInfo:
+    """The state of a double or cyclic barrier. ``arrived``: how many wait for the others, or are inside. ``parties``: how many it needs
+    now; fewer than at first if it has shrunk. ``generation``: how many rounds it has completed.
+    """
+
+    name: str
+    parties: int
+    arrived: int
+    generation: int
+    broken: bool
+
+
+@dataclass(frozen=True, slots=True)
+class GateInfo:
+    """The state of a gate, and who waits for it."""
+
+    name: str
+    is_open: bool
+    waiters: tuple[Owner, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class LatchInfo:
+    """The state of a latch. ``left``: how many counts are missing; 0 once it is open."""
+
+    name: str
+    count: int
+    left: int
+    waiters: tuple[Owner, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,6 @@ from tauraft.handle import (
     check_name,
     in_words,
 )
-from tauraft.types import Delivery, Gap, JobInfo, Misfire, Overlap, Repeat, TickRow
 from tauraft_primitives.cron.messages import (
     MAX_ERROR_BYTES,
     MAX_JOBS,
@@ -44,17 +43,24 @@ from tauraft_primitives.cron.messages import (
     AwaitStop,
     Declare,
     Delete,
+    Delivery,
     Finish,
+    Gap,
     GetJob,
     GiveBack,
     History,
+    JobInfo,
     ListJobs,
+    Misfire,
     NextTicks,
+    Overlap,
     Pause,
     Policy,
     Register,
+    Repeat,
     Serve,
     Start,
+    TickRow,
     Trigger,
 )
 from tauraft_primitives.cron.reloader import only_reloads

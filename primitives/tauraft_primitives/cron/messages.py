@@ -16,13 +16,21 @@ from __future__ import annotations
 from dataclasses import field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Annotated, ClassVar, Final, TypeAlias
+from typing import Annotated, ClassVar, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, InvalidSpec, TooLarge
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import Checked, Name, Seconds, check_count, check_name, check_seconds, check_text, one_of
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, Delivery, Gap, JobInfo, Misfire, Overlap, Owner, Repeat, TickRow, TickState
+from tauraft.types import NOBODY, Owner
+
+# How a job runs: see ``cluster.cron``.
+Misfire: TypeAlias = Literal["latest", "all", "earliest", "skip"]
+Overlap: TypeAlias = Literal["forbid", "allow", "queue_one", "replace"]
+Delivery: TypeAlias = Literal["at_least_once", "at_most_once"]
+Gap: TypeAlias = Literal["run_after", "skip"]
+Repeat: TypeAlias = Literal["first", "both"]
+TickState: TypeAlias = Literal["FIRED", "RUNNING", "OK", "FAILED", "LOST", "SKIPPED"]
 
 CRON: Final = "tauraft.cron"
 MAX_JOBS: Final = 1_000  # of one process
@@ -43,6 +51,42 @@ LAST_WEEKDAY: Final = -2
 
 Job: TypeAlias = Annotated[str, check_name, "name"]
 Page: TypeAlias = Annotated[int, partial(check_count, most=MAX_PAGE)]
+
+
+@dataclass(frozen=True, slots=True)
+class TickRow:
+    """One time at which a job was due, and what became of it. OK, FAILED, LOST and SKIPPED are final (``reason`` says
+    why).
+
+    ``token`` fences the last run that was started; 0: there was none. ``until``: if a SKIPPED row stands for many
+    times, the last of them.
+    """
+
+    job: str
+    scheduled_at: datetime
+    state: TickState
+    runner: Owner | None
+    token: int
+    attempts: int
+    started: datetime | None
+    finished: datetime | None
+    error: str | None
+    reason: str | None
+    until: datetime | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class JobInfo:
+    """A cron job. ``spec``: as it was written. ``next_at``: when it is due next, without jitter; None: paused, or never. ``version``: how
+    often its schedule was set.
+    """
+
+    name: str
+    spec: str | None
+    timezone: str
+    paused: bool
+    next_at: datetime | None
+    version: int
 
 
 @dataclass(frozen=True, slots=True)

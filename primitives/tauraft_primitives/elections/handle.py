@@ -36,14 +36,16 @@ from tauraft.handle import (
     check_patience,
     must_have_run,
 )
-from tauraft.types import Bytes, ElectionInfo, Leader, instant
+from tauraft.types import Bytes, instant
 from tauraft_primitives.elections.messages import (
     TERMS,
     AskElection,
     Campaign,
     CampaignStanding,
+    ElectionInfo,
     GetLeader,
     GiveBackTerm,
+    Leader,
     Leads,
     Proclaim,
     Resign,

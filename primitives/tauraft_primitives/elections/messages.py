@@ -4,17 +4,37 @@ it knew its token.
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Final
 
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import Checked, Id, Name, Seconds, Value
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, ElectionInfo, Leader, Owner
+from tauraft.types import NOBODY, Owner
 from tauraft_primitives.locks.messages import Grant, Priority, QueuePosition
 
 ELECTIONS: Final = "tauraft.elections"
 MAX_LISTED: Final = 1_000
 MAX_LISTED_BYTES: Final = 1 << 20  # of values, in one answer, but for a single one
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    """Who leads an election. ``token``: fences what the leader does; ``since``: when it was elected."""
+
+    owner: Owner
+    value: bytes
+    token: int
+    since: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class ElectionInfo:
+    """The state of an election. ``candidates``: in the order in which they will be elected."""
+
+    name: str
+    leader: Leader | None
+    candidates: tuple[Owner, ...]
 
 
 @dataclass(frozen=True, slots=True)

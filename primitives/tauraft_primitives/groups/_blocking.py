@@ -27,11 +27,13 @@ from tauraft.handle import (
     check_patience,
     how_long_since,
 )
-from tauraft.types import Bytes, GroupInfo, GroupMember
+from tauraft.types import Bytes
 from tauraft_primitives.groups.messages import (
     MAX_METADATA_BYTES,
     MEMBERS,
     GiveBackMember,
+    GroupInfo,
+    GroupMember,
     IsMember,
     Join,
     Joined,

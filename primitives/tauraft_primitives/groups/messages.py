@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from functools import partial
 from typing import Annotated, Final, TypeAlias
 
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import Checked, Name, check_value
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, GroupMember, Owner, instant
+from tauraft.types import NOBODY, Owner, instant
 
 GROUPS: Final = "tauraft.groups"
 MAX_METADATA_BYTES: Final = 64 << 10
@@ -17,6 +18,25 @@ MAX_LISTED_BYTES: Final = 1 << 20  # of metadata, in one answer
 
 
 Metadata: TypeAlias = Annotated[bytes, partial(check_value, most=MAX_METADATA_BYTES)]
+
+
+@dataclass(frozen=True, slots=True)
+class GroupMember:
+    """A member of a group. ``token``: fences what it does as a member."""
+
+    id: str
+    owner: Owner
+    metadata: bytes
+    since: datetime
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class GroupInfo:
+    """A group. ``members``: sorted by id."""
+
+    name: str
+    members: tuple[GroupMember, ...]
 
 
 @dataclass(frozen=True, slots=True)

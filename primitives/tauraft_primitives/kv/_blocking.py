@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, Literal, TypeVar, overload
 
-from tauraft import errors, events
+from tauraft import errors
 from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import check_count, check_value, plain
 from tauraft.handle import (
@@ -27,20 +27,25 @@ from tauraft.handle import (
     check_timeout,
 )
 from tauraft.limits import MAX_BATCH_BYTES
-from tauraft.types import Bytes, Compare, Consistency, Entry, Page, PutResult, Revision, TransactionResult
+from tauraft.types import Bytes, Consistency, Page, Revision
+from tauraft_primitives.kv import events
 from tauraft_primitives.kv.messages import (
     KEYS,
     MAX_BATCH_WRITES,
+    Compare,
     CompareAndSet,
     Count,
     Delete,
     DeleteRange,
+    Entry,
     Get,
     Items,
     Keys,
     Put,
     PutIf,
+    PutResult,
     Row,
+    TransactionResult,
     Write,
     WriteBatch,
 )

@@ -7,14 +7,14 @@ checks again, for those who write messages by hand.
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, ClassVar, Final, TypeAlias
+from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import Checked, Duration, Name, Value, check_name, check_seconds, check_value
 from tauraft.limits import MAX_BATCH_BYTES
 from tauraft.records import dataclass
-from tauraft.types import Compare, Entry, LeaseInfo, Page, PutResult
+from tauraft.types import Page, Revision
 
 KV: Final = "tauraft.kv"
 MAX_BATCH_WRITES: Final = 1_000
@@ -24,6 +24,74 @@ NANOSECONDS: Final = 1_000_000_000
 
 
 LeaseTtl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_LEASE_TTL_S)]
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A key with its value. ``expires_in``: in how many seconds; None: never. ``version``: how often it was written
+    since it was created.
+    """
+
+    key: str
+    value: bytes
+    revision: Revision
+    created_revision: Revision
+    version: int
+    lease: int | None = None
+    expires_in: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PutResult:
+    """The result of ``put(return_previous=True)``."""
+
+    revision: Revision
+    previous: Entry | None
+
+
+@dataclass(frozen=True, slots=True)
+class Compare:
+    """A condition of ``kv.transaction``: ``Compare("k", "value", "==", b"x")``, ``Compare("k", "exists", "==", True)``.
+
+    For a missing key the numbers are 0, and its value is equal to no other.
+    """
+
+    key: str
+    field: Literal["value", "revision", "version", "created_revision", "exists"]
+    op: Literal["==", "!=", "<", "<=", ">", ">="]
+    operand: bytes | int | bool
+
+    def __post_init__(self) -> None:
+        wanted = {"value": bytes, "exists": bool}.get(self.field, int)
+        if type(self.operand) is not wanted:
+            raise TypeError(f"{self.field} is compared with {wanted.__name__}, not {type(self.operand).__name__}")
+        if self.field not in ("value", "revision", "version", "created_revision", "exists"):
+            raise InvalidArgument(f"field is {self.field!r}; it is value, revision, version, created_revision or exists",
+                                  option="field")  # fmt: skip
+        if self.op not in (("==", "!=") if self.field == "exists" else ("==", "!=", "<", "<=", ">", ">=")):
+            raise InvalidArgument(f"{self.field} is not compared by {self.op!r}", option="op")
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionResult:
+    """``results``: the answers of what was run, in order. ``revision``: that of the last command; if nothing was run, that of the
+    transaction.
+    """
+
+    succeeded: bool
+    revision: Revision
+    results: tuple[Any, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseInfo:
+    """A lease. ``session``: that of its owner. ``keys``: how many keys are attached to it."""
+
+    id: int
+    token: int
+    session: int
+    ttl: float
+    keys: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,7 @@ from typing import Any
 
 from tauraft.fsm import Command, Query
 from tauraft.handle import decode_part, encode_part
-from tauraft.types import Compare, TransactionResult
-from tauraft_primitives.kv.messages import Transact, Transacted
+from tauraft_primitives.kv.messages import Compare, Transact, Transacted, TransactionResult
 
 
 class Transaction:

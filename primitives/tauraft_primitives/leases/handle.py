@@ -17,13 +17,13 @@ from typing import Self
 from tauraft import errors
 from tauraft.fsm.checks import check_id, check_seconds
 from tauraft.handle import AsyncHolder, AsyncSignal, Tenure
-from tauraft.types import LeaseInfo
 from tauraft_primitives.kv.messages import (
     MIN_LEASE_TTL_S,
     AdoptLease,
     DescribeLease,
     GrantLease,
     LeaseGrant,
+    LeaseInfo,
     RenewLease,
     RevokeLease,
     TransferLease,

@@ -22,7 +22,6 @@ from weakref import WeakKeyDictionary
 from tauraft import errors
 from tauraft.fsm.uncollected import never_collect
 from tauraft.handle import Calls, Here, Holder, Recall, check_patience
-from tauraft.types import LockInfo
 from tauraft_primitives.holds._blocking import (
     ByName,
     HeldBlock,
@@ -41,6 +40,7 @@ from tauraft_primitives.locks.messages import (
     Grant,
     Holds,
     Info,
+    LockInfo,
     Release,
     Renew,
 )

@@ -21,7 +21,6 @@ from weakref import WeakKeyDictionary
 from tauraft import errors
 from tauraft.fsm.uncollected import never_collect
 from tauraft.handle import AsyncCalls, AsyncHere, AsyncHolder, Recall, check_patience
-from tauraft.types import LockInfo
 from tauraft_primitives.holds.handle import (
     AsyncByName,
     AsyncHeldBlock,
@@ -40,6 +39,7 @@ from tauraft_primitives.locks.messages import (
     Grant,
     Holds,
     Info,
+    LockInfo,
     Release,
     Renew,
 )

@@ -15,13 +15,39 @@ from tauraft.errors import InvalidArgument, Refused, TooLarge
 from tauraft.fsm import Command, Query, TableName, Ticket
 from tauraft.fsm.checks import Checked, Name, Seconds, check_count, check_name, check_seconds, check_text
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, LockInfo, Owner
+from tauraft.types import NOBODY, Owner
 
 LOCKS: Final = "tauraft.locks"
 MAX_NAMES: Final = 256  # of one lock_all
 MAX_REASON_BYTES: Final = 4_096
 MAX_PRIORITY: Final = 1 << 31
 MIN_TTL_S: Final = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class LockBreak:
+    """An operator took the lock from its ``holder``: who did, when and why."""
+
+    by: Owner
+    at: datetime
+    reason: str
+    holder: Owner
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class LockInfo:
+    """The state of a lock. ``waiters``: in the order in which they will get it. ``last_break``: the last time an
+    operator took it from its holder.
+    """
+
+    name: str
+    holder: Owner | None
+    token: int | None
+    reason: str | None
+    since: datetime | None
+    waiters: tuple[Owner, ...]
+    last_break: LockBreak | None = None
 
 
 class WouldWait(Refused):

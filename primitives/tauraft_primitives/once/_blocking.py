@@ -14,7 +14,7 @@ from collections.abc import Callable
 from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import Calls, Holder, Returned, as_bytes, check_name, check_patience
-from tauraft.types import Bytes, OnceInfo
+from tauraft.types import Bytes
 from tauraft_primitives.holds._blocking import Hold, OneHeld, next_attempt, wait_for
 from tauraft_primitives.once.messages import (
     AskOnce,
@@ -25,6 +25,7 @@ from tauraft_primitives.once.messages import (
     GiveBackTurn,
     GiveUpTurn,
     HasTurn,
+    OnceInfo,
 )
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import AsyncCalls, AsyncHolder, AsyncReturned, as_bytes, check_name, check_patience
-from tauraft.types import Bytes, OnceInfo
+from tauraft.types import Bytes
 from tauraft_primitives.holds.handle import AsyncHold, AsyncOneHeld, next_attempt, wait_for
 from tauraft_primitives.once.messages import (
     AskOnce,
@@ -24,6 +24,7 @@ from tauraft_primitives.once.messages import (
     GiveBackTurn,
     GiveUpTurn,
     HasTurn,
+    OnceInfo,
 )
 
 

@@ -2,14 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Final
+from datetime import datetime
+from typing import Final, Literal
 
 from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import Checked, Name, Value
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, OnceInfo, Owner
+from tauraft.types import NOBODY, Owner
 
 ONCE: Final = "tauraft.once"
+
+
+@dataclass(frozen=True, slots=True)
+class OnceInfo:
+    """The state of something that runs only once. ``runner``: who runs it, or ran it. ``since``: when that began;
+    ``result`` and ``finished``: set when it is done.
+    """
+
+    name: str
+    state: Literal["idle", "running", "done"]
+    runner: Owner | None
+    token: int | None
+    since: datetime | None
+    finished: datetime | None
+    result: bytes | None
+    waiters: tuple[Owner, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,6 @@ from typing import Any, Self
 from tauraft import errors
 from tauraft.fsm.checks import check_count
 from tauraft.handle import Holder, LossGuard, Tenure, Work, check_name, check_patience
-from tauraft.types import PartitionsInfo
 from tauraft_primitives.holds._blocking import Hold, next_attempt, wait_for
 from tauraft_primitives.partitions.messages import (
     MAX_PARTITIONS,
@@ -34,6 +33,7 @@ from tauraft_primitives.partitions.messages import (
     HoldsPartition,
     JoinWorkers,
     LeaveWorkers,
+    PartitionsInfo,
     ReleasePartition,
     TakenPartition,
     TakePartition,

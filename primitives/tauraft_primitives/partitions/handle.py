@@ -22,7 +22,6 @@ from typing import Any, Self
 from tauraft import errors
 from tauraft.fsm.checks import check_count
 from tauraft.handle import AsyncHolder, AsyncLossGuard, Tenure, Work, check_name, check_patience
-from tauraft.types import PartitionsInfo
 from tauraft_primitives.holds.handle import AsyncHold, next_attempt, wait_for
 from tauraft_primitives.partitions.messages import (
     MAX_PARTITIONS,
@@ -33,6 +32,7 @@ from tauraft_primitives.partitions.messages import (
     HoldsPartition,
     JoinWorkers,
     LeaveWorkers,
+    PartitionsInfo,
     ReleasePartition,
     TakenPartition,
     TakePartition,

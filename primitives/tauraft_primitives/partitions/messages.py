@@ -10,10 +10,31 @@ from typing import Annotated, Final
 from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import Checked, Name, check_count
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, Owner, PartitionsInfo
+from tauraft.types import NOBODY, Owner
 
 PARTITIONS: Final = "tauraft.partitions"
 MAX_PARTITIONS: Final = 4_096
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionInfo:
+    """A partition. ``holder``: who has it; None: nobody at the moment. ``next``: who will get it, if that is somebody
+    else.
+    """
+
+    partition: int
+    holder: Owner | None
+    token: int | None
+    next: Owner | None
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionsInfo:
+    """Partitions and those who share them. ``workers``: in the order in which they joined."""
+
+    name: str
+    workers: tuple[Owner, ...]
+    partitions: tuple[PartitionInfo, ...]
 
 
 @dataclass(frozen=True, slots=True)

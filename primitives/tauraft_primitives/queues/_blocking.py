@@ -35,7 +35,7 @@ from tauraft.handle import (
     check_timeout,
     in_words,
 )
-from tauraft.types import Bytes, Enqueued, Item, QueueStats
+from tauraft.types import Bytes
 from tauraft_primitives.holds._blocking import ELECTION_S
 from tauraft_primitives.queues.messages import (
     MAX_HEADERS_BYTES,
@@ -49,14 +49,17 @@ from tauraft_primitives.queues.messages import (
     Dead,
     Declare,
     Enqueue,
+    Enqueued,
     Extend,
     GiveBack,
+    Item,
     Length,
     Nack,
     Pause,
     Peek,
     Pop,
     Purge,
+    QueueStats,
     Redrive,
     Stats,
     TakeItems,

@@ -34,7 +34,7 @@ from tauraft.handle import (
     check_timeout,
     in_words,
 )
-from tauraft.types import Bytes, Enqueued, Item, QueueStats
+from tauraft.types import Bytes
 from tauraft_primitives.holds.handle import ELECTION_S
 from tauraft_primitives.queues.messages import (
     MAX_HEADERS_BYTES,
@@ -48,14 +48,17 @@ from tauraft_primitives.queues.messages import (
     Dead,
     Declare,
     Enqueue,
+    Enqueued,
     Extend,
     GiveBack,
+    Item,
     Length,
     Nack,
     Pause,
     Peek,
     Pop,
     Purge,
+    QueueStats,
     Redrive,
     Stats,
     TakeItems,

@@ -25,7 +25,7 @@ from tauraft.fsm.checks import (
     utf8_size,
 )
 from tauraft.records import dataclass
-from tauraft.types import Enqueued, Item, QueueStats
+from tauraft.types import Revision
 
 QUEUES: Final = "tauraft.queues"
 MAX_HEADERS_BYTES: Final = 16 << 10
@@ -52,6 +52,41 @@ def _check_headers(headers: Mapping[str, str], _: str) -> None:
 Reason: TypeAlias = Annotated[str, partial(check_name, most=MAX_REASON_BYTES)]
 Count: TypeAlias = Annotated[int, partial(check_count, most=MAX_PRIORITY)]
 Visibility: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_VISIBILITY_S)]
+
+
+@dataclass(frozen=True, slots=True)
+class Enqueued:
+    """The result of a put into a queue. ``duplicate``: the queue already has an item with that id, put at ``revision``."""
+
+    id: str
+    duplicate: bool
+    revision: Revision
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """An item of a queue. ``reason``: why it is dead; ``history``: how its last attempts ended, oldest first."""
+
+    id: str
+    body: bytes
+    headers: Mapping[str, str] = field(default_factory=dict)
+    group: str | None = None
+    attempts: int = 0
+    reason: str | None = None
+    history: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class QueueStats:
+    """``ready`` includes items that wait behind an earlier item of their group. ``oldest_age``: seconds since the
+    oldest item that is ready, delayed or claimed was put; None if there is none.
+    """
+
+    ready: int
+    delayed: int
+    claimed: int
+    dead: int
+    oldest_age: float | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import Checked, Name, check_count, check_rate
 from tauraft.limits import MAX_DURATION_S
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, Owner, RateInfo
+from tauraft.types import NOBODY, Owner
 
 RATES: Final = "tauraft.rates"
 MIN_RATE: Final = 1e-6
@@ -29,6 +29,20 @@ def check_bucket(rate: float, burst: int) -> None:
             "nothing was sent",
             option="burst",
         )
+
+
+@dataclass(frozen=True, slots=True)
+class RateInfo:
+    """The state of a rate limit. ``available``: how many tokens can be taken now. ``full_in``: seconds until all are
+    available again.
+    """
+
+    name: str
+    rate: float
+    burst: int
+    available: int
+    full_in: float
+    waiters: int
 
 
 @dataclass(frozen=True, slots=True)

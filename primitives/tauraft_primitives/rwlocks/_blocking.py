@@ -12,10 +12,18 @@ from typing import Literal
 
 from tauraft import errors
 from tauraft.handle import Here, Holder, check_name
-from tauraft.types import RwLockInfo
 from tauraft_primitives.holds._blocking import ByName, Hold, next_attempt, take
 from tauraft_primitives.locks.messages import Grant
-from tauraft_primitives.rwlocks.messages import AcquireRw, Downgrade, GiveBackRw, HoldsRw, ReleaseRw, RwInfo, RwStanding
+from tauraft_primitives.rwlocks.messages import (
+    AcquireRw,
+    Downgrade,
+    GiveBackRw,
+    HoldsRw,
+    ReleaseRw,
+    RwInfo,
+    RwLockInfo,
+    RwStanding,
+)
 
 
 class RwHold(Hold):

@@ -11,10 +11,18 @@ from typing import Literal
 
 from tauraft import errors
 from tauraft.handle import AsyncHere, AsyncHolder, check_name
-from tauraft.types import RwLockInfo
 from tauraft_primitives.holds.handle import AsyncByName, AsyncHold, next_attempt, take
 from tauraft_primitives.locks.messages import Grant
-from tauraft_primitives.rwlocks.messages import AcquireRw, Downgrade, GiveBackRw, HoldsRw, ReleaseRw, RwInfo, RwStanding
+from tauraft_primitives.rwlocks.messages import (
+    AcquireRw,
+    Downgrade,
+    GiveBackRw,
+    HoldsRw,
+    ReleaseRw,
+    RwInfo,
+    RwLockInfo,
+    RwStanding,
+)
 
 
 class AsyncRwHold(AsyncHold):

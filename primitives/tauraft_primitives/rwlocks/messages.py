@@ -7,11 +7,21 @@ from typing import Annotated, Final, Literal, TypeAlias
 from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import Checked, Name, one_of
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, Owner, RwLockInfo
+from tauraft.types import NOBODY, Owner
 from tauraft_primitives.locks.messages import Grant, QueuePosition
 
 RWLOCKS: Final = "tauraft.rwlocks"
 Mode: TypeAlias = Literal["read", "write"]
+
+
+@dataclass(frozen=True, slots=True)
+class RwLockInfo:
+    """The state of a lock for readers and writers. ``waiters``: both kinds, in the order in which they will get it."""
+
+    name: str
+    readers: tuple[Owner, ...]
+    writer: Owner | None
+    waiters: tuple[Owner, ...]
 
 
 @dataclass(frozen=True, slots=True)

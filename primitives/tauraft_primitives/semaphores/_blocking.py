@@ -11,7 +11,6 @@ from __future__ import annotations
 from tauraft import errors
 from tauraft.fsm.checks import check_count
 from tauraft.handle import Holder
-from tauraft.types import SemaphoreInfo
 from tauraft_primitives.holds._blocking import ByName, Hold, next_attempt, take
 from tauraft_primitives.locks.messages import Grant
 from tauraft_primitives.semaphores.messages import (
@@ -23,6 +22,7 @@ from tauraft_primitives.semaphores.messages import (
     PermitsStanding,
     ReleasePermits,
     Resize,
+    SemaphoreInfo,
 )
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from tauraft import errors
 from tauraft.fsm.checks import check_count
 from tauraft.handle import AsyncHolder
-from tauraft.types import SemaphoreInfo
 from tauraft_primitives.holds.handle import AsyncByName, AsyncHold, next_attempt, take
 from tauraft_primitives.locks.messages import Grant
 from tauraft_primitives.semaphores.messages import (
@@ -22,6 +21,7 @@ from tauraft_primitives.semaphores.messages import (
     PermitsStanding,
     ReleasePermits,
     Resize,
+    SemaphoreInfo,
 )
 
 

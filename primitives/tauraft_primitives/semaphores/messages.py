@@ -8,7 +8,7 @@ from typing import Annotated, Final, TypeAlias
 from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import Checked, Name, check_count
 from tauraft.records import dataclass
-from tauraft.types import NOBODY, Owner, SemaphoreInfo
+from tauraft.types import NOBODY, Owner
 from tauraft_primitives.locks.messages import Grant, QueuePosition
 
 SEMAPHORES: Final = "tauraft.semaphores"
@@ -16,6 +16,17 @@ MAX_PERMITS: Final = 1_000_000
 
 
 Permits: TypeAlias = Annotated[int, partial(check_count, most=MAX_PERMITS)]
+
+
+@dataclass(frozen=True, slots=True)
+class SemaphoreInfo:
+    """The state of a semaphore. ``available`` is below 0 while more permits are held than a smaller ``resize`` allows."""
+
+    name: str
+    permits: int
+    available: int
+    holders: tuple[Owner, ...]
+    waiters: tuple[Owner, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,23 +43,7 @@ from tauraft.handle import (
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
 from tauraft.protocol.system import Barrier
 from tauraft.sql.values import to_wire, unpack_rows
-from tauraft.types import (
-    Bytes,
-    Consistency,
-    Delivery,
-    Gap,
-    Member,
-    Misfire,
-    OnLoss,
-    Overlap,
-    Owner,
-    Page,
-    Repeat,
-    Rows,
-    Sample,
-    Status,
-    TableInfo,
-)
+from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
 
 if TYPE_CHECKING:
     from tauraft_primitives.cron._blocking import Cron
@@ -373,16 +357,16 @@ class Primitives(With):
         name: str,
         timezone: str = "UTC",
         run_on: str = "leader",
-        delivery: Delivery = "at_least_once",
-        misfire: Misfire = "latest",
+        delivery: tauraft.types.Delivery = "at_least_once",
+        misfire: tauraft.types.Misfire = "latest",
         grace: float | None = None,
-        overlap: Overlap = "forbid",
+        overlap: tauraft.types.Overlap = "forbid",
         retries: int = 0,
         backoff: float = 1.0,
         timeout: float | None = None,
         jitter: float = 0,
-        gap: Gap = "run_after",
-        repeat: Repeat = "first",
+        gap: tauraft.types.Gap = "run_after",
+        repeat: tauraft.types.Repeat = "first",
     ) -> Callable[[F], F]:
         """A function that runs once a tick, wherever in the cluster. As a decorator, before the start or after it.
 
@@ -445,7 +429,9 @@ class Primitives(With):
         """Opens for good when it has been counted down ``count`` times."""
         return tauraft.Latch(self, name, count)
 
-    def double_barrier(self, name: str, parties: int, *, on_loss: OnLoss = "break") -> tauraft.DoubleBarrier:
+    def double_barrier(
+        self, name: str, parties: int, *, on_loss: tauraft.OnLoss = "break"
+    ) -> tauraft.DoubleBarrier:
         """``parties`` tasks or threads enter together and leave together.
 
         ``on_loss``: if one is lost, ``break`` tells the others, ``shrink`` goes on with one fewer, ``ignore`` leaves its place to another.
@@ -453,7 +439,7 @@ class Primitives(With):
         return tauraft.DoubleBarrier(self, name, parties, on_loss=on_loss)
 
     def cyclic_barrier(
-        self, name: str, parties: int, action: Callable[[], object] | None = None, *, on_loss: OnLoss = "break"
+        self, name: str, parties: int, action: Callable[[], object] | None = None, *, on_loss: tauraft.OnLoss = "break"
     ) -> tauraft.CyclicBarrier:
         """``parties`` tasks or threads wait for each other, round after round; ``action`` runs once in each round.
 
