@@ -73,6 +73,8 @@ _EXPORTS: Final = {
     ),
     "tauraft.fsm": ("Command", "Query"),
     "tauraft.handle": ("AsyncSignal", "AsyncSubmitter", "AsyncWatch", "Signal", "Submitter", "Watch"),
+    "tauraft.holds.blocking": ("Hold",),
+    "tauraft.holds": ("AsyncHold",),
     "tauraft.hookspecs": ("hookimpl",),
     "tauraft.facade.primitives": ("AsyncPast", "AsyncPrimitives", "AsyncSession"),
     "tauraft.types": (
@@ -123,8 +125,6 @@ _EXPORTS: Final = {
     "tauraft_primitives.queues._blocking": ("Claim", "Queue"),
     "tauraft_primitives.queues.handle": ("AsyncClaim", "AsyncClaiming", "AsyncQueue"),
     "tauraft_primitives.queues.messages": ("Enqueued", "Item", "QueueStats"),
-    "tauraft_primitives.holds._blocking": ("Hold",),
-    "tauraft_primitives.holds.handle": ("AsyncHold",),
     "tauraft_primitives.locks._blocking": ("Lock", "LockAll"),
     "tauraft_primitives.locks.handle": ("AsyncLock", "AsyncLockAll"),
     "tauraft_primitives.locks.messages": ("LockBreak", "LockInfo"),
@@ -136,7 +136,7 @@ _EXPORTS: Final = {
     "tauraft_primitives.semaphores.messages": ("SemaphoreInfo",),
 }
 # Public modules: `tauraft.events` works without an import of its own.
-_MODULES: Final = ("commands", "errors", "events", "fencing", "fsm", "handle", "testing", "types")
+_MODULES: Final = ("commands", "errors", "events", "fencing", "fsm", "handle", "holds", "testing", "types")
 _MODULE_OF: Final = MappingProxyType({name: module for module, names in _EXPORTS.items() for name in names})
 
 
@@ -195,6 +195,7 @@ if TYPE_CHECKING:
         fencing as fencing,
         fsm as fsm,
         handle as handle,
+        holds as holds,
         testing as testing,
         types as types,
     )

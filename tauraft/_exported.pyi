@@ -58,6 +58,8 @@ from tauraft.handle import AsyncWatch as AsyncWatch
 from tauraft.handle import Signal as Signal
 from tauraft.handle import Submitter as Submitter
 from tauraft.handle import Watch as Watch
+from tauraft.holds.blocking import Hold as Hold
+from tauraft.holds import AsyncHold as AsyncHold
 from tauraft.hookspecs import hookimpl as hookimpl
 from tauraft.facade.primitives import AsyncPast as AsyncPast
 from tauraft.facade.primitives import AsyncPrimitives as AsyncPrimitives
@@ -148,8 +150,6 @@ from tauraft_primitives.queues.handle import AsyncQueue as AsyncQueue
 from tauraft_primitives.queues.messages import Enqueued as Enqueued
 from tauraft_primitives.queues.messages import Item as Item
 from tauraft_primitives.queues.messages import QueueStats as QueueStats
-from tauraft_primitives.holds._blocking import Hold as Hold
-from tauraft_primitives.holds.handle import AsyncHold as AsyncHold
 from tauraft_primitives.locks._blocking import Lock as Lock
 from tauraft_primitives.locks._blocking import LockAll as LockAll
 from tauraft_primitives.locks.handle import AsyncLock as AsyncLock

@@ -32,15 +32,15 @@ RENAMED: Final = {
     "aclosing": "closing",
     "AbstractAsyncContextManager": "AbstractContextManager",
 }
-_PRIMITIVES: Final = (
-    "barriers", "counters", "cron", "elections", "fencing", "groups", "holds", "kv", "leases", "locks", "once", "partitions", "queues",
-    "rates", "rwlocks", "semaphores",
-)  # fmt: skip
+_ROOT: Final = Path(__file__).parent.parent
+_SOURCES: Final = _ROOT / "primitives" if (_ROOT / "primitives" / "tauraft_primitives").is_dir() else _ROOT
+_PRIMITIVES: Final = sorted(path.parent.name for path in _SOURCES.glob("tauraft_primitives/*/handle.py"))
 # Our modules that have a twin, and where it is. Those who generate twins of their own modules name these themselves.
 TWINS: Final = (
     ("tauraft.facade.caller", "tauraft.facade._blocking.caller"),
     ("tauraft.facade.primitives", "tauraft.facade._blocking.primitives"),
     ("tauraft.facade.cluster", "tauraft.facade._blocking.cluster"),
+    ("tauraft.holds", "tauraft.holds.blocking"),
     ("tauraft.testing.memory_cluster", "tauraft.testing._blocking"),
     *((f"tauraft_primitives.{package}.handle", f"tauraft_primitives.{package}._blocking") for package in _PRIMITIVES),
 )
@@ -113,10 +113,8 @@ def exported() -> str:
 
 def _path_of(module: str) -> Path:
     """The file of one of our modules: in the source tree, or where the packages are installed."""
-    root = Path(__file__).parent.parent
-    relative = Path(*module.split(".")).with_suffix(".py")
-    beside = root / "primitives" / relative
-    return beside if beside.parent.is_dir() else root / relative
+    path = Path(_SOURCES if module.startswith("tauraft_primitives.") else _ROOT, *module.split("."))
+    return path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
 
 
 def drift(*, write: bool) -> list[str]:

@@ -5,11 +5,49 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable
+from datetime import datetime
+from itertools import islice
+from typing import Any, Final, TypeVar
 
-from tauraft.fsm import FSM
+from tauraft.errors import Refused
+from tauraft.fsm import FSM, Context
+from tauraft.records import dataclass
+from tauraft.types import Owner
 
-__all__ = ["IssuesTokens"]
+__all__ = ["Grant", "IssuesTokens", "QueuePosition", "WouldWait", "portion"]
+
+T = TypeVar("T")
+
+PORTION: Final = 100  # some 5 ms
+ENDS_IN_PORTIONS: Final = 2  # from this level of the cluster on
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """``tokens``: one for each name asked for, in their order. ``waited``: it was not granted at once."""
+
+    tokens: tuple[int, ...]
+    waited: bool = False
+
+    @property
+    def token(self) -> int:
+        """The fencing token: greater than those of all holds before."""
+        return self.tokens[0]
+
+
+@dataclass(frozen=True, slots=True)
+class QueuePosition:
+    """The holder that a request waits for, and how many requests are ahead of it."""
+
+    holder: Owner | None
+    reason: str | None
+    since: datetime | None
+    ahead: int
+
+
+class WouldWait(Refused):
+    """The answer to a command with ``patience=0`` that would have to wait. Handles raise ``WaitTimeout``."""
 
 
 class IssuesTokens:
@@ -42,3 +80,11 @@ class IssuesTokens:
         and fast, and may only read. If it raises, the error is logged and the answer counts as False.
         """
         raise NotImplementedError
+
+
+def portion(held: Iterable[T], context: Context) -> tuple[list[T], bool]:
+    """What a handler of ``@session_ended`` gives back now, and what it returns: whether there is more."""
+    if context.level < ENDS_IN_PORTIONS:
+        return list(held), False
+    found = list(islice(held, PORTION + 1))
+    return found[:PORTION], len(found) > PORTION

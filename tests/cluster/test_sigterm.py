@@ -104,7 +104,7 @@ with tauraft.Cluster("/raft/test", storage="memory", discovery=[], force_bootstr
     ("use", "module"),
     [
         ("cluster.kv.put('k', b'v')", "tauraft_primitives.leases"),
-        ("cluster.lock('x')", "tauraft_primitives.holds"),
+        ("cluster.lock('x')", "tauraft.holds"),
         ("cluster.queue('x').len()", "tauraft_primitives.queues.messages"),
         ("tauraft.types.Owner", "tauraft.types"),
     ],

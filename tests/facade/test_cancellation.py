@@ -379,6 +379,7 @@ def test_cancelled_at_each_step_of_trio(host: MachineHost, kind: str, contended:
 
 OURS = (
     "tauraft_primitives",
+    "tauraft/holds",
     "tauraft/facade/caller_core.py",
     "tauraft/facade/tenure.py",
     "tauraft/facade/_blocking/caller.py",

@@ -226,9 +226,9 @@ def test_a_child_that_leaves_its_parents_block_is_told_and_its_own_error_goes_on
 
 def test_the_walk_knows_every_handle_there_is() -> None:
     found = set()
-    for module in pkgutil.iter_modules(tauraft_primitives.__path__):
-        name = f"tauraft_primitives.{module.name}._blocking"
-        if module.ispkg and find_spec(name) is not None:
+    packages = [module.name for module in pkgutil.iter_modules(tauraft_primitives.__path__) if module.ispkg]
+    for name in ("tauraft.holds.blocking", *(f"tauraft_primitives.{package}._blocking" for package in packages)):
+        if find_spec(name) is not None:
             blocking_twin = import_module(name)
             found |= {
                 name

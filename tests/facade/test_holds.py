@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trio
 
-from tauraft import errors
+from tauraft import errors, holds
 from tauraft.client.session import Session
 from tauraft.client.waiters import Submission
 from tauraft.facade._blocking.primitives import Primitives
@@ -21,7 +21,6 @@ from tauraft.machine import apply
 from tauraft.protocol.system import Close
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
-from tauraft_primitives.holds import handle as holds
 from tauraft_primitives.locks.messages import Break, QueuePosition
 from tauraft_primitives.partitions.messages import AwaitCall
 from tests.facade.test_facade import awaited, blocking, wait_until
@@ -348,7 +347,7 @@ def test_a_wait_that_lasts_says_who_keeps_it(
     cluster: Primitives, other: Primitives, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(holds, "REMIND_AFTER_S", 0.05)
-    monkeypatch.setattr("tauraft_primitives.holds._blocking.REMIND_AFTER_S", 0.05)
+    monkeypatch.setattr("tauraft.holds.blocking.REMIND_AFTER_S", 0.05)
     with caplog.at_level(logging.WARNING, "tauraft.locks"), other.lock("x", reason="backfill"):
         first = InThread(lambda: other.lock("x").acquire(timeout=10).release())
         wait_until("the first waits", lambda: len(other.lock("x").info().waiters) == 1)

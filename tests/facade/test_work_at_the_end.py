@@ -12,12 +12,12 @@ import pytest
 
 from tauraft import errors
 from tauraft.facade._blocking.primitives import Primitives
+from tauraft.holds.blocking import HeldBlock
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.partitions.fsm import Partitions
 from tauraft_plugins.queues.fsm import Queues
-from tauraft_primitives.holds._blocking import HeldBlock
 from tests.facade.test_facade import awaited, blocking, wait_until
 from tests.replica.machine_replica import MachineHost
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tauraft.errors import SessionLost
+from tauraft.fsm.holds import PORTION
 from tauraft.machine import levels
 from tauraft.machine.session_runner import MAX_WAITS_ENDED
 from tauraft_plugins.barriers.cyclics import CyclicBarriers
@@ -15,7 +16,6 @@ from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.once.fsm import Once
 from tauraft_plugins.partitions.fsm import Partitions
-from tauraft_plugins.portions import PORTION
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_plugins.rwlocks.fsm import RwLocks
 from tauraft_plugins.semaphores.fsm import Semaphores

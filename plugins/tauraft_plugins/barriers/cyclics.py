@@ -21,6 +21,7 @@ from typing import ClassVar
 
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.holds import WouldWait
 from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_plugins.barriers.waiting import broken
@@ -36,7 +37,6 @@ from tauraft_primitives.barriers.messages import (
     GiveUp,
     Reset,
 )
-from tauraft_primitives.locks.messages import WouldWait
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,9 +10,9 @@ from dataclasses import replace
 from typing import ClassVar
 
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm.holds import WouldWait
 from tauraft_plugins.barriers.waiting import Waiter
 from tauraft_primitives.barriers.messages import GATES, AskGate, CloseGate, GateInfo, OpenGate, PassGate
-from tauraft_primitives.locks.messages import WouldWait
 
 
 class Gates(FSM, name=GATES, version=1):

@@ -12,6 +12,7 @@ from typing import ClassVar
 
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm.holds import WouldWait
 from tauraft_plugins.barriers.waiting import Waiter, broken
 from tauraft_primitives.barriers.messages import (
     LATCHES,
@@ -22,7 +23,6 @@ from tauraft_primitives.barriers.messages import (
     LatchRow,
     ResetLatch,
 )
-from tauraft_primitives.locks.messages import WouldWait
 
 
 class Latches(FSM, name=LATCHES, version=1):

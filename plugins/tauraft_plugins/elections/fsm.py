@@ -16,10 +16,9 @@ from typing import ClassVar
 
 from tauraft.errors import NoCandidate, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
-from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.holds import Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.records import dataclass
 from tauraft.types import Owner, instant
-from tauraft_plugins.portions import portion
 from tauraft_primitives.elections.messages import (
     ELECTIONS,
     MAX_LISTED,
@@ -40,7 +39,6 @@ from tauraft_primitives.elections.messages import (
     TermRow,
     Transfer,
 )
-from tauraft_primitives.locks.messages import Grant, QueuePosition, WouldWait
 
 NANOSECONDS = 1_000_000_000
 

@@ -11,8 +11,7 @@ from typing import ClassVar
 
 from tauraft.errors import MemberExists, NotHolder
 from tauraft.fsm import FSM, Context, Table, answers, applies, session_ended
-from tauraft.fsm.holds import IssuesTokens
-from tauraft_plugins.portions import portion
+from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft_primitives.groups.messages import (
     GROUPS,
     MAX_LISTED,

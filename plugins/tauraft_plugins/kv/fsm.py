@@ -22,11 +22,10 @@ from typing import Any, ClassVar
 
 from tauraft.errors import CompareFailed, InvalidCommand, NotHolder, TooLarge
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
-from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.limits import PAGE_BYTES
 from tauraft.records import dataclass
 from tauraft.types import Page
-from tauraft_plugins.portions import portion
 from tauraft_primitives.kv.messages import (
     KV,
     NANOSECONDS,

@@ -27,10 +27,9 @@ from typing import ClassVar
 
 from tauraft.errors import Deadlock, NotHolder
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
-from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.holds import Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.types import Sample, instant
 from tauraft_plugins.locks.deadlock import Edge, find_cycle
-from tauraft_plugins.portions import portion
 from tauraft_primitives.locks.messages import (
     LOCKS,
     MAX_PRIORITY,
@@ -43,7 +42,6 @@ from tauraft_primitives.locks.messages import (
     DelayEnds,
     ExplainLock,
     GiveBack,
-    Grant,
     Hold,
     HoldEnds,
     Holds,
@@ -52,12 +50,10 @@ from tauraft_primitives.locks.messages import (
     LockBreak,
     LockExplained,
     LockInfo,
-    QueuePosition,
     Release,
     Renew,
     Request,
     WaitExplained,
-    WouldWait,
 )
 
 NANOSECONDS = 1_000_000_000

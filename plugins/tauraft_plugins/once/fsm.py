@@ -13,11 +13,9 @@ from typing import ClassVar, Literal
 
 from tauraft.errors import NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
-from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.holds import IssuesTokens, WouldWait, portion
 from tauraft.records import dataclass
 from tauraft.types import Owner, instant
-from tauraft_plugins.portions import portion
-from tauraft_primitives.locks.messages import WouldWait
 from tauraft_primitives.once.messages import (
     ONCE,
     AskOnce,

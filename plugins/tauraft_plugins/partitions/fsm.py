@@ -16,10 +16,9 @@ from typing import ClassVar
 
 from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
-from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.holds import IssuesTokens, WouldWait
 from tauraft.records import dataclass
 from tauraft.types import Owner
-from tauraft_primitives.locks.messages import WouldWait
 from tauraft_primitives.partitions.messages import (
     PARTITIONS,
     AskPartitions,

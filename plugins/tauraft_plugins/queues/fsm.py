@@ -27,10 +27,9 @@ from typing import Any, ClassVar, Final
 
 from tauraft.errors import StaleClaim
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
-from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.limits import PAGE_BYTES
 from tauraft.types import Sample
-from tauraft_plugins.portions import portion
 from tauraft_plugins.queues.rows import Content, Key, Place, Waiter
 from tauraft_primitives.queues.messages import (
     MAX_PRIORITY,

@@ -18,9 +18,9 @@ from typing import ClassVar
 
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm.holds import WouldWait
 from tauraft.records import dataclass
 from tauraft.types import Owner
-from tauraft_primitives.locks.messages import WouldWait
 from tauraft_primitives.rates.messages import RATES, AskRate, RateInfo, Retune, TakeTokens, TokensDue, TryTokens
 
 NANOSECONDS = 1_000_000_000

@@ -15,10 +15,10 @@ from typing import ClassVar, Literal
 
 from tauraft.errors import Deadlock, NotHolder, UpgradeRefused
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm.holds import Grant, QueuePosition
+from tauraft.fsm.turns import GivenInTurn
 from tauraft.records import dataclass
 from tauraft.types import Owner
-from tauraft_plugins.turns import GivenInTurn
-from tauraft_primitives.locks.messages import Grant, QueuePosition
 from tauraft_primitives.rwlocks.messages import (
     RWLOCKS,
     AcquireRw,

@@ -14,10 +14,10 @@ from typing import ClassVar
 
 from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm.holds import Grant, QueuePosition
+from tauraft.fsm.turns import GivenInTurn
 from tauraft.records import dataclass
 from tauraft.types import Owner
-from tauraft_plugins.turns import GivenInTurn
-from tauraft_primitives.locks.messages import Grant, QueuePosition
 from tauraft_primitives.semaphores.messages import (
     SEMAPHORES,
     AcquirePermits,

@@ -18,6 +18,7 @@ from tauraft import errors
 from tauraft.fsm import Command
 from tauraft.fsm.checks import check_count
 from tauraft.handle import Here, Holder, check_callback, check_name, check_patience, must_have_run
+from tauraft.holds.blocking import next_attempt, wait_for
 from tauraft_primitives.barriers.messages import (
     MAX_COUNT,
     MAX_PARTIES,
@@ -48,7 +49,6 @@ from tauraft_primitives.barriers.messages import (
     ResetLatch,
     check_on_loss,
 )
-from tauraft_primitives.holds._blocking import next_attempt, wait_for
 
 
 class Gate:

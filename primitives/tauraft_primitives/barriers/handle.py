@@ -17,6 +17,7 @@ from tauraft import errors
 from tauraft.fsm import Command
 from tauraft.fsm.checks import check_count
 from tauraft.handle import AsyncHere, AsyncHolder, check_callback, check_name, check_patience, must_have_run
+from tauraft.holds import next_attempt, wait_for
 from tauraft_primitives.barriers.messages import (
     MAX_COUNT,
     MAX_PARTIES,
@@ -47,7 +48,6 @@ from tauraft_primitives.barriers.messages import (
     ResetLatch,
     check_on_loss,
 )
-from tauraft_primitives.holds.handle import next_attempt, wait_for
 
 
 class AsyncGate:

@@ -1,7 +1,7 @@
 """The handles of elections: ``AsyncElection`` by name, ``AsyncTerm`` for the time that it leads, and ``AsyncRaftLeadership``.
 
 A campaign is one command, which waits in the cluster and is answered with the term's token. A term is a hold
-(``tauraft_primitives.holds``): it lasts as long as the session, and is declared lost here before the cluster elects another leader.
+(``tauraft.holds``): it lasts as long as the session, and is declared lost here before the cluster elects another leader.
 ``leadership`` is its ``with`` block. When the term is lost, the body is cancelled (async only). The term is given back when the body has
 ended, so that the next leader does not start beside it. If another task or thread calls ``resign`` or ``transfer``, the body is cancelled
 first, and the cluster is told when it has ended.
@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 from tauraft import errors
 from tauraft.fsm import Command
 from tauraft.fsm.checks import check_count, check_id, check_seconds, check_value
+from tauraft.fsm.holds import Grant
 from tauraft.handle import (
     AsyncCalls,
     AsyncHere,
@@ -36,6 +37,7 @@ from tauraft.handle import (
     check_patience,
     must_have_run,
 )
+from tauraft.holds import AsyncHold, AsyncOneHeld, Entered, next_attempt, take
 from tauraft.types import Bytes, instant
 from tauraft_primitives.elections.messages import (
     TERMS,
@@ -52,8 +54,7 @@ from tauraft_primitives.elections.messages import (
     TermRow,
     Transfer,
 )
-from tauraft_primitives.holds.handle import AsyncHold, AsyncOneHeld, Entered, next_attempt, take
-from tauraft_primitives.locks.messages import MAX_PRIORITY, Grant
+from tauraft_primitives.locks.messages import MAX_PRIORITY
 
 R = TypeVar("R")
 

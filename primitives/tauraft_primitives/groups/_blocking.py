@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.groups.handle by `python -m tauraft.twin`; change that file, not this one.
 """The handles of groups: ``Group`` by name, and ``Membership`` of a member.
 
-A membership is a hold (``tauraft_primitives.holds``) and lasts as long as the session. If that is lost, the member joins again in the next one.
+A membership is a hold (``tauraft.holds``) and lasts as long as the session. If that is lost, the member joins again in the next one.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -27,6 +27,7 @@ from tauraft.handle import (
     check_patience,
     how_long_since,
 )
+from tauraft.holds.blocking import ELECTION_S, REMIND_AFTER_S, Hold, logger, next_attempt, wait_for
 from tauraft.types import Bytes
 from tauraft_primitives.groups.messages import (
     MAX_METADATA_BYTES,
@@ -43,7 +44,6 @@ from tauraft_primitives.groups.messages import (
     UpdateMember,
     members_of,
 )
-from tauraft_primitives.holds._blocking import ELECTION_S, REMIND_AFTER_S, Hold, logger, next_attempt, wait_for
 
 
 class Membership(Hold):

@@ -1,6 +1,6 @@
 """The handles of groups: ``AsyncGroup`` by name, and ``AsyncMembership`` of a member.
 
-A membership is a hold (``tauraft_primitives.holds``) and lasts as long as the session. If that is lost, the member joins again in the next one.
+A membership is a hold (``tauraft.holds``) and lasts as long as the session. If that is lost, the member joins again in the next one.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -26,6 +26,7 @@ from tauraft.handle import (
     check_patience,
     how_long_since,
 )
+from tauraft.holds import ELECTION_S, REMIND_AFTER_S, AsyncHold, logger, next_attempt, wait_for
 from tauraft.types import Bytes
 from tauraft_primitives.groups.messages import (
     MAX_METADATA_BYTES,
@@ -42,7 +43,6 @@ from tauraft_primitives.groups.messages import (
     UpdateMember,
     members_of,
 )
-from tauraft_primitives.holds.handle import ELECTION_S, REMIND_AFTER_S, AsyncHold, logger, next_attempt, wait_for
 
 
 class AsyncMembership(AsyncHold):

@@ -1,1 +1,1 @@
-"""What all that can be held has in common: the hold, and the block it is held in."""
+"""The former location of ``tauraft.holds``."""

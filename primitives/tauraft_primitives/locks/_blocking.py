@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.locks.handle by `python -m tauraft.twin`; change that file, not this one.
 """The handles of locks: ``Lock`` for one name, ``LockAll`` for several at once.
 
-Acquiring a lock is one command, which waits in the cluster and is answered with the fencing token. ``tauraft_primitives.holds`` has what
+Acquiring a lock is one command, which waits in the cluster and is answered with the fencing token. ``tauraft.holds`` has what
 all holds share.
 
 With ``reentrant``, a task, thread or session that holds the lock gets the same hold again, without a round trip. Each ``with`` must be
@@ -20,9 +20,10 @@ from typing import Any, Literal, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from tauraft import errors
+from tauraft.fsm.holds import Grant
 from tauraft.fsm.uncollected import never_collect
 from tauraft.handle import Calls, Here, Holder, Recall, check_patience
-from tauraft_primitives.holds._blocking import (
+from tauraft.holds.blocking import (
     ByName,
     HeldBlock,
     Hold,
@@ -37,7 +38,6 @@ from tauraft_primitives.locks.messages import (
     AwaitRecall,
     Break,
     GiveBack,
-    Grant,
     Holds,
     Info,
     LockInfo,

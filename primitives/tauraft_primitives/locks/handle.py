@@ -1,6 +1,6 @@
 """The handles of locks: ``AsyncLock`` for one name, ``AsyncLockAll`` for several at once.
 
-Acquiring a lock is one command, which waits in the cluster and is answered with the fencing token. ``tauraft_primitives.holds`` has what
+Acquiring a lock is one command, which waits in the cluster and is answered with the fencing token. ``tauraft.holds`` has what
 all holds share.
 
 With ``reentrant``, a task, thread or session that holds the lock gets the same hold again, without a round trip. Each ``with`` must be
@@ -19,9 +19,10 @@ from typing import Any, Literal, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from tauraft import errors
+from tauraft.fsm.holds import Grant
 from tauraft.fsm.uncollected import never_collect
 from tauraft.handle import AsyncCalls, AsyncHere, AsyncHolder, Recall, check_patience
-from tauraft_primitives.holds.handle import (
+from tauraft.holds import (
     AsyncByName,
     AsyncHeldBlock,
     AsyncHold,
@@ -36,7 +37,6 @@ from tauraft_primitives.locks.messages import (
     AwaitRecall,
     Break,
     GiveBack,
-    Grant,
     Holds,
     Info,
     LockInfo,

@@ -11,9 +11,10 @@ from datetime import datetime
 from functools import partial
 from typing import Annotated, Final, TypeAlias
 
-from tauraft.errors import InvalidArgument, Refused, TooLarge
+from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query, TableName, Ticket
 from tauraft.fsm.checks import Checked, Name, Seconds, check_count, check_name, check_seconds, check_text
+from tauraft.fsm.holds import Grant as Grant, QueuePosition as QueuePosition, WouldWait as WouldWait
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
@@ -50,26 +51,9 @@ class LockInfo:
     last_break: LockBreak | None = None
 
 
-class WouldWait(Refused):
-    """The answer to a command with ``patience=0`` that would have to wait. Handles raise ``WaitTimeout``."""
-
-
 Reason: TypeAlias = Annotated[str, partial(check_text, most=MAX_REASON_BYTES)]
 Priority: TypeAlias = Annotated[int, partial(check_count, most=MAX_PRIORITY, least=-MAX_PRIORITY)]
 Ttl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_TTL_S)]
-
-
-@dataclass(frozen=True, slots=True)
-class Grant:
-    """``tokens``: one for each name asked for, in their order. ``waited``: it was not granted at once."""
-
-    tokens: tuple[int, ...]
-    waited: bool = False
-
-    @property
-    def token(self) -> int:
-        """The fencing token: greater than those of all holds before."""
-        return self.tokens[0]
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,16 +194,6 @@ class Holds(Query[bool], fsm=LOCKS):
 
     name: str
     token: int
-
-
-@dataclass(frozen=True, slots=True)
-class QueuePosition:
-    """The holder that a request waits for, and how many requests are ahead of it."""
-
-    holder: Owner | None
-    reason: str | None
-    since: datetime | None
-    ahead: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.once.handle by `python -m tauraft.twin`; change that file, not this one.
 """The handles of ``once``: ``Once`` by name, and ``Turn`` for the one that runs the work.
 
-``run`` either runs the work, under a turn, which is a hold (``tauraft_primitives.holds``), or waits for the result of the process that runs
+``run`` either runs the work, under a turn, which is a hold (``tauraft.holds``), or waits for the result of the process that runs
 it. The engine repeats the result until the cluster has accepted it, whatever happens to the caller meanwhile.
 
 The sync version, ``_blocking.py``, is generated from this file.
@@ -14,8 +14,8 @@ from collections.abc import Callable
 from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import Calls, Holder, Returned, as_bytes, check_name, check_patience
+from tauraft.holds.blocking import Hold, OneHeld, next_attempt, wait_for
 from tauraft.types import Bytes
-from tauraft_primitives.holds._blocking import Hold, OneHeld, next_attempt, wait_for
 from tauraft_primitives.once.messages import (
     AskOnce,
     Begin,

@@ -1,6 +1,6 @@
 """The handles of ``once``: ``AsyncOnce`` by name, and ``AsyncTurn`` for the one that runs the work.
 
-``run`` either runs the work, under a turn, which is a hold (``tauraft_primitives.holds``), or waits for the result of the process that runs
+``run`` either runs the work, under a turn, which is a hold (``tauraft.holds``), or waits for the result of the process that runs
 it. The engine repeats the result until the cluster has accepted it, whatever happens to the caller meanwhile.
 
 The sync version, ``_blocking.py``, is generated from this file.
@@ -13,8 +13,8 @@ from collections.abc import Callable
 from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import AsyncCalls, AsyncHolder, AsyncReturned, as_bytes, check_name, check_patience
+from tauraft.holds import AsyncHold, AsyncOneHeld, next_attempt, wait_for
 from tauraft.types import Bytes
-from tauraft_primitives.holds.handle import AsyncHold, AsyncOneHeld, next_attempt, wait_for
 from tauraft_primitives.once.messages import (
     AskOnce,
     Begin,

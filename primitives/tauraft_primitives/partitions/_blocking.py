@@ -23,7 +23,7 @@ from typing import Any, Self
 from tauraft import errors
 from tauraft.fsm.checks import check_count
 from tauraft.handle import Holder, LossGuard, Tenure, Work, check_name, check_patience
-from tauraft_primitives.holds._blocking import Hold, next_attempt, wait_for
+from tauraft.holds.blocking import Hold, next_attempt, wait_for
 from tauraft_primitives.partitions.messages import (
     MAX_PARTITIONS,
     AskPartitions,

@@ -22,7 +22,7 @@ from typing import Any, Self
 from tauraft import errors
 from tauraft.fsm.checks import check_count
 from tauraft.handle import AsyncHolder, AsyncLossGuard, Tenure, Work, check_name, check_patience
-from tauraft_primitives.holds.handle import AsyncHold, next_attempt, wait_for
+from tauraft.holds import AsyncHold, next_attempt, wait_for
 from tauraft_primitives.partitions.messages import (
     MAX_PARTITIONS,
     AskPartitions,

@@ -35,8 +35,8 @@ from tauraft.handle import (
     check_timeout,
     in_words,
 )
+from tauraft.holds.blocking import ELECTION_S
 from tauraft.types import Bytes
-from tauraft_primitives.holds._blocking import ELECTION_S
 from tauraft_primitives.queues.messages import (
     MAX_HEADERS_BYTES,
     MAX_PRIORITY,

@@ -34,8 +34,8 @@ from tauraft.handle import (
     check_timeout,
     in_words,
 )
+from tauraft.holds import ELECTION_S
 from tauraft.types import Bytes
-from tauraft_primitives.holds.handle import ELECTION_S
 from tauraft_primitives.queues.messages import (
     MAX_HEADERS_BYTES,
     MAX_PRIORITY,

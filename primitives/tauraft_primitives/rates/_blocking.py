@@ -13,7 +13,7 @@ from typing import Self
 
 from tauraft.fsm.checks import check_count
 from tauraft.handle import Holder, check_name, check_patience
-from tauraft_primitives.holds._blocking import wait_for
+from tauraft.holds.blocking import wait_for
 from tauraft_primitives.rates.messages import AskRate, RateInfo, Retune, TakeTokens, TryTokens, check_bucket
 
 

@@ -12,7 +12,7 @@ from typing import Self
 
 from tauraft.fsm.checks import check_count
 from tauraft.handle import AsyncHolder, check_name, check_patience
-from tauraft_primitives.holds.handle import wait_for
+from tauraft.holds import wait_for
 from tauraft_primitives.rates.messages import AskRate, RateInfo, Retune, TakeTokens, TryTokens, check_bucket
 
 

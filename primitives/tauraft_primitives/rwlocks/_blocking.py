@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.rwlocks.handle by `python -m tauraft.twin`; change that file, not this one.
 """The handles of locks for many readers or one writer: ``rwlock.read`` and ``rwlock.write``.
 
-Its holds last as long as the session. ``tauraft_primitives.holds`` has what all holds share.
+Its holds last as long as the session. ``tauraft.holds`` has what all holds share.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -11,9 +11,9 @@ from __future__ import annotations
 from typing import Literal
 
 from tauraft import errors
+from tauraft.fsm.holds import Grant
 from tauraft.handle import Here, Holder, check_name
-from tauraft_primitives.holds._blocking import ByName, Hold, next_attempt, take
-from tauraft_primitives.locks.messages import Grant
+from tauraft.holds.blocking import ByName, Hold, next_attempt, take
 from tauraft_primitives.rwlocks.messages import (
     AcquireRw,
     Downgrade,

@@ -1,6 +1,6 @@
 """The handles of locks for many readers or one writer: ``rwlock.read`` and ``rwlock.write``.
 
-Its holds last as long as the session. ``tauraft_primitives.holds`` has what all holds share.
+Its holds last as long as the session. ``tauraft.holds`` has what all holds share.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -10,9 +10,9 @@ from __future__ import annotations
 from typing import Literal
 
 from tauraft import errors
+from tauraft.fsm.holds import Grant
 from tauraft.handle import AsyncHere, AsyncHolder, check_name
-from tauraft_primitives.holds.handle import AsyncByName, AsyncHold, next_attempt, take
-from tauraft_primitives.locks.messages import Grant
+from tauraft.holds import AsyncByName, AsyncHold, next_attempt, take
 from tauraft_primitives.rwlocks.messages import (
     AcquireRw,
     Downgrade,

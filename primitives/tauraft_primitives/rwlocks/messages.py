@@ -6,9 +6,9 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import Checked, Name, one_of
+from tauraft.fsm.holds import Grant, QueuePosition
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
-from tauraft_primitives.locks.messages import Grant, QueuePosition
 
 RWLOCKS: Final = "tauraft.rwlocks"
 Mode: TypeAlias = Literal["read", "write"]

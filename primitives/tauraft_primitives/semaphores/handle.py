@@ -1,6 +1,6 @@
 """The handle of semaphores: a number of permits for the whole cluster, first come, first served.
 
-Permits last as long as the session. ``tauraft_primitives.holds`` has what all holds share.
+Permits last as long as the session. ``tauraft.holds`` has what all holds share.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from tauraft import errors
 from tauraft.fsm.checks import check_count
+from tauraft.fsm.holds import Grant
 from tauraft.handle import AsyncHolder
-from tauraft_primitives.holds.handle import AsyncByName, AsyncHold, next_attempt, take
-from tauraft_primitives.locks.messages import Grant
+from tauraft.holds import AsyncByName, AsyncHold, next_attempt, take
 from tauraft_primitives.semaphores.messages import (
     MAX_PERMITS,
     AcquirePermits,

@@ -7,9 +7,9 @@ from typing import Annotated, Final, TypeAlias
 
 from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import Checked, Name, check_count
+from tauraft.fsm.holds import Grant, QueuePosition
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
-from tauraft_primitives.locks.messages import Grant, QueuePosition
 
 SEMAPHORES: Final = "tauraft.semaphores"
 MAX_PERMITS: Final = 1_000_000

@@ -11,7 +11,7 @@ hold is not released, since ``lock_delay`` begins when a hold is lost.
 Leaving the block does not wait for the cluster: the engine sends the release until it is accepted, before anything else that this process
 does (docs/internals/commands.md). ``release()`` waits.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``tauraft.holds.blocking``, is generated from this file.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar, overload
 
 from tauraft import errors, tracing
 from tauraft.fsm import Command, Query
+from tauraft.fsm.holds import Grant, QueuePosition, WouldWait
 from tauraft.fsm.uncollected import never_collect
 from tauraft.handle import (
     AsyncHere,
@@ -40,7 +41,6 @@ from tauraft.handle import (
 )
 from tauraft.records import dataclass
 from tauraft.types import Owner
-from tauraft_primitives.locks.messages import Grant, QueuePosition, WouldWait
 
 A = TypeVar("A")
 H = TypeVar("H")

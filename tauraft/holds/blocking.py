@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.holds.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft.holds by `python -m tauraft.twin`; change that file, not this one.
 """What all holds share, be it a lock, a permit or a leadership: how they are taken, kept and given back.
 
 ``take`` acquires a hold. It waits for the grant, and confirms grants that came after a wait (SAFETY 2). If a cancellation, Ctrl-C or an
@@ -12,7 +12,7 @@ hold is not released, since ``lock_delay`` begins when a hold is lost.
 Leaving the block does not wait for the cluster: the engine sends the release until it is accepted, before anything else that this process
 does (docs/internals/commands.md). ``release()`` waits.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``tauraft.holds.blocking``, is generated from this file.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar, overload
 
 from tauraft import errors, tracing
 from tauraft.fsm import Command, Query
+from tauraft.fsm.holds import Grant, QueuePosition, WouldWait
 from tauraft.fsm.uncollected import never_collect
 from tauraft.handle import (
     Here,
@@ -41,7 +42,6 @@ from tauraft.handle import (
 )
 from tauraft.records import dataclass
 from tauraft.types import Owner
-from tauraft_primitives.locks.messages import Grant, QueuePosition, WouldWait
 
 A = TypeVar("A")
 H = TypeVar("H")

@@ -10,10 +10,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, TypeVar
 
 from tauraft.fsm import session_ended
-from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.holds import Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.types import instant
-from tauraft_plugins.portions import portion
-from tauraft_primitives.locks.messages import Grant, QueuePosition, WouldWait
 
 if TYPE_CHECKING:
     from tauraft.fsm import Context, Table, Ticket
