@@ -32,7 +32,7 @@ MIB = 1 << 20
 
 def _handle_of(function: Any) -> str:
     hint = typing.get_type_hints(function, vars(inspect.getmodule(function))).get("return")
-    return hint.__name__ if getattr(hint, "__module__", "").startswith("tauraft_primitives.") else ""
+    return hint.__name__ if getattr(hint, "__module__", "").startswith(("tauraft_primitives.", "tauraft.holds")) else ""
 
 
 # Facade's method or property -> the class of its handle.
