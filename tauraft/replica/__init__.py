@@ -1,4 +1,4 @@
-"""One replica: carries out what Raft decides, with its log, its snapshots and its part in the membership."""
+"""A replica: the code that runs the Raft core and manages its log, snapshots and membership."""
 
 from tauraft.replica.authority import Authority, refusal, refused_to
 from tauraft.replica.clock import Clock

@@ -1,6 +1,4 @@
-"""Checks each command before it enters the log, also those that other replicas forward (SAFETY 29, 39, 43). Only a
-leader does this.
-"""
+"""Validates each command before it enters the log, including those forwarded by other replicas (SAFETY 29, 39, 43)."""
 
 from __future__ import annotations
 
@@ -22,15 +20,18 @@ LARGE_BYTES: Final = 64 << 10
 class Admission:
     def __init__(self, machine: Machine, authority: Authority | None) -> None:
         self._machine, self._registry = machine, machine.registry
-        self.fields = machine.registry.fields()  # of all messages of this release
-        self._not_shared: set[tuple[str, str, str]] = set()  # those that some member cannot read
+        self.fields = machine.registry.fields()  # the fields of every message type in this release
+        self._not_shared: set[tuple[str, str, str]] = set()  # the fields that some member cannot read
         self._authority = authority  # asks plugins whether a command is allowed
 
     def admit(self, item: Item) -> Item:
-        """Return the item with its decoded message. Raises ``InvalidCommand``, and ``Refused`` where its client has too low a key.
+        """Validate a command, and return it together with its decoded message.
 
-        The leader later runs what it decodes here, as the other replicas do, and never the caller's object: that may have an int where a
-        float is declared, or a dict that the caller goes on changing (SAFETY 39).
+        Raise ``InvalidCommand`` if it is invalid, and ``Refused`` if the client's key lacks the necessary privileges.
+
+        The leader later applies the message that is decoded here, as the other replicas do, and never the caller's
+        object. That object may have an int where a float is declared, or a dict that the caller goes on changing
+        (SAFETY 39).
         """
         if len(item.payload) > MAX_COMMAND_BYTES:
             raise InvalidCommand(
@@ -46,8 +47,7 @@ class Admission:
             self._check_fields(part)
             if decoded.by_operator:
                 self._must_be_operators(item, decoded)
-        # Large messages are decoded again when they are applied: otherwise their values would be in memory twice until
-        # then.
+        # A large message is decoded again when it is applied, so that its values are not in memory twice until then.
         is_kept = not item.session or len(item.payload) <= LARGE_BYTES
         return Item(
             item.session,
@@ -60,7 +60,10 @@ class Admission:
         )
 
     def admit_forwarded(self, sender: str, item: Item) -> Item:
-        """Check a command that another replica forwards. Raises what the leader refuses."""
+        """Validate and authorize a command forwarded by another replica.
+
+        Raise ``InvalidCommand`` or ``Refused`` to reject it.
+        """
         admitted = self.admit(item)
         if self._authority is not None:
             session = self._machine.sessions.get(item.session)
@@ -72,14 +75,16 @@ class Admission:
 
     def _must_be_operators(self, item: Item, message: Message[Any]) -> None:
         session = self._machine.sessions.get(item.session)
-        # None: a new leader may still have to apply its opening. Then the replica that forwards this knew it.
+        # A new leader may not have applied the session's opening yet. The forwarding replica has then checked the
+        # session.
         refused = None if session is None else refused_to(session.rank, f"{message.fsm}/{message.tag}")
         if refused is not None:
             raise refused
 
     def _check_fields(self, payload: bytes) -> None:
-        """A field that a member of an older release cannot read is refused until all members have the newer one
-        (docs/internals/releases.md).
+        """Reject a command with a field that a member on an older release cannot read.
+
+        See docs/internals/releases.md.
         """
         if self._not_shared:
             fsm, tag, fields = msgpack.unpackb(payload)
@@ -90,7 +95,10 @@ class Admission:
                     )
 
     def members_changed(self) -> None:
-        """The membership changed, or a member announced what it can read: find the fields that all members know."""
+        """Recompute which message fields all members can read.
+
+        Call this when the membership changes or a member announces the fields that it knows.
+        """
         replicas = self._machine.system.replicas
         rows = [replicas.get(m.peer_id) for m in self._machine.membership.all_members()]
         known = [decode_fields(said) for said in {row.fields for row in rows if row is not None} if said is not None]

@@ -1,7 +1,8 @@
-"""Decides whether a client may send a command, a query or a call (SAFETY 43).
+"""Authorization: decides whether a client may send a command, a query or a call (SAFETY 43).
 
-Some need an operator's key. Beyond that, plugins are asked (``tauraft_authorize``): by the replica that the client talks to, and again by
-the leader for what is forwarded, so that a replica without the plugin is no way around it.
+Some requests need an operator's key. In addition, plugins can refuse a request through the ``tauraft_authorize`` hook.
+The hook runs on the replica that the client is connected to, and again on the leader for forwarded commands. A client
+therefore cannot bypass it by using a replica that lacks the plugin.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from tauraft.names import SYSTEM
 
 Authority: TypeAlias = Callable[
     [str, Rank, str], Refused | None
-]  # (peer id, its rank, action) -> why it is refused, or None
+]  # (peer id, its rank, action) -> the error to raise, or None if the action is allowed
 
 
 def refused_to(rank: Rank, what: str) -> Refused | None:
-    """None: whoever has a key of that rank may do ``what``, which operators may."""
+    """Return a ``Refused`` error for the operator-only action ``what``, or None if this ``rank`` may perform it."""
     if rank.includes(Rank.OPERATOR):
         return None
     return Refused(
@@ -40,14 +41,17 @@ def refusal(
     payload: bytes,
     depth: int = 0,
 ) -> Refused | None:
-    """Why it is refused, or None. If the message has commands inside, plugins are asked about each of them, too."""
+    """Ask the plugins to authorize the message in ``payload``. Return a ``Refused`` error, or None if it is allowed.
+
+    Commands nested in the message, such as the parts of a transaction, are checked too.
+    """
     if depth > MAX_PART_DEPTH:
-        return None  # it is refused later: nested too deep
+        return None  # validation rejects it later, because it is nested too deeply
     try:
         message = decode(payload)
         parts = [part for field in message.encoded_parts for part in getattr(message, field)]
     except InvalidCommand:
-        return None  # it is refused later, as invalid
+        return None  # validation rejects it later
     if message.fsm != SYSTEM:
         found = authority(peer_id, rank, f"{verb}:{message.fsm}/{message.tag}")
         if found is not None:

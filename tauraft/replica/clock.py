@@ -1,22 +1,26 @@
-"""The clocks that a node is given, and the two cluster clocks from which a leader stamps entries (SAFETY 15 to 20).
+"""A node's local clocks, and the two cluster clocks with which a leader timestamps entries (SAFETY 15 to 20).
 
-``Clock`` is the only way in which any part of a node learns the time. The real one (``engine.SystemClock``) reads the machine's clocks, the
-simulator's a simulated one: so the same seed always gives the same run.
+Every part of a node reads the time through ``Clock``. The real implementation (``tauraft.engine.engine.SystemClock``)
+reads the machine's clocks. The simulator supplies its own, so that the same seed always gives the same run.
 
-``ClusterClock`` is pure. It is told when this node leads, how much time passed on the voters' clocks by their heartbeat replies, and which
-stamps were seen. From that it computes the `now` and `wall` of the next entry. Invariants:
+``ClusterClock`` does no I/O. It is told when this node becomes leader, how much time has passed on the voters' clocks
+according to their heartbeat replies, and which timestamps were seen. From that it computes the `now` and `wall`
+timestamps of the next entry. It maintains these invariants:
 
-- `now` never goes back. It starts at the greatest stamp in this replica's log or on a heartbeat: so a change of leader never makes a
-  deadline come early. It may come late, by the time without a leader.
-- between two heartbeat rounds that a quorum confirmed, `now` advances by at most one election time-out, and at most 1.01 times the voters'
-  median elapsed time: one clock that runs fast, or a machine that was resumed, cannot expire the others' holds.
-- `now` never goes faster than the leader's clock. Time that it did not count (the leader was stopped, or its clock ran ahead of the others)
-  is never made up, because a hold granted meanwhile would end too early by that time. Instead, all holds end later by it.
-- both clocks are held back while many timers are due (``hold_back``, from ``machine.timers``); that time is not counted either.
-- `wall` is for cron only: the leader's clock, kept within a bound of the voters' median. Until a quorum has answered a new leader's first
-  round, `wall` stands still, because the leader's own clock may be years off. It never goes back by itself. If the voters' clocks were set
-  back by more than ``SET_BACK_NS``, the leader proposes a ``SetWall`` (docs/internals/queues-and-cron.md); after a smaller step, `wall` waits until they
-  have caught up.
+- `now` never goes back. A new leader starts from the greatest timestamp in its log or in a heartbeat, so a change of
+  leader never makes a deadline come early. A deadline may come late by the time spent without a leader.
+- Between two heartbeat rounds that a quorum confirmed, `now` advances by at most one election timeout, and by at most
+  1.01 times the voters' median elapsed time. One fast clock, or a machine that resumes from suspension, therefore
+  cannot expire other clients' holds.
+- `now` never runs faster than the leader's clock. Time that was not counted (because the leader was stopped, or its
+  clock ran ahead) is never made up, because a hold granted in the meantime would end too early. Instead, all holds end
+  that much later.
+- Both clocks are held back while many timers are due (``hold_back``, from ``machine.timers``). That time is not counted
+  either.
+- `wall` is used only for cron. It is the leader's wall clock, clamped to a range around the voters' median. It stands
+  still until a quorum has answered a new leader's first round, because the leader's own clock may be years off.
+- `wall` never goes back by itself. If the voters' clocks were set back by more than ``SET_BACK_NS``, the leader
+  proposes a ``SetWall`` (docs/internals/queues-and-cron.md). After a smaller step, `wall` waits for them to catch up.
 """
 
 from __future__ import annotations
@@ -27,29 +31,33 @@ from typing import Protocol
 from tauraft.limits import SECOND_NS
 
 WALL_BOUND_NS = 2 * SECOND_NS
-SET_BACK_NS = 30 * SECOND_NS  # smaller differences between leaders' clocks must not set it back and forth
-MAX_LEAD_NS = (
-    60 * SECOND_NS
-)  # a client may have seen `now` so far ahead of ours: more than any time without a heartbeat
+SET_BACK_NS = 30 * SECOND_NS  # smaller differences between leaders' clocks must not move `wall` back and forth
+MAX_LEAD_NS = 60 * SECOND_NS  # how far a client's `now` may be ahead of ours; longer than any gap between heartbeats
 
 
 class Clock(Protocol):
     def monotonic_ns(self) -> int: ...
 
     def boottime_ns(self) -> int:
-        """A clock that also counts while the machine is suspended (macOS: CLOCK_MONOTONIC)."""
+        """Return the time of a monotonic clock that keeps counting while the machine is suspended.
+
+        On macOS this is CLOCK_MONOTONIC.
+        """
 
     def wall_ns(self) -> int: ...
 
 
 def median(values: Iterable[int]) -> int:
-    """The lower median: with an even count, the smaller of the two in the middle (the cautious one)."""
+    """Return the median.
+
+    With an even number of values, return the lower of the two middle ones, as the safer choice.
+    """
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2]
 
 
 class ClusterClock:
-    """Gives the stamps of a leader's entries; on a follower it only remembers the greatest stamp seen."""
+    """Computes the timestamps of a leader's log entries. On a follower, it only tracks the greatest timestamp seen."""
 
     def __init__(self, clock: Clock, election_timeout_ns: int) -> None:
         self._clock = clock
@@ -61,17 +69,18 @@ class ClusterClock:
         self._wall_median: int | None = None
         self._walls: list[int] = []
         self._voters = 1
-        self.is_held_back = False  # at the last stamp
+        self.is_held_back = False  # whether due timers limited the last timestamp
         self.hold_back: Callable[[int, int], tuple[int, int]] = lambda now_ns, wall_ns: (now_ns, wall_ns)
 
     def saw(self, now_ns: int) -> None:
-        """``now`` of a leader's heartbeat."""
+        """Record a cluster time received from the leader, so that this replica's clock never falls below it."""
         if now_ns > self._greatest_now:
             self._greatest_now = now_ns
 
     def saw_in_log(self, now_ns: int, wall_ns: int) -> None:
-        """The last stamp in this replica's log. Its `wall` is taken even if it is less than before: it was set back
-        then.
+        """Record the timestamps of the last entry in this replica's log.
+
+        ``wall_ns`` is adopted even if it is lower than before, because the cluster's wall clock may have been set back.
         """
         self.saw(now_ns)
         self._greatest_wall = wall_ns
@@ -87,17 +96,18 @@ class ClusterClock:
         walls_of_other_voters_ns: Iterable[int],
         voters: int | None = None,
     ) -> None:
-        """A quorum answered a heartbeat round.
+        """Update the cluster's clocks after a quorum has answered a round of heartbeats.
 
-        ``leads_of_other_voters_ns``: how much more time has passed on each voter's clock than on ours since this node leads. ``voters``:
-        how many voters there are, with this one, if the wall clocks of some are not known.
+        ``leads_of_other_voters_ns`` says how much more time has passed on each other voter's clock than on ours. The
+        values are totals since this leadership began, so a delayed message affects only one round and does not slow the
+        clock permanently.
 
-        These are totals since the leadership began, not one round's share: so a delayed message affects one round only, and does not slow
-        the clock for good.
+        ``walls_of_other_voters_ns`` are the other voters' wall clocks. If some are unknown, pass the total number of
+        voters, including this one, as ``voters``.
         """
         reading = self._clock.monotonic_ns()
         now = self._now_at(reading)
-        # If this process was stopped or no quorum answered for longer than `now` may advance, that time is not counted.
+        # Discard the time by which `now` fell behind because this process was stopped or no quorum answered.
         self._lead_now -= max(0, self._anchor_now + reading - self._anchor_monotonic - now)
         elapsed = reading - self._lead_monotonic + median([0, *leads_of_other_voters_ns])
         allowed = self._lead_now + elapsed * 101 // 100
@@ -111,7 +121,7 @@ class ClusterClock:
         return self._anchor_now + max(0, min(reading - self._anchor_monotonic, self._election_timeout_ns))
 
     def stamp(self) -> tuple[int, int]:
-        """(now_ns, wall_ns) for an entry appended at this moment. Call it only while leading."""
+        """Return the timestamps (now_ns, wall_ns) for an entry that is appended now. Call this only on the leader."""
         reading_ns, wall_ns = self._now_at(self._clock.monotonic_ns()), self._greatest_wall
         if self._wall_median is not None or not wall_ns:
             wall_ns = max(wall_ns, self._clamped_wall())
@@ -126,15 +136,23 @@ class ClusterClock:
         return self._greatest_now, self._greatest_wall
 
     def time_of_read_ns(self, seen_now_ns: int, *, is_leading: bool) -> int:
-        """`now` for a read at this moment. ``seen_now_ns``: the latest that its client has seen."""
-        # The leader's own clock, or its last heartbeat's. After ``read_index`` that is no older than the request.
+        """Return the cluster time to use for a read.
+
+        ``seen_now_ns`` is the latest time that the reading client has seen.
+        """
+        # A follower uses the last time that the leader sent. After ``read_index``, that time is no older than the
+        # request.
         now_ns = self.stamp()[0] if is_leading else self._greatest_now
-        # A new leader's clock may be a little behind the time that the last one gave to readers.
+        # A new leader's clock may be slightly behind the time that the previous leader gave to readers.
         return max(now_ns, seen_now_ns) if seen_now_ns < now_ns + MAX_LEAD_NS else now_ns
 
     def set_wall_back(self, wall_ns: int) -> int | None:
-        """The cluster's `wall` is ``wall_ns``. Returns what it must be set back to, and uses that from now on; None if it need not be."""
-        # A majority of all voters must agree, not only of those heard: one wrong clock and one silent voter must not set it back.
+        """Set the cluster's wall clock, now at ``wall_ns``, back if a majority of the voters are far behind it.
+
+        Return the new value, which is used from now on, or None if no correction is needed.
+        """
+        # Require a majority of all voters, not only of those that replied. One wrong clock and one silent voter must
+        # not be enough.
         behind = sum(wall_ns - wall > SET_BACK_NS for wall in self._walls)
         if self._wall_median is None or behind <= self._voters // 2:
             return None
@@ -146,10 +164,10 @@ class ClusterClock:
         return wall if voters is None else min(max(wall, voters - WALL_BOUND_NS), voters + WALL_BOUND_NS)
 
     def until_now_ns(self, deadline_ns: int) -> int | None:
-        """How long until `now` reaches ``deadline_ns``, by the local clock. None: not before a quorum answers a round.
+        """Return the local time remaining until the cluster time reaches ``deadline_ns``.
 
-        `now` may stand still at present: a caller that waited for ``deadline_ns`` minus the last stamp would wake too
-        early, again and again.
+        Return None if that cannot happen before a quorum answers another heartbeat round. The cluster time may be
+        standing still, so a caller that simply waited for the difference would repeatedly wake too early.
         """
         if deadline_ns <= self._greatest_now:
             return 0
@@ -159,7 +177,10 @@ class ClusterClock:
         return max(0, needed - (self._clock.monotonic_ns() - self._anchor_monotonic))
 
     def until_wall_ns(self, deadline_ns: int) -> int | None:
-        """The same for `wall`. None while the voters' median holds it back, or is not known."""
+        """Return the local time remaining until the cluster's wall clock reaches ``deadline_ns``.
+
+        Return None if the voters' median wall clock is unknown, or is too far behind the deadline.
+        """
         if deadline_ns <= self._greatest_wall:
             return 0
         if self._wall_median is None or deadline_ns > self._wall_median + WALL_BOUND_NS:

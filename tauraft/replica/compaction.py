@@ -1,12 +1,10 @@
-"""When a replica takes a snapshot, and how much of its log it drops then.
+"""Decides when a replica takes a snapshot, and compacts the log afterwards.
 
-When a replica starts, it reads the newest snapshot and applies the log after it. So a snapshot is due when that log takes long to apply.
-Commands and bytes are counted for that, not entries, because one entry may have hundreds of commands.
+At startup, a replica loads its newest snapshot and replays the log after it. A snapshot is therefore due when that
+replay would take long. The estimate counts commands and bytes, because one entry may hold hundreds of commands.
 
-In:  what was applied and written, and how far the followers are.
-Out: snapshots (made by ``snapshots``), and a shorter log (``retention`` decides how short).
-
-A replica that cannot take a snapshot itself asks its leader for the newest one (``ask_leader``, ``offer_newest``).
+``snapshots`` writes the snapshot, and ``retention`` decides how much of the log to keep for followers. A replica that
+cannot take snapshots itself asks its leader for the newest one (``ask_leader``, ``offer_newest``).
 """
 
 from __future__ import annotations
@@ -29,17 +27,17 @@ from tauraft.storage.snapshot_store import SnapshotNotFound, SnapshotReader
 from tauraft.transport.transport import Channel
 
 FULL_PAUSE_S: Final = 10.0
-COMMAND_BYTES: Final = 8 << 10  # so many bytes of an entry take as long to apply as one more command
+COMMAND_BYTES: Final = 8 << 10  # this many bytes take as long to apply as one command
 FEW_ROWS: Final = 10_000
 FEW_COMMANDS: Final = 5_000
-LAST_PART: Final = 10  # when a replica is closed, a snapshot is due after this part of the usual log already
-LAST_S: Final = 5.0  # how long closing waits for that snapshot
+LAST_PART: Final = 10  # on shutdown, the snapshot threshold is divided by this number
+LAST_S: Final = 5.0  # how long shutdown waits for the final snapshot
 _log = get_logger("tauraft.node")
 
 
 @dataclass(frozen=True, slots=True)
 class _Applied:
-    """How much a machine had applied at a certain moment, and how many rows it had."""
+    """The state machine's progress counters at one moment, used to decide when the next snapshot is due."""
 
     generation: int
     index: Index
@@ -53,15 +51,19 @@ class _Applied:
         return cls(machine.generation, machine.applied_index, machine.revision, machine.applied_bytes, rows)
 
     def commands_since(self, machine: Machine) -> int:
-        """How much was applied since, measured in commands. Each entry counts as one more, since it may have no
-        command.
+        """Estimate the work that ``machine`` has applied since these counters were recorded, as a number of commands.
+
+        Each entry counts as one extra command, because an entry may contain none.
         """
         entries = machine.applied_index - self.index
         return entries + machine.revision - self.revision + (machine.applied_bytes - self.size_bytes) // COMMAND_BYTES
 
 
 class Compaction:
-    """``run`` is its task; the rest is called in the engine's loop."""
+    """Takes snapshots when they are due, and compacts the log.
+
+    ``run`` is the background task. All other methods are called in the engine's event loop.
+    """
 
     def __init__(
         self,
@@ -73,7 +75,10 @@ class Compaction:
         channel: Channel,
         snapshot_commands: int,
     ) -> None:
-        """``snapshot_commands``: a snapshot is taken when the log after the last one takes as long to apply as so many commands."""
+        """Set up compaction.
+
+        A snapshot is due once replaying the log would cost about ``snapshot_commands`` commands.
+        """
         self._raft, self._log, self._machine = raft, log, machine
         self._snapshots, self._recorder, self._channel = snapshots, recorder, channel
         self.snapshot_commands = snapshot_commands
@@ -83,11 +88,11 @@ class Compaction:
         self._tried = trio.Event()  # set, and replaced, after each attempt
         self._taking = trio.Lock()
         self._newest = _Applied.by(machine)
-        # What an earlier process wrote after the snapshot was not counted: it may be much.
+        # Entries that an earlier process wrote after the snapshot were not counted, and there may be many.
         self._may_be_long = log.last_index() > log.snapshot.index
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Take a snapshot each time one is requested, until cancelled."""
         while True:
             await self._wanted.wait()
             pause_s = 0.0
@@ -96,14 +101,16 @@ class Compaction:
             except StorageFull as full:
                 _log.warning("no snapshot was taken: %s", full)
                 pause_s = FULL_PAUSE_S
-            self._wanted = trio.Event()  # it is set again by the next entry, if that is due, and by who still waits
+            # Set again by the next entry if a snapshot is still due, and by any waiting caller.
+            self._wanted = trio.Event()
             tried, self._tried = self._tried, trio.Event()
             tried.set()
             await trio.sleep(pause_s)
 
     async def take(self) -> Index:
-        """Take a snapshot, and compact the log below it. Returns its index; it is durable then, and its digest was checked. Raises
-        ``StorageFull``.
+        """Take a snapshot, compact the log, and return the snapshot's index.
+
+        The snapshot is durable and verified when this method returns. Raise ``StorageFull`` if there is no space.
         """
         machine = self._machine
         async with self._taking:
@@ -111,9 +118,8 @@ class Compaction:
             try:
                 meta = await self._snapshots.take(machine, lambda: machine.generation == generation)
             except SnapshotNotFound:
-                return machine.applied_index  # the leader's state came meanwhile, and is newer
-            # SQL history that a crash loses is recorded again from the log: write it to disk before the log is
-            # compacted.
+                return machine.applied_index  # a newer snapshot from the leader has replaced the state in the meantime
+            # SQL history that a crash loses is rebuilt from the log, so flush the history before compacting the log.
             await self._recorder.flush(durable=True)
             if machine.generation == generation:
                 before, self._newest = self._newest, begun
@@ -121,8 +127,10 @@ class Compaction:
             return meta.index
 
     async def snapshot_from(self, index: Index, timeout_s: float) -> SnapshotReader:
-        """The newest snapshot, open, which has at least the entry ``index``. Raises ``SnapshotNotFound`` if there is none within
-        ``timeout_s``: it is being taken then.
+        """Open a snapshot that covers at least entry ``index``, taking a new one if necessary.
+
+        Raise ``SnapshotNotFound`` if none is ready within ``timeout_s``. The new snapshot is still completed in the
+        background.
         """
         with trio.move_on_after(timeout_s):
             while self._log.snapshot.index < index:
@@ -137,16 +145,14 @@ class Compaction:
         newest = self._newest
         if newest.generation != self._machine.generation:
             newest = self._newest_applied()
-        # Writing and reading a row of a snapshot takes about as long as applying a command. So a large state is written
-        # less often, and a small one sooner.
+        # Writing and reading one snapshot row takes about as long as applying one command. Snapshots are therefore
+        # taken less often for a large state, and sooner for a small one.
         most = self.snapshot_commands + max(0, newest.rows - FEW_ROWS)
         if newest.commands_since(self._machine) >= min(most, FEW_COMMANDS + newest.rows):
             self._wanted.set()
 
     async def take_last(self) -> None:
-        """Take a snapshot before closing, so that the next start has little to apply, unless applying the log is faster
-        than a snapshot.
-        """
+        """Take a snapshot before shutdown to speed up the next start, unless replaying the log would be faster."""
         newest = self._newest_applied()
         if newest.commands_since(self._machine) >= max(self.snapshot_commands // LAST_PART, newest.rows):
             tried = self._tried
@@ -161,17 +167,19 @@ class Compaction:
 
     @property
     def is_log_long(self) -> bool:
-        """Is the newest snapshot so old that a replica which applies its entries would have taken another?
+        """Return whether the log after the newest snapshot is long enough that another snapshot is due.
 
-        Who does not apply them cannot count their commands. It counts entries and bytes, which bounds what the log takes on disk.
+        This is for a replica that does not apply entries, and so cannot count their commands. It counts entries and
+        bytes instead, which bounds the log's size on disk.
         """
         entries = self._log.last_index() - self._log.snapshot.index
         size = entries + self._retention.bytes_since_snapshot // COMMAND_BYTES
         return self._may_be_long or size >= self.snapshot_commands
 
     def cut(self, meta: SnapshotMeta, keep_entries: int) -> None:
-        """Make ``meta``, which is durable, the snapshot that others are sent, and drop the log below it, except for
-        what followers still need.
+        """Adopt the durable snapshot ``meta`` as the one to send to followers, and compact the log up to it.
+
+        The last ``keep_entries`` entries before the snapshot are kept, as are entries that followers still need.
         """
         self._log.snapshot = meta
         self._may_be_long = False
@@ -184,8 +192,9 @@ class Compaction:
             _log.warning("the log was not compacted: %s", full)  # the next snapshot tries again
 
     def _ends_of_followers(self) -> list[Index]:
-        """The last entry that each follower has, or will have with the snapshot it is being sent; without those that
-        are away.
+        """Return the last log index of each reachable follower that is catching up or up to date.
+
+        For a follower that is receiving a snapshot, the snapshot's index is used.
         """
         status = self._raft.status()
         return [
@@ -197,9 +206,10 @@ class Compaction:
         ]
 
     def ask_leader(self, *, above: Index, is_urgent: bool = False) -> None:
-        """Ask the leader for its newest snapshot, if that is newer than ``above``. ``is_urgent``: if it is not, the leader is to take one.
+        """Ask the leader to offer its newest snapshot, if that snapshot's index is greater than ``above``.
 
-        Not while one is being received: a newer one would replace it, and over a slow link none would ever arrive (SAFETY 47).
+        With ``is_urgent``, the leader takes a new snapshot if it has no such one. Nothing is sent while a snapshot is
+        being received. A newer one would replace it, so over a slow link none would ever arrive (SAFETY 47).
         """
         raft = self._raft
         leader = raft.leader
@@ -208,7 +218,7 @@ class Compaction:
             self._channel.send(leader.peer_id, wire.pack(wire.WANT, wanted))
 
     def offer_newest(self, sender: str, frame: bytes) -> None:
-        """As the leader, offer the newest snapshot to a member that asked for it. Raises ``WireError``."""
+        """Handle a member's request for the leader's newest snapshot. Raise ``WireError`` if the frame is malformed."""
         cluster_id, incarnation, above, is_urgent = wire.fields(frame, bytes, int, int, bool)
         raft, member, newest = self._raft, Member(sender, incarnation), self._log.snapshot
         if not raft.is_leader or cluster_id != raft.cluster_id or member not in raft.membership.all_members():

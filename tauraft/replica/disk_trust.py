@@ -1,19 +1,23 @@
-"""Finds members whose disk was replaced by an older copy or by a clone, and logs that may have lost their end.
+"""Detects members that run on a restored or cloned disk, and tracks whether the local log may have lost its end.
 
-- ``Watch`` is a leader's, for one term: does each member still have the disk and the process that it had (SAFETY 14)?
-- ``LeaderClones`` is a follower's: do two processes with copies of one disk both speak as its leader?
-- ``DiskTrust`` is every replica's: which members have a new disk, whether its own log may have lost its end (SAFETY 23), and warnings for
-  people.
+- ``Watch`` runs on the leader for one term. It checks that each member still has the same disk and a single process
+  (SAFETY 14).
+- ``LeaderClones`` runs on a follower. It notices when two processes with copies of one disk both act as its leader.
+- ``DiskTrust`` runs on every replica. It tracks members with a new disk, a suspect end of the local log (SAFETY 23),
+  and the warnings for operators.
 
-What ``Watch`` finds takes a member out of service for good. So it may only follow from an order of events that no late, repeated or
-overtaken message can imitate, and no restart. One order is certain: a member that answers a round was alive after that round began.
+A finding of ``Watch`` takes a member out of service permanently. It must therefore rest on an order of events that
+cannot be produced by a restart, or by delayed, duplicated or reordered messages. One fact is certain: a member that
+answers a heartbeat round was alive after that round began.
 
-- *A restored backup*: when a round began, the member had acknowledged an entry, but in its answer to the round its log ends before that
-  entry. (If the member itself reports that it may have lost the end of its log, its progress is determined anew instead.)
-- *Two copies of one disk*: the leader heard one process, then another one answered a round that began later, then the first one answered a
-  round that began later still. Processes that share one disk follow one another, but these two ran at the same time.
+- *Restored backup*: the member had acknowledged an entry when a round began, but its reply to that round shows a log
+  that ends before the entry. If the member itself reports that it may have lost the end of its log, its progress is
+  reset instead.
+- *Cloned disk*: the leader hears from one process, then a second process answers a later round, and then the first
+  answers a round that is later still. Processes that share one disk run one after the other, but these two ran
+  concurrently.
 
-Pure: the replica passes in what it hears, and acts on what is found.
+This module does no I/O apart from logging. The replica passes in what it receives, and acts on the findings.
 """
 
 from __future__ import annotations
@@ -28,18 +32,17 @@ from tauraft.logs import get_logger
 from tauraft.records import dataclass
 from tauraft.replica.heartbeats import REMEMBERED_ROUNDS, MemberSays
 
-# Only the folder of the namespace, not the whole data directory: that has the peer's identity, by which the new member
-# replaces the old one.
+# Move only the namespace's folder. The data directory holds the peer id, by which the new member replaces the old one.
 MOVE_AWAY: Final = "Move the namespace's folder in its data directory away; it then joins as a new member that takes the place of this one"
-FORGET_COPY_NS: Final = 60_000_000_000  # the warning ends so long after the last sign of two leaders
+FORGET_COPY_NS: Final = 60_000_000_000  # the warning expires this long after the last sign of a cloned leader
 SUSPICIOUS_CHANGES: Final = 3
-MAX_FORMER: Final = 64  # earlier processes of a member
+MAX_FORMER: Final = 64  # how many earlier processes are remembered per member
 _log = get_logger("tauraft.node")
 
 
 class Finding(Enum):
     SOUND = auto()
-    LOST_TAIL = auto()  # it reports that itself, and its progress is determined anew
+    LOST_TAIL = auto()  # the member reported the loss itself, so its progress is reset
     RESTORED = auto()
     CLONED = auto()
 
@@ -51,8 +54,9 @@ class _Process:
 
 
 class Watch:
-    """A leader's: compares each member's answers with its earlier ones. The module's docstring says what proves a
-    finding.
+    """Compares each member's heartbeat replies with its earlier ones, to detect a restored or cloned disk.
+
+    The leader creates one for each term. The module docstring explains what counts as proof.
     """
 
     def __init__(self) -> None:
@@ -63,33 +67,42 @@ class Watch:
         self._former: dict[Member, list[int]] = {}
 
     def start_round(self, number: int, acknowledged: Mapping[Member, Index]) -> None:
-        """``acknowledged``: the last entry that each member had acknowledged before this round's heartbeats were sent."""
+        """Record the start of a heartbeat round.
+
+        ``acknowledged`` is the last index that each member had acknowledged before this round's heartbeats were sent.
+        """
         self._round = number
         self._acknowledged[number] = acknowledged
         self._acknowledged.pop(number - REMEMBERED_ROUNDS, None)
 
     def heard(self, member: Member, says: MemberSays) -> Finding:
-        """Take an answer of this term, however late."""
+        """Check a heartbeat reply from the current term, and return what it shows about the member's disk.
+
+        The reply may be arbitrarily delayed.
+        """
         self._answered[member] = max(says.round, self._answered.get(member, 0))
         if self._has_come_back(member, says):
             return Finding.CLONED
         then, now = self._acknowledged.get(says.round), self._acknowledged[self._round]
         if then is None:
-            return Finding.SOUND  # it is not known any more what was acknowledged before that round
-        # If its progress was determined anew after that round began, what it had acknowledged before does not count.
+            return Finding.SOUND  # the round is too old; its acknowledgements have been forgotten
+        # If the member's progress was reset after that round began, its earlier acknowledgements do not count.
         if says.last_index >= min(then.get(member, 0), now.get(member, 0)):
             return Finding.SOUND
         return Finding.LOST_TAIL if says.is_tail_suspect else Finding.RESTORED
 
     def last_answered(self, member: Member) -> int:
-        """The latest round that the member has answered: it was alive after that began."""
+        """Return the number of the latest heartbeat round that ``member`` has answered, or 0 if there is none."""
         return self._answered.get(member, 0)
 
     def _has_come_back(self, member: Member, says: MemberSays) -> bool:
-        """Does a process answer that another one had already replaced?"""
+        """Return whether a reply comes from a process of ``member`` that another process had already replaced.
+
+        That proves that two processes run on copies of the member's disk.
+        """
         present = self._present.setdefault(member, _Process(says.boot, self._round))
         if says.boot == present.boot or says.round <= present.heard_in:
-            return False  # the present process may have started only after this answer
+            return False  # the reply may predate the start of the current process
         former = self._former.setdefault(member, [])
         has_come_back = says.boot in former
         former.append(present.boot)
@@ -99,10 +112,11 @@ class Watch:
 
 
 class LeaderClones:
-    """A follower's: do two processes speak as its leader, one of them on a copy of its disk?
+    """Detects, on a follower, that two processes act as its leader because the leader's disk was cloned.
 
-    A leader asks for no votes, and a process that has restarted does not lead in its old term. So one process does either; two processes do
-    both by turns. That proves nothing, since a heartbeat may be overtaken by a later message: it only leads to a warning.
+    A leader does not request votes, and a restarted process does not lead in its old term. Vote requests that alternate
+    with heartbeats therefore suggest two processes. This is not proof, because messages may be reordered, so it only
+    causes a warning.
     """
 
     def __init__(self) -> None:
@@ -114,7 +128,10 @@ class LeaderClones:
         self._has_asked = True
 
     def leads(self, term: int) -> bool:
-        """A heartbeat of the leader came. True if the two have alternated too often."""
+        """Record a heartbeat from the leader.
+
+        Return True if its heartbeats and vote requests have alternated too often.
+        """
         if term != self._term:
             self._term, self._has_asked, self._turns = term, False, 0
         has_turned, self._has_asked = self._has_asked, False
@@ -129,7 +146,10 @@ _WHY_EXCLUDED: Final = {
 
 
 class DiskTrust:
-    """See the module's docstring. ``warnings``: by the peer id that they are about."""
+    """Tracks replaced or cloned disks of members, and whether this replica's log may have lost its last entries.
+
+    ``warnings`` maps a peer id to the warning about that peer, for the cluster's status.
+    """
 
     def __init__(self, me: Member, membership: Membership, *, is_tail_suspect: bool) -> None:
         self.warnings: dict[str, str] = {}
@@ -148,12 +168,13 @@ class DiskTrust:
     # Members whose disk was replaced.
 
     def is_another_disk(self, member: Member) -> bool:
-        """Is ``member`` another incarnation than the one in the membership?"""
+        """Return whether ``member`` has a new disk: its peer id is in the membership with another incarnation."""
         return self._incarnations.get(member.peer_id, 0) not in (0, member.incarnation)
 
     def mismatch_to_tell(self, sender: Member, now_ns: int) -> int | None:
-        """Which incarnation to name to a peer that sent to, or as, an unknown one (SAFETY 14); None if it was told
-        within the last second.
+        """Return the incarnation on record for ``sender`` (0 if none), to report a mismatch to it (SAFETY 14).
+
+        Return None if the peer was already sent such a reply within the last second.
         """
         if now_ns - self._told_ns.get(sender.peer_id, -SECOND_NS) < SECOND_NS:
             return None
@@ -161,7 +182,11 @@ class DiskTrust:
         return self._incarnations.get(sender.peer_id, 0)
 
     def hear_mismatch(self, peer_id: str, theirs: int, known: int) -> None:
-        """``theirs``: the incarnation that the peer runs as. ``known``: the incarnation that it takes this replica for."""
+        """Record a warning after a peer has reported that an incarnation does not match the membership.
+
+        ``theirs`` is the peer's own incarnation, and ``known`` is the incarnation that the peer has on record for this
+        replica.
+        """
         if self._incarnations.get(peer_id, 0) not in (0, theirs):
             self.warnings[peer_id] = (
                 f"{peer_id} runs with another disk than the one that is a member; its old one is replaced when it asks to join"
@@ -170,7 +195,10 @@ class DiskTrust:
             self.warnings[peer_id] = f"{peer_id} knows another disk of this node as the member: this one was replaced"
 
     def exclude(self, member: Member, finding: Finding) -> str:
-        """Warn people that a member is taken out of service. Returns the text that the member is to be told."""
+        """Log and record that ``member`` is being taken out of service.
+
+        Return the explanation to send to the member.
+        """
         text = f"{member.peer_id} was taken out of service: {_WHY_EXCLUDED[finding]}. {MOVE_AWAY}"
         self._warn(member.peer_id, text)
         return text
@@ -180,7 +208,7 @@ class DiskTrust:
             _log.error("%s", text)
         self.warnings[peer_id] = text
 
-    # A copy of the leader's disk. (A leader checks its members' disks; its own is checked by its followers.)
+    # A clone of the leader's disk. The leader checks its members' disks, and its followers check the leader's.
 
     def heard(self, message: Message, leader: Member | None, now_ns: int) -> None:
         if self._copied and now_ns - self._copy_seen_ns > FORGET_COPY_NS:
@@ -199,20 +227,24 @@ class DiskTrust:
             )
             self._copied, self._copy_seen_ns = peer_id, now_ns
 
-    # This replica's own log, if its end may be lost.
+    # This replica's own log, when it may have lost its last entries.
 
     def leader_has(self, term: Term, last_index: Index) -> None:
-        """The leader's log ends there. A heartbeat that comes late does not lower this."""
+        """Record the last index of the leader's log, from a heartbeat.
+
+        A delayed heartbeat never lowers the recorded value.
+        """
         self._leader_had = max(self._leader_had, (term, last_index))
 
     def last_of_leader(self, term: Term) -> Index:
-        """Where the log of the leader of ``term`` ended when it was last heard; 0 if it was not."""
+        """Return the last log index that the leader of ``term`` has reported, or 0 if it has reported none."""
         led_term, last_index = self._leader_had
         return last_index if led_term == term else 0
 
     def is_tail_back(self, term: Term, commit: Index) -> bool:
-        """Does this log have all that the leader had? Then it also has the entries that it had acknowledged and perhaps
-        lost.
+        """Return whether this replica has committed everything that the leader of ``term`` last reported having.
+
+        If so, it has also regained any entries that it had acknowledged and then lost.
         """
         led_term, last_index = self._leader_had
         return led_term == term and commit >= last_index

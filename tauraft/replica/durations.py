@@ -1,4 +1,4 @@
-"""How long something took, again and again, as a histogram: for little more than the price of an addition each time."""
+"""A histogram of durations for metrics, which costs little more than one addition per measurement."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ TIMED: Final = 8
 
 
 class Durations:
-    """There is a bucket for each power of two, in nanoseconds.
+    """A histogram of durations, with one bucket per power of two nanoseconds.
 
-    ``shortest``, ``longest``: the powers between which people want to tell them apart; 20 is a millisecond, 30 a second.
+    ``shortest`` and ``longest`` are the exponents of the first and last bucket to export. For example, 20 is about a
+    millisecond and 30 about a second.
     """
 
     __slots__ = ("_begun", "_counts", "_longest", "_shortest", "_sum_ns")
@@ -30,7 +31,10 @@ class Durations:
         self._sum_ns += duration_ns
 
     def begin(self, clock: Clock) -> int:
-        """One of ``TIMED`` is timed, because reading the clock costs more than counting. Give ``end`` the result."""
+        """Start a measurement, and return the value to pass to ``end``.
+
+        Only one call in ``TIMED`` is measured, because reading the clock costs more than counting. The others return 0.
+        """
         self._begun += 1
         return 0 if self._begun % TIMED else clock.monotonic_ns()
 

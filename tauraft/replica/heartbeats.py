@@ -1,14 +1,13 @@
-"""What replicas report to each other with Raft's heartbeats and the replies: clocks, ends of logs, digests, process
-ids.
+"""The payloads of Raft's heartbeats and their replies: clocks, last log indexes, state digests and process ids.
 
-``LeaderSays`` and ``MemberSays`` are the payloads: a msgpack array each, which the core does not read. Three classes
-use them:
+``LeaderSays`` and ``MemberSays`` are encoded as msgpack arrays, which the Raft core does not read. Three classes use
+them:
 
-- ``Rounds``: which voters answered the present round, and what their clocks showed (SAFETY 15, 18, 20);
-- ``disk_trust.Watch``: does a member still have the disk and the process that it had (SAFETY 14)?
-- ``machine.divergence.Jury``: do its digests agree (SAFETY 28)?
+- ``Rounds`` tracks which voters answered each round, and what their clocks showed (SAFETY 15, 18, 20).
+- ``disk_trust.Watch`` checks that each member still has the same disk and process (SAFETY 14).
+- ``machine.divergence.Jury`` checks that the members' digests agree (SAFETY 28).
 
-A leader makes new ones for each term, and only answers given in that term count.
+A leader creates new instances of these classes for each term, and only replies from that term count.
 """
 
 from __future__ import annotations
@@ -25,14 +24,16 @@ from tauraft.replica.clock import median
 from tauraft.replica.wire import WireError
 
 S = TypeVar("S", "LeaderSays", "MemberSays")
-CLOCK_ROUNDS = 10  # a clock's reading is used for so many rounds
+CLOCK_ROUNDS = 10  # a voter's clock reading stays valid for this many rounds
 REMEMBERED_ROUNDS = 100  # answers to older rounds are ignored
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderSays:
-    """``asked``: the index of the checkpoint whose digest the leader wants, 0 for the newest. ``verdict``: the index for which a majority
-    agreed on ``digest``, 0 for none (``divergence``).
+    """The payload of a leader's heartbeat.
+
+    ``asked`` is the index of the checkpoint whose state digest the leader wants, or 0 for the newest. ``verdict`` is
+    the index at which a majority agreed on ``digest``, or 0 if there is none (see ``machine.divergence``).
     """
 
     round: int
@@ -48,7 +49,10 @@ class LeaderSays:
 
 @dataclass(frozen=True, slots=True)
 class MemberSays:
-    """Answers ``round``. ``boot``: a random number of the process. ``last_index``: of its log on disk."""
+    """The payload of a member's reply to heartbeat number ``round``.
+
+    ``boot`` is a random id of the member's process, and ``last_index`` is the last index of its log on disk.
+    """
 
     round: int
     monotonic_ns: int
@@ -69,7 +73,7 @@ def _packed(says: LeaderSays | MemberSays) -> bytes:
 
 
 def decode(kind: type[S], payload: bytes) -> S:
-    """Raises ``WireError``."""
+    """Decode a heartbeat payload of type ``kind``. Raise ``WireError`` if it is malformed."""
     try:
         values: list[Any] = msgpack.unpackb(payload, max_ext_len=0)
         if [type(value) for value in values] != _TYPES_OF[kind]:
@@ -79,7 +83,7 @@ def decode(kind: type[S], payload: bytes) -> S:
     return kind(*values)
 
 
-# Looked up once, because an idle replica spends most of its time on making and reading these.
+# Computed once, because an idle replica spends most of its time encoding and decoding these payloads.
 _VALUES_OF: Mapping[type, attrgetter[tuple[Any, ...]]] = {
     kind: attrgetter(*kind.__dataclass_fields__) for kind in (LeaderSays, MemberSays)
 }
@@ -88,17 +92,17 @@ _TYPES_OF: Mapping[type, list[Any]] = {kind: list(get_type_hints(kind).values())
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
-    """A voter's clocks, compared with ours at the moment when the round was sent that it answers."""
+    """A voter's clocks, relative to the leader's clock at the time when the answered heartbeat was sent."""
 
     round: int
     boot: int
-    zero_ns: int  # what its clock would have shown when ours showed 0, had both run alike
-    lead_ns: int  # how much more time passed on its clock than on ours since it first answered
-    wall_ns: int  # minus our monotonic clock
+    zero_ns: int  # the voter's clock at the leader's time 0, had both run at the same rate
+    lead_ns: int  # how much more time has passed on the voter's clock than on ours since its first reply
+    wall_ns: int  # the voter's wall clock minus our monotonic clock
 
 
 class Rounds:
-    """Which voters answered which heartbeat, and what their clocks showed. ``ClusterClock.confirmed`` needs this."""
+    """Tracks which voters answered each heartbeat round and what their clocks showed, for the cluster's clock."""
 
     def __init__(self) -> None:
         self.number = 0
@@ -112,11 +116,11 @@ class Rounds:
         self._sent_ns.pop(self.number - REMEMBERED_ROUNDS, None)
 
     def sent_ns(self, number: int) -> int | None:
-        """When that round was sent; None if it is too old."""
+        """Return the time at which heartbeat round ``number`` was sent, or None if it is too old to be remembered."""
         return self._sent_ns.get(number)
 
     def answered(self, voter: Member, says: MemberSays, voters: Collection[Member]) -> bool:
-        """True if this answer completes a quorum, with the leader, for a round that had none."""
+        """Record a voter's heartbeat reply. Return True if it gives a newer round its quorum, counting the leader."""
         before = self._readings.get(voter)
         sent_ns = self._sent_ns.get(says.round)
         if sent_ns is None or (before is not None and says.round < before.round):
@@ -132,26 +136,26 @@ class Rounds:
     def _read(self, says: MemberSays, sent_ns: int, before: _Reading | None, voters: Iterable[Member]) -> _Reading:
         offset_ns = says.monotonic_ns - sent_ns
         if before is None:
-            # A voter that is new to this leader counts as if its clock had always run like the median of the others.
+            # Treat a voter that is new to this leader as if its clock had always run like the median of the others.
             lead_ns = median([0, *self.leads(voters)])
         elif before.boot != says.boot:
-            lead_ns = before.lead_ns  # its monotonic clock may have started from 0
+            lead_ns = before.lead_ns  # after a restart, the voter's monotonic clock may have started again from 0
         else:
             lead_ns = offset_ns - before.zero_ns
         return _Reading(says.round, says.boot, offset_ns - lead_ns, lead_ns, says.wall_ns - sent_ns)
 
     def leads(self, voters: Iterable[Member]) -> list[int]:
-        """How much more time has passed on the clocks of ``voters`` than on ours."""
+        """Return how much more time has passed on each recently heard voter's clock than on the leader's."""
         return [reading.lead_ns for reading in self._recent(voters)]
 
     def walls(self, voters: Iterable[Member]) -> list[int]:
-        """The wall clocks of ``voters``, as of the beginning of this round."""
+        """Return the estimated wall clock of each recently heard voter at the start of the current heartbeat round."""
         return [self._sent_ns[self.number] + reading.wall_ns for reading in self._recent(voters)]
 
     def _recent(self, voters: Iterable[Member]) -> Iterator[_Reading]:
-        """The readings of all voters that have answered lately, not only of the fastest.
+        """Yield the clock readings of all voters that have replied recently, not only of the fastest majority.
 
-        Old readings of a silent voter do not count: its clock may have been set right since.
+        A silent voter's old reading is skipped, because its clock may have been corrected since.
         """
         for voter in sorted(voters):
             reading = self._readings.get(voter)

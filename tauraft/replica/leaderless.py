@@ -1,4 +1,4 @@
-"""Why a replica has no leader, in a clause: errors, the log and the status give it."""
+"""Explains why a replica has no leader, for error messages, the log and the status."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ SPEAK_AFTER_NS: Final = 3_000_000_000
 
 
 def unavailable_reason(replica: Replica) -> str:
-    """Why nothing is served. Empty while there is a leader, and for the first 3 s without one, since an election takes
-    that long.
+    """Return a short explanation of why the replica cannot serve requests.
+
+    Return "" while there is a leader, and for the first 3 s without one, because a normal election can take that long.
     """
     since = replica.leaderless_since_ns
     if replica.raft.leader is not None or replica.clock_ns() - since < SPEAK_AFTER_NS:
@@ -33,7 +34,7 @@ def unavailable_reason(replica: Replica) -> str:
 
 
 def name_of(replica: Replica, member: Member) -> str:
-    """The name of the member's host if no other member runs there, otherwise with its label or the end of its peer id."""
+    """Return a readable name for a member: its host name, plus its label or peer id suffix if the host has several."""
     rows = replica.machine.system.replicas
     row = rows.get(member.peer_id)
     if row is None or not row.host:

@@ -1,7 +1,7 @@
-"""What a leader keeps for one term: the rounds of its heartbeats, and what the members' answers show.
+"""The state that a leader keeps for one term: its heartbeat rounds and what the members' replies reveal.
 
-In:  answers to heartbeats; forwarded commands.
-Out: what the next heartbeat carries; the cluster's clock, confirmed by a quorum; members whose disk was replaced; plugins to suspend.
+``Leadership`` receives heartbeat replies and forwarded commands. It builds the payload of the next heartbeat, confirms
+the cluster's clock, reports members whose disk was replaced, and suspends plugins whose state diverges.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tauraft.replica.heartbeats import LeaderSays, MemberSays, Rounds
 from tauraft.replica.proposer import Proposer
 
 _log = get_logger("tauraft.node")
-TOLD_AT_ONCE_NS: Final = SECOND_NS  # after forwarding a command, a replica is told of commits at once for so long
+TOLD_AT_ONCE_NS: Final = SECOND_NS  # a replica is sent commits immediately for this long after it forwards a command
 
 
 class Leadership:
@@ -31,8 +31,8 @@ class Leadership:
         self.rounds = Rounds()
         self._watch, self._jury = Watch(), Jury(raft.me)
         self._raft, self._machine, self._proposer, self._cluster_clock = raft, machine, proposer, cluster_clock
-        self._forwarded_ns: dict[str, int] = {}  # which replicas forward commands, and when each did last
-        self.round_trips_ns: dict[str, int] = {}  # by peer id: how long its last answer to a heartbeat took
+        self._forwarded_ns: dict[str, int] = {}  # the time at which each replica last forwarded a command
+        self.round_trips_ns: dict[str, int] = {}  # the round-trip time of the last heartbeat, by peer id
 
     def begin(self) -> None:
         self._proposer.begin_term()
@@ -41,7 +41,7 @@ class Leadership:
         self._raft.withhold_from_all_but(frozenset())
 
     def _confirm_alone(self) -> None:
-        """If this is the only voter, it is the quorum, and its clock is the cluster's."""
+        """Confirm the cluster's clock without heartbeats if this replica is the only voter, and thus a quorum."""
         if self._raft.membership.voters == {self._raft.me}:
             self._cluster_clock.confirmed((), ())
             self._proposer.look_at_timers()
@@ -58,7 +58,10 @@ class Leadership:
         ).encode()
 
     def heard(self, member: Member, says: MemberSays, now_ns: int) -> Finding:
-        """Take an answer of this term, however late. Returns what it shows of the member's disk."""
+        """Process a heartbeat reply from the current term, even a delayed one.
+
+        Return what it shows about the member's disk.
+        """
         voters = self._raft.membership.voters
         sent_ns = self.rounds.sent_ns(says.round)
         if sent_ns is not None:
@@ -74,7 +77,7 @@ class Leadership:
 
     @property
     def verdict(self) -> Verdict | None:
-        """What a majority of the replicas has as its state, this one included."""
+        """Return the latest state digest on which this leader and a majority agree, or None if there is none."""
         return self._jury.verdict
 
     def _suspended(self) -> list[str]:
@@ -89,14 +92,17 @@ class Leadership:
                 self._proposer.propose_first(Suspend(name, active[name].version, why))
 
     def new_answer_from(self, member: Member) -> Callable[[], bool]:
-        """Returns a function that tells whether ``member`` has answered a heartbeat that was sent after this call."""
+        """Return a function that checks whether ``member`` has answered a heartbeat sent after this call."""
         watch, began = self._watch, self.rounds.number
         return lambda: watch.last_answered(member) > began
 
-    # Replicas that forward commands have callers waiting, and are told of commits at once.
+    # A replica that forwards commands has callers waiting, so it is notified of commits immediately.
 
     def take_forwarded(self, sender: str, items: Sequence[Item], admission: Admission, now_ns: int) -> None:
-        """Queue ``items``. One that is refused is dropped: the replica that forwarded it tries again, and answers its client."""
+        """Queue the commands that the replica ``sender`` has forwarded.
+
+        A rejected command is dropped. The forwarding replica retries it and answers its own client.
+        """
         for item in items:
             try:
                 admitted = admission.admit_forwarded(sender, item)
@@ -104,7 +110,7 @@ class Leadership:
             except (InvalidCommand, Overloaded, Refused) as refused:
                 _log.warning("a forwarded command was dropped: %s", refused)
             else:
-                # these come regularly, and nobody waits for their answer
+                # Unattended commands are sent periodically, and no caller waits for their result.
                 if not isinstance(admitted.message, UNATTENDED):
                     self._has_forwarded(sender, now_ns)
 

@@ -1,4 +1,7 @@
-"""A log whose end may be lost (SAFETY 23): its replica votes again once it has all entries that it may have acknowledged."""
+"""Keeps a replica from voting while its log may have lost acknowledged entries (SAFETY 23).
+
+The replica votes again once it has caught up with the leader.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,11 @@ class LostTail:
             self._read_index(self._is_read)
 
     def _is_read(self, index: Index | None) -> None:
-        """All that was committed when the read began is applied here; the rest of the leader's log may still be missing."""
+        """Allow voting again if the replica has caught up with the leader. Called when a linearizable read completes.
+
+        The read proves only that all entries committed before it are applied here, so the rest of the leader's log is
+        checked separately.
+        """
         self._is_reading = False
         if index is None or not self._trust.is_tail_back(self._raft.term, self._raft.commit):
             return

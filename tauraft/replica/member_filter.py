@@ -1,15 +1,15 @@
-"""Decides whose frames a replica accepts: only those of members of its cluster (SAFETY 43).
+"""Ensures that a replica accepts frames only from members of its own cluster (SAFETY 43).
 
-A client has the same key as a member, so the transport accepts its frames, too; they must be refused here. One forged heartbeat could halt
-a replica for good, and one forged command close another client's session.
+A client may have the same key as a member, so the transport accepts its frames, and they must be rejected here. One
+forged heartbeat could halt a replica permanently, and one forged command could close another client's session.
 
-Raft itself requires that a replica hears senders that it does not know: if it has missed a membership change, the leader may be one that
-this change added (thesis 4.1). So a frame of an unknown sender is dropped, but makes the replica ask the members that it knows who the
-members are now. A node that joins starts with the members that it was told when it was let in. If none of the members that a replica
-knows is left, its node finds those of now (``node.detector``).
+However, Raft requires a replica to accept some senders that it does not know. If it has missed a membership change, the
+leader may be a member that the change added (Raft thesis 4.1). A frame from an unknown sender is therefore dropped, but
+it prompts the replica to ask the known members for the current member list. A joining node starts with the list that it
+received when it was admitted. If none of the known members remains, the node looks for the current ones
+(``node.cluster_detector``).
 
-Pure. In: memberships as they are applied, the members that others name. Out: ``knows``, and whom to ask. Not here: incarnations
-(``disk_trust``).
+This module does no I/O, and checks only peer ids. ``disk_trust`` checks incarnations.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MAX_INTRODUCED: Final = 1_000  # more than any cluster has members
 
 
 class MemberFilter:
-    """Members are known by their peer ids, which the transport has proven."""
+    """The set of peer ids from which a replica accepts frames. The transport has already authenticated these ids."""
 
     def __init__(self, own_peer_id: str, membership: Membership) -> None:
         self._own_peer_id = own_peer_id
@@ -36,19 +36,23 @@ class MemberFilter:
         return peer_id in self._members or peer_id in self._introduced
 
     def applied(self, membership: Membership) -> None:
-        """A membership was applied. Frames of removed members are refused from now on."""
+        """Update the filter after a membership change is applied, so that frames from removed members are rejected."""
         before, self._members = self._members, _peer_ids(membership)
         self._introduced -= before - self._members
 
     def introduce(self, peer_ids: Iterable[str]) -> None:
-        """A member, or the one that let this node join, names the present members. An applied membership may be older than that."""
+        """Also accept ``peer_ids``, which a trusted member has reported as the current members.
+
+        This replica's applied membership may be out of date.
+        """
         introduced = self._introduced | frozenset(peer_ids)
         if len(introduced) <= MAX_INTRODUCED:
             self._introduced = introduced
 
     def whom_to_ask(self, now_ns: int) -> list[str]:
-        """An unknown peer has sent a frame: the members to ask who the members are now. Empty if they were asked just
-        before.
+        """Return the peers to ask for the current member list, after an unknown peer has sent a frame.
+
+        Return an empty list if they were asked within the last second.
         """
         if self._asked_ns is not None and now_ns - self._asked_ns < ASK_EVERY_NS:
             return []

@@ -1,21 +1,25 @@
-"""The queue of commands that wait to become a log entry or to be forwarded to the leader, and how large each entry is.
+"""The queue of commands waiting to be proposed or forwarded to the leader, and the sizing of each log entry.
 
-The queue is bounded by count and by bytes. If it is full, commands are refused with ``Overloaded`` before any of them is taken, so nothing
-accepted is ever dropped. One session may have as much here as it leaves free, so that there is room for others beside those that send all
-they can. The leader has checked before that each command can be decoded (SAFETY 29). Clients do not see that error, since ``CommandService``
-proposes their commands again.
+The queue is bounded in count and in bytes. When it is full, new commands are rejected with ``Overloaded``, so an
+accepted command is never dropped for lack of space. Clients do not see that error, because ``CommandService`` proposes
+their commands again. One session may use only as much of the queue as it leaves free, so busy sessions cannot crowd out
+the others. Each command has been validated before it is queued (SAFETY 29).
 
-**An entry is small enough for heartbeats.** While a replica applies an entry it does nothing else, and hears no heartbeat. So a batch has
-only as many commands as can be applied in ``BATCH_NS``, by how long each kind of command took lately, and by its bytes; an unknown kind is
-taken for slow. Nor does the log get more entries than keep it busy: entries are served in their order, but this queue serves the sessions
-by turns, so that a session with one command does not wait for another's thousands.
+**Entries are small enough not to delay heartbeats.** A replica does nothing else while it applies an entry. A batch
+therefore holds only as many commands as can be applied in ``BATCH_NS``. The estimate uses each command's size and the
+recent cost of its type, and an unknown type is assumed to be slow. The log also gets no more entries than it needs to
+stay busy. The log is strictly ordered, whereas this queue serves sessions round-robin, so a session with one command
+does not wait behind another's thousands.
 
-**While several sessions write** (for ``SHARED_S`` after a change between them, or after a command that found another's waiting) batches are
-smaller: ``SHARED_NS`` is how long one session may delay another. A command that alone takes longer, such as a value of a megabyte, is *heavy*, and so are the commands of a
-session of which many wait. Only one heavy entry is under way at a time, and after it comes a pause, twice or three times as long as it kept
-the replicas busy. So the log, and the processors of all replicas, are free of them most of the time, however many there are. Where the way to
-the other replicas takes longer than that, the next one follows before the last one is applied: nothing is busy on the way. Commands of the
-system, such as keepalives, never wait for such a pause.
+**Batches are smaller while the log is shared.** The log counts as *shared* for ``SHARED_S`` after the writing session
+changes, or after a command finds another session's commands waiting. One session may then delay another by at most
+``SHARED_NS``. A command is *heavy* if it takes longer than that by itself, such as a 1 MB value, or if its session has
+a large backlog.
+
+Only one heavy entry is in flight at a time, and it is followed by a pause two or three times as long as it kept the
+replicas busy. The log and the replicas' CPUs are thus free of heavy work most of the time, however much of it is
+waiting. If the round trip to the other replicas is longer than that, the next heavy entry is sent before the previous
+one is applied, because time in transit uses no CPU. System commands, such as keepalives, never wait for a pause.
 """
 
 from __future__ import annotations
@@ -35,62 +39,65 @@ from tauraft.protocol.system import KeepAlive
 
 MAX_QUEUED_ITEMS = MAX_PENDING
 MAX_BATCH_ITEMS = 1_024
-ITEMS_A_TURN = 16  # commands of one session, before the next session's turn
+ITEMS_A_TURN = 16  # commands taken from one session before moving on to the next
 UNKNOWN_COST_NS = 1_000_000.0
-# After an entry with a few commands their kinds count as slower by at most this factor: perhaps this process just got no processor.
+# A small entry raises a cost estimate by at most this factor, because the process may merely have been descheduled.
 MOST_SLOWER = 2.0
 NEVER_NS = 1 << 62
-# The pause after a heavy entry, by how long that kept the log busy. Many small commands take more of the processors besides: each is read and
-# answered.
+# The pause after a heavy entry, as a multiple of the time that it kept the log busy. Many small commands get a longer
+# pause, because reading and answering each of them costs additional CPU time.
 REST_AFTER_LARGE = 2
 REST_AFTER_MANY = 3
-# the longest one, since an entry may take long only because the cluster stood still
+# The pause is capped, because an entry may have been slow only because the cluster stalled.
 MAX_REST_NS = 1_000_000_000
-MANY = 4 * ITEMS_A_TURN  # commands of one session that wait
-SHARED_S = 1.0  # how long a log counts as shared after two sessions wrote in turn
+MANY = 4 * ITEMS_A_TURN  # a session with more waiting commands than this counts as heavy
+SHARED_S = 1.0  # how long the log counts as shared after the writing session changes
 
 
-# An entry of this leader that is not applied yet: how long it will take to apply (ns), how much of that is due to its bytes, when it was
-# proposed, and, if it is heavy, how many times as long the pause after it is; else 0. (A class for this would cost more than all else here
-# for a single command.)
+# An entry that this leader has proposed but not yet applied: (estimated time to apply it, the part of that time due to
+# its size, the time of the proposal, the pause factor if it is heavy or else 0). It is a tuple because, for a single
+# command, creating an object would cost more than everything else here.
 _UnderWay: TypeAlias = tuple[float, int, int, int]
 
 
 class ProposalQueue:
-    """First in, first out for each session; ``take`` gives the next batch."""
+    """Commands waiting to enter the log, in FIFO order within each session. ``take`` returns the next batch."""
 
     def __init__(self) -> None:
         self._first: deque[Item] = deque()
-        self._sessions: OrderedDict[int, deque[Item]] = OrderedDict()  # in the order of their turns
+        self._sessions: OrderedDict[int, deque[Item]] = OrderedDict()  # in round-robin order
         self._bytes_of: dict[int, int] = {}  # by session
-        self.count = 0  # of all that wait
+        self.count = 0  # the number of queued commands
         self._bytes = 0
-        self.closed: set[str] = set()  # the plugins whose commands wait until their timers have run
-        self.lost = 0  # commands that were refused, or taken and never committed: their clients send them again
-        self._cost_ns: dict[type[Any], float] = {}  # to apply one command, by its kind
+        self.closed: set[str] = set()  # plugins whose commands must wait until their due timers have run
+        self.lost = 0  # commands that were rejected or never committed; their clients resend them
+        self._cost_ns: dict[type[Any], float] = {}  # the estimated time to apply one command, by message type
         self._under_way: deque[_UnderWay] = deque()
-        self._small_ns = self._heavy_ns = 0.0  # the sums for small and for heavy entries under way
-        self._least_delay_ns = NEVER_NS  # from proposing to applying: the time to the other replicas and back
+        self._small_ns = self._heavy_ns = 0.0  # the total estimated cost of the small and heavy entries in flight
+        self._least_delay_ns = NEVER_NS  # the shortest time from proposing to applying, which is one round trip
         self._last_session = 0  # the session of the newest command
-        self._has_changed = False  # another session wrote since the last entry
+        self._has_changed = False  # another session has written since the last entry
         self._shared_until_ns = 0
-        self._next_heavy_ns = 0  # while the log is shared
-        self._busy_ns = 0  # how long the last heavy entry took, without the time that any entry takes to the other replicas and back
-        self.resumes_ns = NEVER_NS  # when the pause ends because of which ``take`` left heavy commands
+        self._next_heavy_ns = 0  # the earliest time for the next heavy entry while the log is shared
+        self._busy_ns = 0  # how long the last heavy entry took, excluding the round trip
+        self.resumes_ns = NEVER_NS  # the end of the pause for which ``take`` held back heavy commands
 
     def __len__(self) -> int:
         return self.count
 
     @property
     def way_ns(self) -> int:
-        """How long an entry takes at least from here to the other replicas and back; 0 before the first."""
+        """Return the shortest observed time from proposing an entry to applying it, or 0 before the first entry."""
         return self._least_delay_ns % NEVER_NS
 
     def _items(self) -> Iterator[Item]:
         return chain(self._first, *self._sessions.values())
 
     def add(self, items: Sequence[Item]) -> None:
-        """Take all of them; those that wait here already, only once. Raises ``Overloaded``, and takes none, if there is no room."""
+        """Queue all of ``items``, skipping any that are already queued.
+
+        Raise ``Overloaded``, and queue none of them, if they do not all fit.
+        """
         sessions, sizes = self._sessions, self._bytes_of
         if sessions:
             items = [item for item in items if not (item.session in sessions and _waits(item, sessions[item.session]))]
@@ -120,24 +127,27 @@ class ProposalQueue:
             if item.session and item.session != self._last_session:
                 self._has_changed, self._last_session = self._last_session != 0, item.session
         if len(sessions) - (0 in sessions) > 1:
-            self._has_changed = True  # others still wait, who may have written long ago
+            self._has_changed = True  # other sessions are still waiting, even if they wrote long ago
         self.count += len(items)
         self._bytes += size
 
     def add_first(self, item: Item) -> None:
-        """Put a command of the system, or one taken back, before all others. Never refused."""
+        """Put a system command or a returned command at the front of the queue, ignoring the queue's limits."""
         self._first.appendleft(item)
         self.count += 1
         self._bytes += len(item.payload)
 
     def may_wait(self, time_ns: int) -> bool:
-        """May all that is queued wait for so long? Only keepalives may, as long as their ``wait_ns`` says."""
+        """Return whether all queued commands can be delayed by ``time_ns``.
+
+        Only keepalives can, up to their ``wait_ns``.
+        """
         if len(self._sessions) > (0 in self._sessions):
-            return False  # these are the system's
+            return False  # keepalives are queued under session 0, the system's
         return all(item.wait_ns >= time_ns and type(item.message) is KeepAlive for item in self._items())
 
     def take_only(self, wanted: Callable[[Item], bool]) -> list[Item]:
-        """Take the ``wanted`` commands, wherever they stand in the queue; the others keep their order."""
+        """Remove and return all queued commands for which ``wanted`` is true. The others keep their order."""
         taken = [item for item in self._items() if wanted(item)]
         if taken:
             left = [item for item in self._items() if not wanted(item)]
@@ -148,7 +158,10 @@ class ProposalQueue:
         return taken
 
     def take(self, now_ns: int) -> list[Item]:
-        """The commands of the next entry; none while the log has enough to do. Call ``took`` when it is applied."""
+        """Remove and return the commands for the next log entry, or none if enough entries are already in flight.
+
+        Call ``took`` when the entry has been applied.
+        """
         if self._has_changed:
             self._has_changed, self._shared_until_ns = False, now_ns + int(SHARED_S * 1e9)
         is_shared = now_ns < self._shared_until_ns
@@ -186,21 +199,25 @@ class ProposalQueue:
             self._small_ns = self._heavy_ns = 0.0
         elif rest:
             left_ns = self._heavy_ns - cost_ns
-            # not a rounding error, for which the next one would wait
+            # Discard a rounding error, which would otherwise block the next heavy entry.
             self._heavy_ns = left_ns if left_ns > 1.0 else 0.0
         else:
             self._small_ns -= cost_ns
 
     def take_to_forward(self) -> list[Item]:
-        self.closed.clear()  # the next leader sees to that
+        self.closed.clear()  # holding commands back is now the new leader's job
         return self._take(float("inf"), True, MAX_QUEUED_ITEMS)[0]
 
     def _take(self, most_ns: float, may_be_heavy: bool, many: int) -> tuple[list[Item], float, int, bool]:
-        """(the batch, how long it will take, the pause after it as in ``_UnderWay``, whether heavy commands wait for a pause)"""
+        """Remove a batch of commands with an estimated cost of up to ``most_ns``, serving sessions round-robin.
+
+        Return the batch, its estimated cost, the factor for the pause after it (0 unless it is heavy), and whether any
+        heavy commands were held back.
+        """
         batch: list[Item] = []
         size, cost_ns, turn, has_backlog, has_left = 0, 0.0, 0, False, False
         sessions = self._sessions
-        waiting: dict[int, deque[Item]] = {}  # sessions whose next command has to wait; they keep their turn
+        waiting: dict[int, deque[Item]] = {}  # sessions whose next command must wait; they keep their position
         while (self._first or sessions) and len(batch) < MAX_BATCH_ITEMS:
             session = -1 if self._first else next(iter(sessions))
             queue = self._first or sessions[session]
@@ -233,7 +250,7 @@ class ProposalQueue:
                     sessions.move_to_end(session)
                 else:
                     del sessions[session], self._bytes_of[session]
-        if turn:  # the batch was full before this session's turn ended: the next one begins with another
+        if turn:  # the batch filled up during this session's turn; start the next batch with another session
             sessions.move_to_end(session)
         for session in reversed(waiting) if waiting else ():
             sessions[session] = waiting[session]
@@ -242,12 +259,17 @@ class ProposalQueue:
         return batch, cost_ns, REST_AFTER_MANY if has_backlog else REST_AFTER_LARGE if is_large else 0, has_left
 
     def _is_closed(self, item: Item) -> bool:
-        """A command with parts may have any in it."""
+        """Return whether ``item`` must wait because its plugin has a backlog of timers.
+
+        A command with nested parts always waits, because it may contain commands of any plugin.
+        """
         return item.message is not None and (item.message.fsm in self.closed or bool(item.message.encoded_parts))
 
     def took(self, messages: Sequence[Message[Any] | None], began_ns: int, ended_ns: int) -> None:
-        """An entry with these messages was applied. If that took longer than expected, all kinds in it count as slower;
-        later entries tell them apart.
+        """Update the cost estimates after an entry with these ``messages`` was applied between the given times.
+
+        The estimates of all message types in the entry are scaled by the same factor. Later entries with other mixtures
+        tell the types apart.
         """
         costs = self._cost_ns
         expected_ns, kinds = 0.0, set()
@@ -255,7 +277,8 @@ class ProposalQueue:
             kinds.add(type(message))
             expected_ns += costs.get(type(message), UNKNOWN_COST_NS)
         entry = self._under_way.popleft() if self._under_way else None
-        if entry is None or entry[1] <= expected_ns:  # otherwise its bytes took the time, not its kinds
+        # Otherwise the entry's size, not its message types, explains the time.
+        if entry is None or entry[1] <= expected_ns:
             slower = (ended_ns - began_ns) / expected_ns
             if len(messages) < ITEMS_A_TURN:
                 slower = min(slower, MOST_SLOWER)
@@ -270,14 +293,14 @@ class ProposalQueue:
                 self._next_heavy_ns = ended_ns + rest * self._busy_ns
 
     def not_proposed(self, items: Sequence[Item]) -> None:
-        """Put the commands that ``take`` gave last back to the front."""
+        """Put the last batch from ``take`` back at the front of the queue, because it could not be proposed."""
         if self._under_way:
             self._note_applied(self._under_way.pop())
         for item in reversed(items):
             self.add_first(item)
 
     def begin_term(self) -> None:
-        """This replica begins to lead: entries that were under way before no longer count."""
+        """Reset the tracking of in-flight entries. Call this when the replica becomes leader."""
         self._under_way.clear()
         self._small_ns = self._heavy_ns = 0.0
         self._least_delay_ns, self._next_heavy_ns, self._busy_ns = NEVER_NS, 0, 0
@@ -290,9 +313,10 @@ class ProposalQueue:
 
 
 def _waits(item: Item, queue: deque[Item]) -> bool:
-    """Is it in ``queue``? What was added late, out of its order, may not be found; it then has no effect a second time.
+    """Return whether a copy of ``item`` is already in ``queue``.
 
-    One that names the answers still wanted is always taken: the copy that waits may not name them.
+    A copy that was queued out of order may be missed, which is harmless because a duplicate command has no effect. An
+    item that lists the answers to keep (``kept``) never counts as a copy, because the queued one may lack that list.
     """
     if not item.session or item.sequence > queue[-1].sequence or item.kept:
         return False

@@ -1,11 +1,10 @@
-"""Makes log entries of the commands in the queue, and of timers that are due. Only used while this replica leads.
+"""Turns queued commands and due timers into log entries, while this replica is the leader.
 
-In:  commands of callers and of other replicas, the machine's timers, the cluster's clock.
-Out: proposals to the core, and when to ask again (``next_deadline_ns``).
+The inputs are the commands of local callers and other replicas, the state machine's timers and the cluster's clock. The
+outputs are proposals to the Raft core and the time at which to run again (``next_deadline_ns``). The decoded messages
+of each entry are kept until it is applied, so that the leader does not decode them twice.
 
-The decoded messages of an entry are kept until it is applied, so that a leader does not decode twice.
-
-Not here: which commands are accepted (``admission``), in which order they leave the queue (``proposals``).
+``admission`` decides which commands are accepted, and ``proposals`` decides their order.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ from tauraft.replica.proposals import ProposalQueue
 from tauraft.storage.log_store import LogStore
 
 NEVER_NS: Final = 1 << 63
-# After so long with more timers due than run, callers whose commands make more of them have to wait.
+# If timers stay backlogged for this long, the commands of the plugin that schedules them must wait.
 CLOSES_AFTER_NS: Final = SECOND_NS
-# And if the timers do not end without those commands, they make each other: their plugin is suspended.
+# If the backlog then lasts this much longer, the timers are scheduling each other, and their plugin is suspended.
 MAX_BACKLOG_NS: Final = 5 * SECOND_NS
-TIMER_NS: Final = 100_000  # that a timer takes, or a little more
+TIMER_NS: Final = 100_000  # a generous estimate of the time to run one timer
 MOST_AT_ONCE: Final = MAX_FIRED_PER_ENTRY - AT_ONCE
 _log = get_logger("tauraft.plugins")
 _message_of = attrgetter("message")
@@ -39,10 +38,10 @@ _message_of = attrgetter("message")
 
 @dataclass(slots=True)
 class _Backlog:
-    """More timers are due than one entry fires."""
+    """A period during which more timers are due than one log entry can fire."""
 
     began_ns: int
-    # Since when callers add none of them, and the last timer that was scheduled before that.
+    # The time since which callers have added no more of these timers, and the last timer scheduled before that time.
     since_ns: int
     order: int
 
@@ -62,16 +61,17 @@ class Proposer:
         self._peer_id, self._raft, self._machine = peer_id, raft, machine
         self._clock, self._cluster_clock, self._pacer = clock, cluster_clock, pacer
         self._settle_ns = int(timing.election_s * SECOND_NS)
-        # by index of the entry: its term, and its messages
+        # The term and decoded messages of each proposed entry, by index.
         self._decoded: dict[int, tuple[int, list[Message[Any] | None]]] = {}
-        # A timer is due, but the entry that fires it is under way, or none may be proposed now. The turn after the next
-        # commit or tick proposes one; waking earlier would spin.
+        # A timer is due, but the entry that fires it is in flight, or nothing may be proposed now. The turn after the
+        # next commit or tick proposes an entry. Waking earlier would be a busy loop.
         self._timers_wait = False
-        # No timer is due before this time, unless the next timer is another one or the cluster's clock is set. 0: not known. Until then, and while the
-        # queue is empty, there is nothing to propose.
+        # No timer is due before this time (0 if unknown), unless the next timer changes or the cluster's clock is
+        # updated. Until then, there is nothing to propose while the queue is empty.
         self.no_timer_before_ns = 0
-        self._resumes_ns = NEVER_NS  # when more of the queue may be proposed, unless something is applied before
-        self._deadlines_ns: tuple[int | None, int | None] = (None, None)  # from which that was reckoned
+        self._resumes_ns = NEVER_NS  # when held-back commands may be proposed, unless an entry is applied first
+        # The timer deadlines from which ``no_timer_before_ns`` was computed.
+        self._deadlines_ns: tuple[int | None, int | None] = (None, None)
         self._wall_settles_ns = 0
         self._backlog: _Backlog | None = None
         cluster_clock.hold_back = self._hold_back
@@ -80,7 +80,7 @@ class Proposer:
         system = self._machine.system
         if len(system.timers.rows) + len(system.wall_timers.rows) <= AT_ONCE:
             return now_ns, wall_ns
-        # Where an entry takes long to commit, few at once would never do. They may keep the replicas busy for as long.
+        # If commits are slow, small batches of timers would never keep up, so allow one round trip's worth of timers.
         at_once = min(max(AT_ONCE, self.queue.way_ns // TIMER_NS), MOST_AT_ONCE)
         return self._machine.timers.hold_back(now_ns, wall_ns, at_once)
 
@@ -91,16 +91,16 @@ class Proposer:
         self.no_timer_before_ns = 0
 
     def look_at_timers(self) -> None:
-        """The cluster's clock was set: a timer may be due now."""
+        """Force a new check for due timers. Call this when the cluster's clock has been updated."""
         self.no_timer_before_ns = 0
 
     def entries_applied(self) -> None:
-        """The next timer may be another one now, or one that is due need no longer wait."""
+        """Force a new check for due timers if applying entries changed the next deadline or a timer was waiting."""
         if self._timers_wait or self._machine.timers.next_deadlines_ns() != self._deadlines_ns:
             self.no_timer_before_ns = 0
 
     def next_deadline_ns(self, now_ns: int) -> int:
-        """When to call ``propose`` again, if nothing else happens before."""
+        """Return the time at which ``propose`` must be called again, unless another event comes first."""
         if self._timers_wait:
             return self._resumes_ns
         if self.no_timer_before_ns <= now_ns:
@@ -108,14 +108,16 @@ class Proposer:
         return min(self.no_timer_before_ns, self._resumes_ns)
 
     def _look_for_timer(self, now_ns: int) -> bool:
-        """Is a timer due now? If not, note when one is."""
+        """Return whether a timer is due now, and store the time of the next one in ``no_timer_before_ns``."""
         delay = self._until_timer_ns()
         self.no_timer_before_ns = NEVER_NS if delay is None else now_ns + delay
         return delay == 0
 
     def propose(self, *, is_settled: bool) -> None:
-        """Propose all that may be proposed now. ``is_settled``: the plugins are active; before that, only commands that
-        activate them are proposed.
+        """Propose log entries for all queued commands and due timers that may be proposed now.
+
+        ``is_settled`` says whether the plugins are active. Until they are, only the commands that activate them are
+        proposed.
         """
         self._resumes_ns, self._timers_wait = NEVER_NS, False
         queue = self.queue
@@ -149,7 +151,7 @@ class Proposer:
             try:
                 index, term = self._raft.propose(data)
             except ProposalDropped:
-                # Leadership is being transferred, or too many bytes are uncommitted: the commands wait.
+                # Leadership is being transferred, or too many bytes are uncommitted. The commands stay queued.
                 queue.not_proposed(items)
                 self._timers_wait = must_tick
                 return
@@ -160,11 +162,14 @@ class Proposer:
                 return
 
     def _see_to_backlog(self, now_ns: int, wall_ns: int) -> None:
-        """While many timers are due, the cluster's clock is held back. If more are scheduled than can run, it would stand still in the end: no
-        deadline of others would ever come.
+        """Throttle, and eventually suspend, a plugin that schedules timers faster than they can run.
 
-        Most often callers schedule them, for example with keys of a short ttl. So first the commands of that plugin wait, until its timers
-        have run. If that has no end, it is the timers that schedule others, and the plugin is suspended.
+        The cluster's clock is held back while many timers are due. An endless backlog would stop the clock, so that no
+        other deadline would ever arrive.
+
+        Usually callers cause the backlog, for example by writing keys with a short ttl. The plugin's commands are
+        therefore delayed first, until its timers have run. If the backlog persists, the timers themselves are
+        scheduling new timers, and the plugin is suspended.
         """
         monotonic_ns, timers = self._clock.monotonic_ns(), self._machine.timers
         if self._backlog is None:
@@ -174,7 +179,7 @@ class Proposer:
             return
         name = timers.whose_never_end(backlog.order, now_ns, wall_ns)
         if name is None:
-            return  # some were scheduled before: these have an end
+            return  # some due timers predate the backlog, so it may still drain
         if name not in closed:
             closed.add(name)
             backlog.since_ns, backlog.order = monotonic_ns, timers.order
@@ -189,11 +194,15 @@ class Proposer:
         self.queue.closed.clear()
 
     def propose_nothing(self) -> None:
-        """Propose nothing, timers neither, while the replicas' states differ and none has a majority."""
+        """Skip proposing for now, even for due timers.
+
+        The replica calls this instead of ``propose`` while no majority agrees on the state, or after the cluster is
+        dissolved.
+        """
         self._resumes_ns, self._timers_wait, self.no_timer_before_ns = NEVER_NS, True, 0
 
     def set_wall_back(self, now_ns: int) -> None:
-        """If the voters' wall clocks were set back, set the cluster's back, by a log entry (SAFETY 20)."""
+        """Propose a ``SetWall`` command if the voters' wall clocks have been set back (SAFETY 20)."""
         if now_ns < self._wall_settles_ns:
             return
         wall_ns = self._cluster_clock.set_wall_back(self._machine.wall_ns)
@@ -202,11 +211,11 @@ class Proposer:
             self.propose_first(SetWall(wall_ns))
 
     def propose_first(self, command: Message[Any]) -> None:
-        """Propose a command of the system before all that waits."""
+        """Queue a system command ahead of all waiting commands."""
         self.queue.add_first(Item(0, 0, 0, 0, self._machine.registry.encode(command), command))
 
     def _until_timer_ns(self) -> int | None:
-        """How long until a timer is due, by the local clock. None: there is no timer, or it cannot be known now."""
+        """Return the local time until the next timer is due, or None if there is no timer or the time is unknown."""
         timer, wall_timer = self._deadlines_ns = self._machine.timers.next_deadlines_ns()
         delay = None if timer is None else self._cluster_clock.until_now_ns(timer)
         if wall_timer is None:
@@ -217,35 +226,36 @@ class Proposer:
         return min(delay, wall_delay)
 
     def _may_wait(self) -> bool:
-        """May all that is queued wait for the next heartbeat? Keepalives may, if that is soon: an idle follower then wakes, and answers,
-        once for both.
+        """Return whether all queued commands can wait for the next heartbeat.
+
+        Keepalives can if the heartbeat is due soon. An idle follower then wakes up and replies only once for both.
         """
         if self._pacer.has_ticked or self._pacer.is_alone:
             return not self.queue.count
         return self.queue.may_wait(self._pacer.next_tick_ns - self._clock.monotonic_ns())
 
     def _tick_is_wanted(self) -> bool:
-        """Should an entry without commands be proposed to fire timers? Not while one is under way, which fires them
-        too.
-        """
+        """Return whether an empty entry is needed to fire due timers. It is not if an entry is already in flight."""
         return self._raft.last_index <= self._machine.applied_index
 
     # When entries are applied or lost.
 
     def take_decoded(self, entry: Entry) -> list[Message[Any] | None] | None:
-        """The decoded messages of ``entry``, or None if it was not proposed here: another leader's entry may have taken
-        its index.
+        """Remove and return the cached decoded messages of ``entry``.
+
+        Return None if this replica did not propose the entry, for example because another leader's entry took its
+        index.
         """
         term, decoded = self._decoded.pop(entry.index, (0, None))
         if term == entry.term:
             return decoded
         if decoded is not None:
-            self.queue.lost += len(decoded)  # another leader's entry has taken their place
+            self.queue.lost += len(decoded)  # another leader's entry has replaced them
         return None
 
     @property
     def pending(self) -> int:
-        """Commands that wait here, or are in entries of this leader that are not applied yet."""
+        """Return the number of commands that are queued, or proposed in this term but not yet applied."""
         term = self._raft.term
         return self.queue.count + sum(len(messages) for led, messages in self._decoded.values() if led == term)
 
@@ -253,7 +263,7 @@ class Proposer:
         self._decoded.clear()
 
     def see_stamp(self, entries: Sequence[Entry]) -> None:
-        """Tell the clock the last stamp in this replica's log, also of entries that are not committed yet (SAFETY 15)."""
+        """Pass the last timestamp in ``entries``, committed or not, to the cluster's clock (SAFETY 15)."""
         for entry in reversed(entries):
             if entry.kind is EntryKind.BATCH:
                 term, _ = self._decoded.get(entry.index, (0, None))
@@ -265,7 +275,7 @@ class Proposer:
                 return
 
     def see_last_stamp(self, store: LogStore) -> None:
-        """At the start: the newest stamp in the log, committed or not."""
+        """Pass the newest timestamp in the stored log, committed or not, to the cluster's clock. Called at startup."""
         for index in range(store.last_index, store.first_index - 1, -1):
             entry = store.read(index, index + 1, 1)[0]
             if entry.kind is EntryKind.BATCH:

@@ -1,5 +1,6 @@
-"""Linearizable reads that wait for their index. All that arrive together share one ``read_index`` of the core (thesis
-6.4).
+"""Linearizable reads that are waiting for their read index (Raft thesis 6.4).
+
+All reads that arrive together share one ``read_index`` request to the Raft core.
 """
 
 from __future__ import annotations
@@ -13,27 +14,30 @@ from tauraft.core import Index, Member, Raft
 from tauraft.replica.clock import Clock
 from tauraft.replica.served import ServedReplica
 
-Done: TypeAlias = Callable[[Index | None], object]  # None: there is no leader now; ask again
+Done: TypeAlias = Callable[[Index | None], object]  # called with None if there is no leader; the caller then retries
 
 LEADER_PAUSE_S: Final = 0.05
 
 
 class Reads:
-    """The reads that wait, and the requests to the core that are under way, each with its ``context``."""
+    """Batches a replica's linearizable reads into ``read_index`` requests, and retries requests that are lost."""
 
     def __init__(self, raft: Raft, clock: Clock, first_context: int, timeout_ns: int) -> None:
-        """``timeout_ns``: after this time a request counts as lost."""
+        """Create an empty set of reads. A request that is unanswered after ``timeout_ns`` counts as lost."""
         self._raft, self._clock, self._timeout_ns = raft, clock, timeout_ns
         self._context = first_context
         self.waiting: list[Done] = []
-        self.asked: dict[int, tuple[int, list[Done]]] = {}  # context -> when, for whom
+        self.asked: dict[int, tuple[int, list[Done]]] = {}  # context -> (time of the request, callbacks)
         self._asked_of: tuple[Member, int] | None = None  # the leader, and its term
 
     def add(self, done: Done) -> None:
         self.waiting.append(done)
 
     def ask(self) -> None:
-        """If there is a leader, ask the core for an index for all that wait. What another leader was asked may have died with it."""
+        """Send one ``read_index`` request for all waiting reads, if a leader is known.
+
+        Requests that were sent to an earlier leader are repeated, because they may have been lost with it.
+        """
         leader = self._raft.leader
         if leader is None or not (self.waiting or self.asked):
             return
@@ -47,12 +51,15 @@ class Reads:
             self._raft.read_index(self._context)
 
     def answered(self, context: int) -> list[Done]:
-        """The reads that this request was for; none if it was given up meanwhile."""
+        """Remove and return the callbacks of the request ``context``, or an empty list if it was abandoned."""
         _, waiting = self.asked.pop(context, (0, []))
         return waiting
 
     def tick(self) -> None:
-        """Repeat lost requests. Without a leader, the reads end with None."""
+        """Requeue the reads of requests that have timed out.
+
+        If there is no leader, complete the waiting reads with None.
+        """
         lost_before_ns = self._clock.monotonic_ns() - self._timeout_ns
         for context, (asked_ns, waiting) in list(self.asked.items()):
             if asked_ns < lost_before_ns:
@@ -62,7 +69,7 @@ class Reads:
             self._give_up_waiting()
 
     def give_up(self) -> None:
-        """End all reads with None, also those whose request is under way."""
+        """Fail all reads, including those already in flight, by calling their callbacks with None."""
         self._take_back()
         self._give_up_waiting()
 
@@ -78,7 +85,7 @@ class Reads:
 
 
 async def confirm_read(replica: ServedReplica) -> None:
-    """Returns once all that was acknowledged before the call is applied at ``replica``."""
+    """Wait until ``replica`` has applied every write that was acknowledged before this call."""
     told: list[Index | None] = [None]
     while told[-1] is None:
         answered = trio.Event()

@@ -1,8 +1,7 @@
-"""Remembers, for the status, which peers were refused for want of a common key: the newest few, and only for a while.
+"""Remembers the peers that were recently refused because their key did not match, to show them in the status.
 
-Anyone who reaches the port can try any key, under any number of peer ids. So only ``MOST`` refusals are kept, those of
-members before those of others, and each is forgotten after ``KEPT_S``. Nothing but the status and the errors at the start depends on
-them.
+Anyone who can reach the port can try any key under any number of peer ids. At most ``MOST`` refusals are therefore
+kept, preferring those of members, and each expires after ``KEPT_S``. Only the status and startup errors use them.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ KEPT_S: Final = 600
 class Refusals:
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         self._clock_ns = clock_ns
-        self._noted: dict[str, tuple[int, str]] = {}  # by peer, the oldest first
+        self._noted: dict[str, tuple[int, str]] = {}  # by peer id, oldest first
 
     def note(self, peer_id: str, text: str, is_member: Callable[[str], bool]) -> None:
         self._noted.pop(peer_id, None)
@@ -27,7 +26,10 @@ class Refusals:
             del self._noted[next(others, peer_id)]
 
     def texts(self, *, with_age: bool = False) -> list[str]:
-        """``with_age``: those that are over a minute old say so, as their cause may be mended by now."""
+        """Return the messages of the recent refusals.
+
+        With ``with_age``, a message older than a minute states its age, because its cause may have been fixed since.
+        """
         now_ns = self._clock_ns()
         self._noted = {peer_id: noted for peer_id, noted in self._noted.items() if noted[0] >= now_ns - KEPT_S * 10**9}
         minutes = [(now_ns - at_ns) // 60_000_000_000 if with_age else 0 for at_ns, _ in self._noted.values()]

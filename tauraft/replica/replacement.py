@@ -1,11 +1,12 @@
-"""Decides which dead voter is replaced by which learner (SAFETY 26).
+"""Decides which learner replaces a dead voter (SAFETY 26).
 
-In:  when each member was last heard, which learners have caught up, and on which machine and disk each member is.
-Out: at most one ``Replacement`` in ``DEAD_AFTER_NS``. It swaps one vote for another, so the number of voters stays the same. The dead one
-     stays a member without a vote, and is sent what it missed when it comes back.
+The decision uses the time at which each member was last heard from, the learners that have caught up, and each member's
+machine and disk. It yields at most one ``Replacement`` per ``DEAD_AFTER_NS``. A replacement swaps two roles, so the
+number of voters stays the same. The dead voter becomes a learner, and catches up if it returns.
 
-A leader decides this by what it has heard in its own term. It leads, so it hears a majority of the voters; and since it hears the learner,
-too, it also hears a majority of the new configuration. If that is in doubt, nothing is replaced.
+A leader decides this from what it has heard during its own term. As the leader, it is in contact with a majority of the
+voters. It is also in contact with the learner, and thus with a majority of the new configuration. If that is in doubt,
+nothing is replaced.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ class Replacement:
 
 
 class DeadVoters:
-    """One is made for each term in which a replica leads."""
+    """Tracks when a leader last heard from each member, and chooses replacements for dead voters.
+
+    Each term has its own.
+    """
 
     def __init__(self, now_ns: int) -> None:
         self._since_ns = now_ns
@@ -40,7 +44,7 @@ class DeadVoters:
         self._heard_ns[member] = now_ns
 
     def heard_ns(self, member: Member) -> int:
-        """When it was heard last, as far as this leader knows."""
+        """Return when ``member`` was last heard from, or the start of this leadership if it has been silent."""
         return self._heard_ns.get(member, self._since_ns)
 
     def replaced(self, now_ns: int) -> None:
@@ -54,7 +58,10 @@ class DeadVoters:
         caught_up: Collection[Member],
         domain_of: Callable[[Member], Domain],
     ) -> Replacement | None:
-        """``caught_up``: learners that have caught up and were heard just now."""
+        """Choose a dead voter and the learner to replace it, or return None if no replacement is needed and safe.
+
+        ``caught_up`` lists the learners that have caught up with the log and were heard from just now.
+        """
         if self._replaced_ns is not None and now_ns - self._replaced_ns < DEAD_AFTER_NS:
             return None
         last = {member: self.heard_ns(member) for member in voters if member != me}
@@ -66,7 +73,7 @@ class DeadVoters:
         disks, machines = Counter(others), Counter(machine for machine, _ in others)
 
         def company(member: Member) -> tuple[int, int, Member]:
-            """How many voters would be lost with its disk, and with its machine."""
+            """Return a sort key that prefers the learner with the fewest voters on its disk, then its machine."""
             domain = domain_of(member)
             return disks[domain], machines[domain[0]], member
 

@@ -1,18 +1,17 @@
-"""One replica of one namespace: drives its Raft core, and carries out what that decides.
+"""One replica of one namespace, which drives the Raft core and performs the I/O that the core requests.
 
-It works in turns (``turn_loop`` says when). In each turn it passes to the core the messages that arrived and the ticks that are due,
-proposes the waiting commands as one entry, and then carries out each ``Ready`` in the order that ``Ready`` states.
+A replica works in *turns*, which ``turn_loop`` schedules. In each turn it passes incoming messages and due ticks to the
+core, proposes the waiting commands, and processes each ``Ready`` in the order that ``Ready`` documents. It notifies its
+listeners of applied entries and changes of leader.
 
-That order keeps acknowledged writes safe (thesis 10.2.1). Messages that need not wait are sent *before* the disk is touched, so that the
-followers' disks work at the same time as the leader's. Messages that promise something durable (votes, acknowledgements) are sent only
-after the write. Entries are applied only when they are committed and on this disk (SAFETY 12).
+That order keeps acknowledged writes safe (Raft thesis 10.2.1). Messages that need not wait are sent *before* the local
+write, so that the followers' disks work in parallel with the leader's. Messages that promise durability (votes and
+acknowledgements) are sent only after the write. An entry is applied only when it is committed and on the local disk
+(SAFETY 12).
 
-In:  frames from the channel, commands and reads of clients, the clock.
-Out: frames; to listeners, what was applied and who leads.
-
-These parts have modules of their own: when to tick (``pacer``), what enters the log (``admission``, ``proposer``), what happens to
-committed entries (``applying``), snapshots (``compaction``, ``snapshots``), replaced disks (``disk_trust``), regular duties (``upkeep``).
-Not here: clients' sessions (``tauraft.service``), and what people ask for (``tauraft.administration``).
+Other modules handle ticks (``pacer``), new entries (``admission``, ``proposer``), committed entries (``applying``),
+snapshots (``compaction``, ``snapshots``), replaced disks (``disk_trust``) and periodic maintenance (``upkeep``). Client
+sessions are in ``tauraft.service``, and operator requests in ``tauraft.administration``.
 """
 
 from __future__ import annotations
@@ -77,18 +76,21 @@ from tauraft.storage.member_record import halted
 from tauraft.transport.transport import Channel
 
 _log = get_logger("tauraft.node")
-MAX_FOLDED_ROWS: Final = 2_000  # added to the digest at each tick: some milliseconds
-FEW_STALE_ROWS: Final = 200  # are left to the next checkpoint: most change again before it, or are gone
-QUIET_NS: Final = 2 * SECOND_NS  # after so long without news, a leader sends heartbeats at its idle pace
-LONG_TURN_NS: Final = 10_000_000  # after this, the rest waits for the next turn
-WANT_SNAPSHOT_TICKS: Final = 10  # how often the leader is asked for a snapshot
-# After so many election time-outs without a leader, a replica stops replacing its state: perhaps only it can be elected.
+MAX_FOLDED_ROWS: Final = 2_000  # changed rows hashed into the digest per tick, which takes a few milliseconds
+FEW_STALE_ROWS: Final = 200  # this many changed rows wait for the next checkpoint; most will change again or be deleted
+QUIET_NS: Final = 2 * SECOND_NS  # after this long without activity, a leader sends heartbeats at its idle rate
+LONG_TURN_NS: Final = 10_000_000  # after this long, remaining work is deferred to the next turn
+WANT_SNAPSHOT_TICKS: Final = 10  # ticks between requests to the leader for a snapshot
+# After this many election timeouts without a leader, a replica abandons its state resync, because it may be the only
+# member that can be elected.
 LEADERLESS_ELECTIONS: Final = 5
 
 
 class Replica:
-    """See the module's docstring. ``run`` is its task; everything else is called in the engine's loop. ``served.ServedReplica`` documents
-    the methods that clients' services use.
+    """One replica of a namespace: it connects the Raft core to the log, the network and the state machine.
+
+    ``run`` is its background task, and all other methods are called in the engine's event loop.
+    ``served.ServedReplica`` documents the methods that the client-facing services use.
     """
 
     def __init__(
@@ -117,7 +119,7 @@ class Replica:
         self._pacer = Pacer(parts.timing, clock.monotonic_ns())
         self._inbox: list[tuple[str, Sequence[bytes]]] = []
         self._closed: list[str] = []  # peers whose stream has ended
-        self._held: list[RaftMessage] = []  # messages whose snapshot is here, to be passed to the core
+        self._held: list[RaftMessage] = []  # snapshot offers whose files have arrived, waiting for the core
         election_ns = int(parts.timing.election_s * SECOND_NS)
         self._reads = Reads(raft, clock, random.getrandbits(40) << 20, election_ns)
         self._boot = random.getrandbits(63)
@@ -137,7 +139,7 @@ class Replica:
         self.rivals = Rivals(cluster_id, clock.monotonic_ns)
         self._member_filter = MemberFilter(me.peer_id, raft.membership)
         self._withheld = Withheld(raft, self.applying)
-        # Methods of ``ServedReplica`` that are those of a part.
+        # These methods of ``ServedReplica`` are delegated to components.
         self.stored, self.answer, self.decode = machine.stored, machine.answer, parts.registry.decode
         self.when_applied, self.attend = self.applying.when_applied, self._withheld.attend
 
@@ -145,15 +147,15 @@ class Replica:
 
         self._has_written = False  # since the log was last prepared
 
-        # While the disk is full.
+        # State while the disk is full.
         self._unwritten: Ready | None = None
-        self._full = ""  # the path, if so
+        self._full = ""  # the path that has no space, or ""
         self._retry_at_ns = 0
 
         self._ticks = 0
-        self.syncs = Durations(shortest=16, longest=31)  # of writes to the log: 0.1 ms to 2 s
+        self.syncs = Durations(shortest=16, longest=31)  # the duration of log writes, from 0.1 ms to 2 s
         self.leader_changes = 0
-        self._leader: Member | None = None  # as the listeners were last told
+        self._leader: Member | None = None  # the leader last reported to the listeners
         self._listeners: list[ReplicaListener] = []
         self.leaderless_since_ns = clock.monotonic_ns()
         self.has_heard_leader = trio.Event()
@@ -161,7 +163,7 @@ class Replica:
         self.members_changed = trio.Event()  # set, and replaced, at each change
         self.stopped = trio.Event()  # see ``missing_plugin``
         self.dissolved = trio.Event()  # see ``Machine.ending``
-        # called with the peer id of whoever speaks as a member and is not known as one
+        # Called with the peer id of any sender that acts as a member but is not known as one.
         self.heard_unknown_member: Callable[[str], object] = lambda peer_id: None
 
         raft.withhold_from_all_but(frozenset())
@@ -169,7 +171,10 @@ class Replica:
         snapshots.on_failed = self._snapshot_failed
 
     async def run(self) -> None:
-        """Runs until cancelled, or until it is unsafe to go on: then it raises why. Call ``close`` afterwards."""
+        """Run the replica until it is cancelled, or raise an error if it cannot continue safely.
+
+        Call ``close`` afterwards.
+        """
         self.membership_applied(self.machine.membership)
         if self.machine.ending is not None:
             self.dissolved.set()
@@ -188,12 +193,12 @@ class Replica:
         self.upkeep.caught_up_at = self.machine.revision
 
     def close(self) -> None:
-        """Release the files. Nothing is written: what was acknowledged is durable."""
+        """Close the replica's files. Nothing needs to be written, because all acknowledged data is already durable."""
         self._log.store.close()
         self.snapshots.close()
         self.recorder.close()
 
-    # Its state.
+    # State.
 
     @property
     def applied_index(self) -> int:
@@ -216,7 +221,10 @@ class Replica:
 
     @property
     def missing_plugin(self) -> PluginMissing | None:
-        """Why nothing is applied any more, once ``stopped`` is set. The replica still persists and votes."""
+        """Return the error that made this replica stop applying entries, or None.
+
+        A replica that lacks a plugin still stores entries and votes.
+        """
         return self.applying.missing_plugin
 
     @property
@@ -274,7 +282,7 @@ class Replica:
             self._forward(leader)
 
     def propose_system(self, message: Message[Any]) -> None:
-        """One of the system's own commands (session 0)."""
+        """Propose a system command, which belongs to no client session."""
         self.propose([Item(0, 0, 0, 0, self.registry.encode(message))])
 
     def read_index(self, done: Callable[[int | None], object]) -> None:
@@ -285,7 +293,10 @@ class Replica:
         self._turn_now()
 
     def propose_change(self, change: MembershipChange) -> Index:
-        """Propose a membership change, as the leader. Returns its entry's index. Raises ``MembershipChangeRefused``."""
+        """Propose a membership change on the leader, and return the index of its log entry.
+
+        Raise ``MembershipChangeRefused`` if the change cannot be proposed.
+        """
         index = self.raft.change_membership(change)
         self.wake()
         return index
@@ -296,7 +307,7 @@ class Replica:
         self._loop.wake()
 
     def _turn_now(self) -> None:
-        """Turn at once, in the task that brought something. A failure is raised by ``run``."""
+        """Process pending work immediately in the calling task, if possible. Any failure is raised later by ``run``."""
         if self._loop.turn_now() and self.raft.is_leader and self.raft.log.commit == self.raft.log.last_index:
             self._engine.linger()
 
@@ -310,15 +321,16 @@ class Replica:
                 self._turn_raft()
         finally:
             loop.is_turning = False
-            # Wake callers first: they go on while the followers are told what was committed.
+            # Wake the callers first, so that they run while the followers are notified of the commit.
             self._engine.end_turn()
         self._channel.flush()
         if self._has_written and (not self.raft.is_leader or self.raft.log.commit == self.raft.log.last_index):
             self._has_written = False
-            self._log.prepare()  # nobody waits for this replica now
+            self._log.prepare()  # no caller is waiting for this replica now
 
     def _turn_raft(self) -> None:
-        # Most turns are for one message. So each step is entered only where something is there for it: asking costs less than a call.
+        # Most turns handle one message. Each step is guarded by a check for work, because a check costs less than a
+        # call.
         raft, reads, proposer, pacer = self.raft, self._reads, self.proposer, self._pacer
         if self._inbox or self._held or self._closed:
             self._step_inbox()
@@ -341,7 +353,7 @@ class Replica:
             if proposer.queue.count or (raft.is_leader and proposer.no_timer_before_ns <= now_ns):
                 self._propose_batch()
             if self.clock.monotonic_ns() > now_ns + LONG_TURN_NS and raft.has_ready():
-                self._loop.go_on_later()  # the rest waits, so that other tasks of the loop get their turn
+                self._loop.go_on_later()  # defer the rest, so that other tasks of the event loop can run
                 break
         if raft.is_leader:
             withheld.plan(now_ns)
@@ -362,7 +374,7 @@ class Replica:
                 self.proposer.propose_nothing()
             else:
                 self.proposer.propose(is_settled=self.upkeep.is_settled)
-        elif len(queue):  # this replica led when these were queued
+        elif len(queue):  # these commands were queued while this replica was the leader
             if self.raft.leader is None:
                 queue.lost += len(queue)
                 queue.clear()
@@ -370,7 +382,10 @@ class Replica:
                 self._forward(self.raft.leader)
 
     def _forward(self, leader: Member) -> None:
-        """Forward all that is queued, in frames as large as entries. If one is lost, whoever waits for it proposes it again."""
+        """Forward all queued commands to the leader, in frames no larger than a log entry.
+
+        If a frame is lost, the callers that are waiting for its commands propose them again.
+        """
         queue = self.proposer.queue
         while len(queue):
             batch = [pack_item(item) for item in queue.take_to_forward()]
@@ -398,7 +413,7 @@ class Replica:
         self._tick_upkeep(now)
 
     def _may_idle(self) -> bool:
-        """May this leader send heartbeats less often? Yes, if nothing happens, but as often as its followers need to keep it."""
+        """Return whether this replica leads a stable cluster without recent writes, and may send fewer heartbeats."""
         if not self.is_leader or self.clock.monotonic_ns() - self.applying.news_ns <= QUIET_NS:
             return False
         membership = self.raft.membership
@@ -418,7 +433,8 @@ class Replica:
         elif self.missing_plugin is None:
             self._propose_upkeep()
         else:
-            # A replica that applies nothing takes no snapshots itself. With one of its leader it can still compact its log.
+            # A replica that applies nothing cannot take snapshots, but it can compact its log with the leader's
+            # snapshot.
             if self.compaction.is_log_long and asks_for_snapshot:
                 self.compaction.ask_leader(above=self._log.snapshot.index)
             self._propose_due(self.upkeep.commands_while_stopped())
@@ -435,7 +451,7 @@ class Replica:
             try:
                 self.propose_change(due.change)
             except MembershipChangeRefused as refused:
-                # Leadership is being transferred, or too much is uncommitted: a later tick tries again.
+                # Leadership is being transferred, or too many bytes are uncommitted. A later tick tries again.
                 _log.debug("the membership is not changed yet: %s", refused)
             else:
                 self.upkeep.has_begun(due, now)
@@ -447,7 +463,7 @@ class Replica:
             try:
                 self.propose_system(command)
             except TauraftError:
-                self.upkeep.not_proposed(command)  # no leader, or no room
+                self.upkeep.not_proposed(command)  # there is no leader, or the queue is full
 
     # Frames.
 
@@ -456,7 +472,7 @@ class Replica:
         self._turn_now()
 
     def peer_closed(self, peer_id: str) -> None:
-        """The peer's stream ended. What it has sent before may still wait in the inbox, and counts first."""
+        """Handle the end of a peer's stream. Any of its frames that are still in the inbox are processed first."""
         self._closed.append(peer_id)
         self._turn_now()
 
@@ -464,7 +480,7 @@ class Replica:
         self.raft.peer_at_work(peer_id)
 
     def introduce(self, peer_ids: Iterable[str]) -> None:
-        """``peer_ids`` are the members now, as a member says, or the one that let this node join."""
+        """Accept frames from ``peer_ids``, which a trusted member has reported as the cluster's current members."""
         self._member_filter.introduce(peer_ids)
 
     def _step_inbox(self) -> None:
@@ -479,7 +495,7 @@ class Replica:
         while self._closed:
             leader, peer_id = self.raft.leader, self._closed.pop()
             if leader is not None and leader.peer_id == peer_id and leader != self.me:
-                self.raft.leader_connection_lost()  # its process has most likely died: campaign at once
+                self.raft.leader_connection_lost()  # the leader's process has probably died, so campaign at once
 
     def _take_frame(self, sender: str, frame: bytes) -> None:
         if not self._member_filter.knows(sender):
@@ -527,7 +543,7 @@ class Replica:
         if self.trust.is_another_disk(message.sender):
             self._answer_mismatch(message.sender)
         reply_payload = b""
-        # What every write and read sends is for the core alone.
+        # The messages of ordinary writes and reads concern only the Raft core.
         is_for_core = isinstance(message, (Append, AppendReply)) or (
             isinstance(message, (Heartbeat, HeartbeatReply)) and not message.payload
         )
@@ -540,7 +556,7 @@ class Replica:
             elif isinstance(message, ReadIndexReply) and message.term >= self.raft.term:
                 self._cluster_clock.saw(message.payload)
             elif isinstance(message, InstallSnapshot):
-                # First fetch the snapshot's files; then whoever needs it is called.
+                # Fetch the snapshot's files first, and call the appropriate handler when they have arrived.
                 arrived: Callable[[InstallSnapshot], object] | None = None
                 if self.applying.is_renewing:
                     arrived = self._take_renewed
@@ -569,7 +585,7 @@ class Replica:
             self._halt(text)
 
     def _halt(self, why: str) -> None:
-        """Stop for good, also after a restart. Raises."""
+        """Halt the replica permanently, so that it also refuses to restart, and raise ``DataDirectoryError``."""
         self._mark_halted(why)
         raise halted(why)
 
@@ -592,7 +608,7 @@ class Replica:
         self.raft.report_snapshot(member, False)
         self.wake()
 
-    # Carrying out a ``Ready``.
+    # Processing a ``Ready``.
 
     def _perform(self, ready: Ready) -> None:
         if ready.role_change is not None:
@@ -610,7 +626,10 @@ class Replica:
         self._written(ready)
 
     def _write(self, ready: Ready) -> None:
-        """Write to disk. After ``StorageFull``, all of it may be written again."""
+        """Write the snapshot, entries and hard state of ``ready`` to disk.
+
+        The call can be repeated after ``StorageFull``.
+        """
         if ready.snapshot is not None:
             self.applying.install(ready.snapshot, ready.hard_state)
         self._has_written = True
@@ -639,7 +658,7 @@ class Replica:
             for done in self._reads.answered(read.context):
                 self.when_applied(read.index, partial(done, read.index))
 
-    # A full disk (SAFETY 32). To Raft it looks like a slow one: until the Ready is written, nothing that depends on it is done.
+    # A full disk (SAFETY 32). To Raft it looks like a slow disk: everything that depends on the write waits for it.
 
     def _suspend(self, ready: Ready, full: StorageFull) -> None:
         if not self._full:
@@ -653,7 +672,7 @@ class Replica:
         self._reads.give_up()
 
     def _try_again(self, ready: Ready) -> bool:
-        # The core waits for the disk meanwhile. Senders repeat what is dropped here.
+        # The core is waiting for the disk, so drop incoming frames. Their senders will resend them.
         self._inbox.clear()
         if self.clock.monotonic_ns() < self._retry_at_ns:
             return False
@@ -668,7 +687,7 @@ class Replica:
         return True
 
     def _flush(self) -> None:
-        """Send now, in the middle of a turn, what was queued to be sent."""
+        """Send the buffered frames now instead of at the end of the turn, and then resume buffering."""
         self._channel.flush()
         self._channel.cork()
 
@@ -682,12 +701,13 @@ class Replica:
             if isinstance(message, InstallSnapshot):
                 self.snapshots.offered(message.to, message.meta)
 
-    # Who leads.
+    # Leadership.
 
     def _leads(self) -> Leadership | None:
-        """The record of the present leadership, or None if this replica does not lead. A new one is made when the term is new.
+        """Return the ``Leadership`` state of the current term, or None if this replica is not the leader.
 
-        (The core leads from the moment of the last vote. A tick or a batch may come before its ``RoleChange`` is given out.)
+        The state is created on first use. The core becomes leader as soon as the deciding vote arrives, so a tick or a
+        proposal may need the state before the ``RoleChange`` is delivered.
         """
         if not self.raft.is_leader:
             return None
@@ -715,14 +735,14 @@ class Replica:
         for listener in list(self._listeners):
             listener.leader_changed(self.leader)
 
-    # What was applied (``applying.AppliedListener``).
+    # Notifications of applied entries (``applying.AppliedListener``).
 
     def entry_applied(self, index: Index, outcomes: Sequence[Outcome], events: Sequence[SessionEvent]) -> None:
         self.compaction.applied()
         if self.machine.system.endings.rows:
             self.dissolved.set()
         if not self.upkeep.is_settled and (self.raft.is_leader or not self.machine.system.manifest.rows):
-            self._propose_upkeep()  # do not wait for a tick: commands are taken as soon as the plugins are active
+            self._propose_upkeep()  # do not wait for a tick; accept commands as soon as the plugins are active
         if events and any(event.kind in ("announced", "replaced") for event in events):
             self.admission.members_changed()
             self._tell_where_members_are(self.raft.membership)
@@ -740,7 +760,7 @@ class Replica:
         self._pacer.set_alone(not peers, self.clock.monotonic_ns())
 
     def _tell_where_members_are(self, membership: Membership) -> list[str]:
-        """Tell the transport. Returns the other members' peer ids."""
+        """Pass the other members' addresses to the transport, and return their peer ids."""
         peers = sorted({member.peer_id for member in membership.all_members()} - {self.peer_id})
         self._channel.set_members({peer_id: self.addresses_of(peer_id) for peer_id in peers})
         return peers
@@ -749,10 +769,10 @@ class Replica:
         self.upkeep.stop_applying()
         self.stopped.set()
 
-    # Heartbeats, with the clocks, the ends of the logs and the digests (``heartbeats``).
+    # Heartbeat payloads: clocks, last log indexes and digests (``heartbeats``).
 
     def _hear_heartbeat(self, message: Heartbeat) -> bytes:
-        """Returns what the reply carries."""
+        """Process the payload of a leader's heartbeat, and return the payload for the reply."""
         if not message.payload or message.term < self.raft.term:
             return b""
         self._pacer.heard_leader()

@@ -1,4 +1,4 @@
-"""What a replica is given besides its disk, by the node, the simulator or a test that opens it."""
+"""The settings and dependencies that a node, the simulator or a test passes to a replica when opening it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from tauraft.replica.upkeep import Whereabouts
 
 
 class EngineTurns(Protocol):
-    """The engine's turns, within which a replica's turns run; ``engine.Engine`` says what each method does."""
+    """The engine methods that a replica calls around each unit of work.
+
+    ``tauraft.engine.engine.Engine`` documents them.
+    """
 
     def begin_turn(self) -> None: ...
 
@@ -29,7 +32,7 @@ class EngineTurns(Protocol):
 
 
 class NoEngine:
-    """For a replica without callers on other threads."""
+    """A no-op implementation of ``EngineTurns``, for a replica that has no callers on other threads."""
 
     def begin_turn(self) -> None: ...
 
@@ -42,7 +45,11 @@ class NoEngine:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaConfig:
-    """``mark_halted``: see ``opening.save_halted``."""
+    """The settings and dependencies of a replica.
+
+    ``mark_halted`` is called with a reason, and must durably record that the replica may never run again (see
+    ``tauraft.storage.member_record.save_halted``).
+    """
 
     namespace: str
     clock: Clock
@@ -54,12 +61,10 @@ class ReplicaConfig:
     max_voters: int = 5
     forget_after_s: float = 0.0  # see ``Upkeep``
     max_level: int | None = None
-    snapshot_commands: int = 10_000  # see ``Compaction``; applying so many takes 0.2 s
-    history_directory: str | None = None  # for SQL history; None: in memory, from the first SQL query on
+    snapshot_commands: int = 10_000  # see ``Compaction``; applying this many takes 0.2 s
+    history_directory: str | None = None  # for SQL history; if None, history is kept in memory from the first query on
     history_bytes: int = HISTORY_BYTES
     sql_memory_bytes: int = SQL_MEMORY_BYTES
     authority: Authority | None = None  # asks plugins whether a command is allowed
     engine: EngineTurns = field(default_factory=NoEngine)
-    run_trial: RunInWorker | None = (
-        None  # runs what a plugin's upgrade does to a copy of the state; None: as a snapshot's work
-    )
+    run_trial: RunInWorker | None = None  # runs the trial of a plugin upgrade; if None, the snapshot worker is used

@@ -1,17 +1,17 @@
-"""Decides how much of the log a replica keeps when a new snapshot covers it (SAFETY 47).
+"""Decides how much of the log a replica keeps after taking a snapshot (SAFETY 47).
 
-A member that was away is sent a snapshot, and then the log from there on. Meanwhile newer snapshots are taken. If the log were compacted at
-each of them, the entries that the member needs next would be gone, and it would be sent one snapshot after another, for ever. So the log is
-kept from the last entry of each member that is catching up, or from the snapshot that it is being sent.
+A member that was offline is sent a snapshot and then the log after it. Newer snapshots are taken in the meantime. If
+each of them compacted the log, the entries that the member needs next would be gone, and it would be sent one snapshot
+after another forever. The log is therefore kept from the last entry of each member that is catching up, or from the
+snapshot that it is being sent.
 
-It is also kept from the snapshot before the new one: if the new one is damaged, the replica starts from that.
+The log is also kept from the previous snapshot, so that the replica can start from there if the new one is damaged.
 
-The bound is on the bytes written since then: twice the size of the snapshot, and at least ``KEPT_LOG_BYTES``. A connection that is fast
-enough for the writes sends a snapshot before as many bytes are written; so a member beyond the bound is too slow for the log as well, or
-was stopped for long. It gets the next snapshot, and the log after that.
+The retained log is limited to twice the snapshot's size, or ``KEPT_LOG_BYTES`` if that is more. A connection that can
+keep up with the writes transfers a snapshot before that many bytes are written. A member beyond the limit is therefore
+too slow for the log as well, or was stopped for a long time. It gets the next snapshot and the log after that.
 
-In:  what was written, where snapshots were taken, which entries members still need.
-Out: up to where the log may be compacted. Not here: compacting it.
+This module only computes the index up to which the log may be compacted. ``compaction`` does the compacting.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ _data_of = attrgetter("data")
 
 class LogRetention:
     def __init__(self, base: Index, snapshot: Index) -> None:
-        """``base``: the index before the first entry in the log; ``snapshot``: that of the snapshot it started from. What is in the log
-        already does not count towards the bound.
+        """Start tracking a log that begins after index ``base`` and whose newest snapshot has index ``snapshot``.
+
+        Entries that are already in the log do not count towards the retention limit.
         """
         self._written = 0
         self._snapshots = deque([(base, 0), (snapshot, 0)])  # index of each snapshot, and the bytes written before it
@@ -39,14 +40,14 @@ class LogRetention:
 
     @property
     def bytes_since_snapshot(self) -> int:
-        """Written since the newest snapshot came, or since the start."""
+        """Return the bytes written to the log since the newest snapshot, or since startup if that is later."""
         return self._written - self._snapshots[-1][1]
 
     def compact_to(self, snapshot: Index, snapshot_bytes: int, margin: int, needed_after: Iterable[Index]) -> Index:
-        """The last entry that may be dropped now that there is a new ``snapshot``.
+        """Record a new snapshot at index ``snapshot``, and return the last log index that may now be discarded.
 
-        ``margin``: how many entries before the snapshot to keep in any case. ``needed_after``: for each member that is catching up, the
-        last entry that it has, or will have.
+        ``margin`` is the number of entries before the snapshot that are always kept. ``needed_after`` has the last
+        index that each catching-up member has, or will have once its snapshot arrives.
         """
         limit = max(KEPT_LOG_BYTES, 2 * snapshot_bytes)
         while self._snapshots and self._written - self._snapshots[0][1] > limit:

@@ -1,6 +1,7 @@
-"""Remembers, for the status, which other clusters of this namespace have data, too: each as long as it is met now and then.
+"""Remembers other clusters that have data under the same namespace (a split brain), to show them in the status.
 
-Not here: who looks for them (``node.detector``), and what ends it (``Administration``, `tauraft heal`).
+A rival cluster is forgotten if it is not seen for ``KEPT_S``. ``node.cluster_detector`` finds rivals, and
+``Administration`` (`tauraft heal`) resolves the split.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ KEPT_S: Final = 600
 
 @dataclass(frozen=True, slots=True)
 class Rival:
-    """Another cluster, and the members of it that were met last."""
+    """Another cluster with the same namespace, and the contact details of its most recently seen members."""
 
     cluster_id: bytes
     contacts: Contacts
@@ -31,7 +32,7 @@ class Rivals:
         self._told: set[bytes] = set()
 
     def note(self, cluster_id: bytes, contacts: Contacts) -> str:
-        """It was met just now. Returns what the log is to say, the first time; later an empty string."""
+        """Record that a rival cluster was just seen. Return a warning to log the first time, and "" afterwards."""
         if cluster_id not in self._met and len(self._met) >= MOST:
             return ""
         self._met[cluster_id] = Rival(cluster_id, contacts, self._clock_ns())
@@ -41,7 +42,7 @@ class Rivals:
         return self._text(cluster_id)
 
     def is_at(self, cluster_id: bytes, contacts: Contacts) -> None:
-        """If it is known: its members are there now."""
+        """Update the contact details of a rival cluster, if that cluster is already known."""
         if cluster_id in self._met:
             self._met[cluster_id] = Rival(cluster_id, contacts, self._clock_ns())
 
@@ -49,7 +50,7 @@ class Rivals:
         self._met.pop(cluster_id, None)
 
     def members_are(self, peer_ids: Collection[str]) -> None:
-        """A cluster whose members have joined this one is there no more."""
+        """Forget each rival cluster whose known members are all among ``peer_ids``, the members of this cluster."""
         for rival in list(self._met.values()):
             if all(peer_id in peer_ids for peer_id, _ in rival.contacts):
                 del self._met[rival.cluster_id]

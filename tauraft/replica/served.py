@@ -1,8 +1,9 @@
-"""What the services for clients' sessions and watches need of a replica (``ServedReplica``).
+"""The interface (``ServedReplica``) through which the session and watch services use a replica.
 
-All of it is called in the engine's loop and never blocks; what takes time is reported later to a listener.
-``replica.Replica`` implements it, and tests have one in memory. An implementation calls its listeners after a whole
-entry is applied, so that they only see the state between entries (SAFETY 31).
+All methods are called in the engine's event loop and never block. Slow operations report their result later, to a
+callback or listener. ``replica.Replica`` implements the interface, and the tests have an in-memory implementation. An
+implementation calls its listeners only after a whole entry is applied, so that they never see a partial entry
+(SAFETY 31).
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ class LeaderInfo:
 
 @dataclass(frozen=True, slots=True)
 class Suspension:
-    """Why a replica accepts no commands at present. It ends by itself."""
+    """The reason why a replica temporarily accepts no commands.
+
+    ``serves_stale`` says whether stale reads still work.
+    """
 
     reason: str
     serves_stale: bool
@@ -60,7 +64,7 @@ class ServedReplica(Protocol):
 
     @property
     def change_log(self) -> ChangeLog:
-        """The newest changes, from which watches are served."""
+        """Return the log of recent changes, from which watches are served."""
 
     @property
     def leader(self) -> LeaderInfo | None: ...
@@ -70,50 +74,67 @@ class ServedReplica(Protocol):
 
     @property
     def suspension(self) -> Suspension | None:
-        """Not None while nothing may be proposed and nothing read, except stale if ``serves_stale``."""
+        """Return the reason why the replica currently accepts no commands or linearizable reads, or None if it does."""
 
     @property
     def unavailable_reason(self) -> str:
-        """In a clause, why there has been no leader for a while. Empty while there is one, and during an election."""
+        """Return a short explanation of why there is no leader, or "" if there is one or an election has just begun."""
 
     def propose(self, items: Sequence[Item]) -> None:
-        """Queue the commands for the log, or forward them to the leader. They may be lost without notice if the leader
-        changes.
+        """Queue commands for the log, or forward them to the leader. They may be lost silently if the leader changes.
 
-        Raises ``Overloaded`` if the queue is full, ``InvalidCommand`` if a payload cannot be decoded, and ``NoLeader``
-        if there is none. Then none of the commands was taken.
+        Raise ``Overloaded`` if the queue is full, ``InvalidCommand`` if a payload cannot be decoded, and ``NoLeader``
+        if no leader is known. In these cases none of the commands is accepted.
         """
 
     def stored(self, session: int, sequence: int) -> Outcome | StoredState:
-        """The stored answer of this command, or its state. Raises ``SessionLost`` if there is no such session."""
+        """Return the stored result of a session's command, or the command's state if no result is stored.
+
+        Raise ``SessionLost`` if the session does not exist.
+        """
 
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
-        """False: wrong secret, another peer than the one that opened it, or no such session here (yet) (SAFETY 34)."""
+        """Return whether the peer ``peer_id`` may use ``session`` with this ``secret`` (SAFETY 34).
+
+        The result is False if the secret is wrong, another peer opened the session, or this replica does not know the
+        session yet.
+        """
 
     def presences(self) -> Mapping[int, str]:
-        """For each session of a process that shares this replica's data directory: that process's presence
-        (``storage.presence``).
+        """Map each session of a process that shares this replica's data directory to that process's presence name.
+
+        The name is used to check whether the process is still alive (see ``storage.presence``).
         """
 
     def read_index(self, done: Callable[[int | None], object]) -> None:
-        """Call ``done(index)`` once a quorum has confirmed the read *and* this replica has applied ``index``; ``done(None)`` if there is no
-        leader.
+        """Start a linearizable read, and call ``done(index)`` once it is confirmed and ``index`` is applied locally.
+
+        Call ``done(None)`` instead if there is no leader.
         """
 
     def when_applied(self, index: int, done: Callable[[], object]) -> None:
-        """Call ``done`` once ``applied_index >= index``; at once if it is."""
+        """Call ``done`` once this replica has applied entry ``index``, or immediately if it already has."""
 
     def attend(self) -> None:
-        """Somebody watches, waits or reads stale here: the leader is not to let this replica lag. It holds until the next heartbeat."""
+        """Ask the leader to update this replica promptly, because a client is watching, waiting or reading here.
+
+        The effect lasts until the next heartbeat.
+        """
 
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
-        """The cluster's time for a read at this moment. ``seen_now_ns``: the latest time that the client has seen."""
+        """Return the cluster time to use for a read.
+
+        ``seen_now_ns`` is the latest time that the reading client has seen.
+        """
 
     def answer(self, query: Query[Any], now_ns: int) -> Any:
-        """Run a query's handler on the applied state, at time ``now_ns``. Raises what the handler raises."""
+        """Run a query's handler on the applied state at time ``now_ns``, and return its result.
+
+        Exceptions propagate.
+        """
 
     def decode(self, payload: bytes) -> Message[Any]:
-        """The message in ``payload``. Raises ``InvalidCommand``."""
+        """Decode the message in ``payload``. Raise ``InvalidCommand`` if it is invalid."""
 
     def add_listener(self, listener: ReplicaListener) -> None: ...
 

@@ -1,15 +1,15 @@
-"""How the bytes of a snapshot get from one member to another: ``Offers`` at the sender, a ``Fetch`` at the receiver.
+"""Transfers a snapshot between members, with ``Offers`` on the sender and a ``Fetch`` on the receiver.
 
-The receiver sets the pace. It asks for the manifest and then for pieces (``wire.PULL``), a few at a time, and asks again for missing ones. The
-sender only answers (``wire.CHUNK``), on the bulk stream. A fetch that gets nothing for ``STALLED_NS`` is dropped; the leader then offers
-again.
+The receiver controls the pace. It requests the manifest and then a window of chunks (``wire.PULL``), and repeats the
+requests for missing ones. The sender only replies (``wire.CHUNK``), on the bulk stream. A fetch that receives nothing
+for ``STALLED_NS`` is dropped, and the leader then repeats its offer.
 
-A leader offers a snapshot when a member needs entries that its log no longer has (the core), or asks for one (``compaction``). It is
-not told when the last piece has arrived. It keeps the snapshot that it has offered to a member open until the member has not asked for as long: neither newer snapshots nor
-other members' transfers end one that is under way (SAFETY 47).
+A leader offers a snapshot when a member needs compacted entries, or when a member asks for one (``compaction``). The
+leader is not told when the last chunk has arrived. It keeps each offered snapshot open until the member has been silent
+for ``STALLED_NS``, so neither newer snapshots nor other members' transfers can interrupt a transfer (SAFETY 47).
 
-In:  what frames say, and the time. Out: frames to send.
-Not here: taking a snapshot, and what is done with one that has arrived (``snapshots``). Its faults: tests/replica/test_snapshots.py.
+This module returns the frames to send, but does not send them. ``snapshots`` takes and installs snapshots. The fault
+tests are in tests/replica/test_snapshots.py.
 """
 
 from __future__ import annotations
@@ -22,27 +22,30 @@ from tauraft.limits import SECOND_NS, SNAPSHOT_PIECE_BYTES
 from tauraft.replica import wire
 from tauraft.storage.snapshot_store import SnapshotReader, SnapshotReceiver, SnapshotStore
 
-WINDOW: Final = 128  # pieces on their way: with a round trip of 150 ms, this allows 50 MB a second
-FIRST_WINDOW: Final = 8  # grows with each piece that comes soon, and is halved when some are lost
-# Of a piece that takes longer, most of the time is spent behind others, on a slow connection. More of them would only be sent twice when that
-# stands still for a while.
+WINDOW: Final = 128  # the most chunks in flight; with a round trip of 150 ms, this allows 50 MB/s
+FIRST_WINDOW: Final = 8  # the window grows with each prompt chunk, and is halved when chunks are lost
+# A chunk that takes longer than this was mostly queued behind others on a slow connection. A larger window would only
+# cause duplicates if that connection stalled for a while.
 SOON_NS: Final = SECOND_NS
-ASK_AGAIN_NS: Final = SECOND_NS // 2  # after silence; doubled each time, because a slow link needs no second copy
+ASK_AGAIN_NS: Final = SECOND_NS // 2  # the retry delay, doubled each time so that a slow link is not sent duplicates
 MAX_ASK_AGAIN_NS: Final = 4 * SECOND_NS
 STALLED_NS: Final = 10 * SECOND_NS
-MANIFEST: Final = -1  # asked for instead of an offset
+MANIFEST: Final = -1  # requested in place of an offset
 
 
 class Offers:
-    """The snapshot that each member was offered."""
+    """The snapshots that a leader has offered to its members, which it keeps open while they are being transferred."""
 
     def __init__(self, store: SnapshotStore) -> None:
         self._store = store
-        # With the time at which the member last asked for a piece, or the core, which still hears it, last repeated the offer.
+        # Each reader comes with the time of the member's last request, or of the core's last repetition of the offer.
         self._open: dict[Member, tuple[SnapshotReader, int]] = {}
 
     def add(self, member: Member, identifier: bytes, now_ns: int) -> None:
-        """Raises ``SnapshotNotFound``; the member has no offer then."""
+        """Offer the snapshot ``identifier`` to ``member``, replacing any earlier offer.
+
+        Raise ``SnapshotNotFound`` if the snapshot does not exist, in which case the member is left without an offer.
+        """
         reader, _ = self._open.get(member, (None, 0))
         if reader is None or reader.meta.id != identifier:
             self._drop(member)
@@ -50,7 +53,7 @@ class Offers:
         self._open[member] = reader, now_ns
 
     def piece(self, peer_id: str, identifier: bytes, offset: int, now_ns: int) -> bytes | None:
-        """The frame that answers a ``PULL``. None: that peer has no such offer."""
+        """Return the frame with a requested snapshot chunk, or None if the peer was not offered that snapshot."""
         for member, (reader, _) in self._open.items():
             if member.peer_id == peer_id and reader.meta.id == identifier:
                 self._open[member] = reader, now_ns
@@ -74,12 +77,12 @@ class Offers:
 
 
 class Fetch:
-    """One snapshot on its way into ``store``. It ends with ``commit`` or ``cancel``."""
+    """The download of one snapshot into ``store``. Finish it with ``commit`` or ``cancel``."""
 
     def __init__(self, store: SnapshotStore, identifier: bytes, now_ns: int) -> None:
         self._store, self._identifier = store, identifier
-        self._receiver: SnapshotReceiver | None = None  # once the manifest is here
-        self._asked: dict[int, int] = {}  # the offsets asked for and not received, in the order asked, and when
+        self._receiver: SnapshotReceiver | None = None  # None until the manifest has arrived
+        self._asked: dict[int, int] = {}  # the request time of each outstanding offset, in request order
         self._window = FIRST_WINDOW
         self._silence_ns = ASK_AGAIN_NS
         self._heard_ns, self._ask_again_ns = now_ns, now_ns + ASK_AGAIN_NS
@@ -88,7 +91,10 @@ class Fetch:
         return now_ns - self._heard_ns > STALLED_NS
 
     def requests(self, now_ns: int) -> list[bytes]:
-        """The frames to send now: for pieces that are missing and not asked for. One connection carries them, in the order asked."""
+        """Return the request frames to send now, for missing chunks that have not been requested yet.
+
+        The chunks arrive over one connection, in the order in which they were requested.
+        """
         if now_ns >= self._ask_again_ns:
             self._silence_ns = min(2 * self._silence_ns, MAX_ASK_AGAIN_NS)
             self._ask_again_ns, self._window = now_ns + self._silence_ns, FIRST_WINDOW
@@ -103,8 +109,11 @@ class Fetch:
         return frames
 
     def receive(self, offset: int, data: bytes, now_ns: int) -> bool:
-        """True: all pieces are here. Raises ``WireError``, ``SnapshotCorrupt``, ``StorageFull``."""
-        # Also for a piece that comes twice: on a slow connection the new ones wait behind it.
+        """Store a received chunk or manifest, and return whether the snapshot is now complete.
+
+        Raise ``WireError`` or ``SnapshotCorrupt`` for an invalid manifest, and ``StorageFull`` if there is no space.
+        """
+        # A duplicate chunk also counts as progress, because on a slow connection new chunks are queued behind it.
         self._heard_ns, self._ask_again_ns = now_ns, now_ns + self._silence_ns
         if offset in self._asked:
             self._fit_window(offset, now_ns)
@@ -119,7 +128,10 @@ class Fetch:
         return self._receiver is not None and not self._receiver.missing()
 
     def commit(self) -> None:
-        """Check the files and put them into the store, in any thread. Raises ``SnapshotCorrupt``, ``StorageFull``."""
+        """Verify the downloaded files and add the snapshot to the store. This may run in a worker thread.
+
+        Raise ``SnapshotCorrupt`` if verification fails, and ``StorageFull`` if there is no space.
+        """
         assert self._receiver is not None
         self._receiver.commit()
 
@@ -128,7 +140,10 @@ class Fetch:
             self._receiver.cancel()
 
     def _missing(self) -> Iterator[int]:
-        """Missing ranges start and end at pieces, or at the end of the file."""
+        """Yield the offset of each missing chunk, or only ``MANIFEST`` if the manifest has not arrived yet.
+
+        Missing ranges always start at a chunk boundary.
+        """
         if self._receiver is None:
             yield MANIFEST
             return
@@ -139,7 +154,7 @@ class Fetch:
         asked = self._asked
         is_soon = now_ns - asked[offset] < SOON_NS
         self._window = min(self._window + 1, WINDOW) if is_soon else max(self._window - 1, FIRST_WINDOW)
-        # Pieces that were asked for before this one and are not here are lost.
+        # Chunks that were requested before this one and have not arrived are lost.
         if next(iter(asked)) != offset:
             self._window = max(FIRST_WINDOW, self._window // 2)
         while offset in asked:

@@ -1,13 +1,14 @@
-"""Snapshots of one replica: takes them while it works, restores them, and installs those that it has fetched.
+"""Takes, fetches and installs the snapshots of one replica, without pausing it.
 
-*Taking*: the rows of a copy-on-write view of the state are walked in slices of about 1 ms, so that heartbeats never wait. They are encoded,
-hashed and written in a worker thread. The digest of what was written must be that of the state. The finished snapshot appears at once as a
-whole (``storage.snapshot_store``), and only then may the log be compacted.
+*Taking*: the replica walks a copy-on-write view of the state in slices of about 1 ms, so that heartbeats are never
+delayed. A worker thread encodes, hashes and writes the rows, and their digest must match the state's. The finished
+snapshot appears atomically (``storage.snapshot_store``), and only then may the log be compacted.
 
-*Fetching*: the core is not told of an ``InstallSnapshot`` until the files are here and verified. ``snapshot_transfer`` brings them.
+*Fetching*: the Raft core is not given an ``InstallSnapshot`` message until the files have arrived and been verified.
+``snapshot_transfer`` downloads them.
 
-*Installing*: a worker thread reads the rows into new tables and checks their digest. Only then is the core told, and the machine switches
-to the new tables at once. Old rows are freed in a worker thread, too.
+*Installing*: a worker thread reads the rows into new tables and checks their digest. Only then is the core notified,
+and the state machine switches to the new tables in one step. The old rows are also freed in a worker thread.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
 ROWS_A_WRITE: Final = 2_000
 ROWS_A_FOLD: Final = 400  # about 1 ms of hashing
 KEPT: Final = 3
-ROWS_FILE: Final = "rows.parquet"  # all that a snapshot consists of, beside its manifest
+ROWS_FILE: Final = "rows.parquet"  # a snapshot's only file apart from its manifest
 
 RunInWorker = Callable[[Callable[[], Any]], Coroutine[Any, Any, Any]]
 _log = get_logger("tauraft.node")
@@ -60,7 +61,7 @@ class _Wanted:
 
 @dataclass(frozen=True, slots=True)
 class _Ready:
-    """A snapshot read into tables, or the plugin that this process lacks for it."""
+    """A snapshot that has been loaded into tables, or the error about the missing plugin that prevented loading it."""
 
     meta: SnapshotMeta
     prepared: PreparedState | None
@@ -79,7 +80,7 @@ def _begin_rows(writer: SnapshotWriter) -> TableWriter:
 
 
 class _Written:
-    """The digest of all rows written to a snapshot."""
+    """A running digest of the rows written to a snapshot."""
 
     def __init__(self) -> None:
         self._sum = 0
@@ -93,7 +94,10 @@ class _Written:
 
 
 class SnapshotMover:
-    """See the module's docstring. All but ``take`` is called in the replica's turn."""
+    """Takes, fetches and restores the snapshots of one replica. The module docstring describes the steps.
+
+    The synchronous methods are called from the replica's own processing, and slow work runs in a worker thread.
+    """
 
     def __init__(
         self,
@@ -105,15 +109,15 @@ class SnapshotMover:
         self._clock = clock
         self.run_in_worker = run_in_worker
         self._fetch: tuple[_Wanted, Fetch] | None = None
-        self._ready: _Ready | None = None  # read, and not yet installed
-        self.missing: PluginMissing | None = None  # for the snapshot that ``restore_newest`` found
+        self._ready: _Ready | None = None  # loaded but not yet installed
+        self.missing: PluginMissing | None = None  # the plugin missing for the snapshot that ``restore_newest`` found
         self._ready_ns = 0
-        self._arriving: InstallSnapshot | None = None  # received completely, and being read
-        # Starts a task while the replica runs. Without it, all work is done at once.
+        self._arriving: InstallSnapshot | None = None  # fully received and being loaded
+        # Starts a task while the replica is running. If it is None, all work is done synchronously.
         self.spawn: Callable[[Callable[[], Coroutine[Any, Any, Any]]], object] | None = None
         self.offers = Offers(store)
         self.newest_bytes = 0  # the size of the newest snapshot taken here
-        self.state_bytes = 0  # the size of the newest one taken or read here
+        self.state_bytes = 0  # the size of the newest snapshot taken or loaded here
         self.taking = Durations(shortest=23, longest=38)  # 8 ms to 4 minutes
         self.send: Callable[[str, bytes, bool], bool] = lambda peer_id, frame, bulk: False
         self.on_failed: Callable[[Member], object] = lambda member: None
@@ -121,15 +125,17 @@ class SnapshotMover:
     # Restoring.
 
     async def read_ahead(self, machine: Machine) -> None:
-        """Before a replica is opened: read the newest snapshot in a worker thread, so that ``restore_newest`` need not wait."""
+        """Load the newest snapshot in a worker thread at startup, so that ``restore_newest`` does not block."""
         self._store.open()
         reader = await self.run_in_worker(lambda: self._store.newest(0))
         if reader is not None:
             self._ready = await self.run_in_worker(lambda: self._read(reader, machine))
 
     def restore_newest(self, machine: Machine, at_least: int) -> SnapshotMeta | None:
-        """Restore the newest snapshot into a new machine. If this process lacks a plugin for it, ``missing`` is set and
-        the machine stays empty.
+        """Restore the newest snapshot with an index of at least ``at_least`` into a new state machine.
+
+        Return its metadata, or None if there is no such snapshot. If this process lacks a plugin that the snapshot
+        needs, set ``missing`` and leave the state machine empty.
         """
         ready, self._ready = self._ready, None
         if ready is None or ready.meta.index < at_least:
@@ -144,7 +150,10 @@ class SnapshotMover:
         return ready.meta
 
     def restore(self, meta: SnapshotMeta, machine: Machine) -> None:
-        """Restore a snapshot that was fetched before. Raises ``PluginMissing``."""
+        """Restore a previously fetched snapshot into ``machine``.
+
+        Raise ``PluginMissing`` if it needs an unavailable plugin.
+        """
         ready, self._ready = self._ready, None
         if ready is None or ready.meta.id != meta.id:
             ready = self._read(self._store.find(meta.id), machine)
@@ -153,7 +162,10 @@ class SnapshotMover:
             self.spawn(lambda: self.run_in_worker(lambda: _take_apart(before)))
 
     def _read(self, reader: SnapshotReader, machine: Machine) -> _Ready:
-        """Read the rows into tables. A million rows take ten seconds, in any thread."""
+        """Load a snapshot's rows into new tables.
+
+        This may run in any thread, and takes ten seconds per million rows.
+        """
         self.state_bytes = reader.manifest.size_bytes
         try:
             rows = (row for chunk in read_tables(reader.read, reader.manifest.size_bytes) for row in chunk)
@@ -166,11 +178,11 @@ class SnapshotMover:
     # Taking.
 
     async def take(self, machine: Machine, still: Callable[[], bool]) -> SnapshotMeta:
-        """Take a snapshot of the present state; writes go on meanwhile. If ``still()`` becomes False, it is given up
-        (``SnapshotNotFound``).
+        """Take a snapshot of the current state, without blocking writes, and return its metadata.
 
-        Raises ``SnapshotCorrupt`` if the digest of what was written is not that of the state: then the log must be
-        kept.
+        Raise ``SnapshotNotFound`` if ``still()`` returns False along the way, which means that the state was replaced.
+        Raise ``SnapshotCorrupt`` if the written rows do not match the state's digest. The log must not be compacted in
+        either case.
         """
         began_ns = self._clock.monotonic_ns()
         await self._fold_digest(machine)
@@ -196,11 +208,11 @@ class SnapshotMover:
         try:
             file = await self.run_in_worker(lambda: _begin_rows(writer))
             gathered: list[tuple[str, Any, Any]] = []
-            since_pause = 0  # rows; most tables have few
+            since_pause = 0  # counts rows across tables, because most tables are small
             for rows in view.parts(ROWS_A_SLICE):
                 gathered += rows
                 since_pause += len(rows)
-                # Sessions are encoded already, and may be large.
+                # Sessions are already encoded, and may be large.
                 if len(gathered) >= ROWS_A_WRITE or rows[0][0] == SESSIONS:
                     batch, gathered = gathered, []
                     await self.run_in_worker(lambda batch=batch: add(batch))  # type: ignore[misc]
@@ -234,13 +246,14 @@ class SnapshotMover:
         try:
             self._store.reap(KEPT)
         except StorageFull as full:
-            # On a copy-on-write file system, removing files takes space, too. The new snapshot is durable all the same, so the log may be
-            # compacted.
+            # On a copy-on-write file system, even deleting files needs space. The new snapshot is durable anyway, so
+            # the log may still be compacted.
             _log.warning("older snapshots are still there: %s", full)
 
     async def _fold_digest(self, machine: Machine) -> None:
-        """Hash changed rows before the state is frozen, so that little is left to hash then. Each slice hashes more
-        rows than changed meanwhile, so this ends.
+        """Hash changed rows in slices before the state is frozen, so that freezing has little left to hash.
+
+        Each slice hashes more rows than have changed since the previous one, so the loop terminates.
         """
         before = machine.tables.stale_rows
         while (stale := machine.tables.stale_rows) > ROWS_A_FOLD:
@@ -249,18 +262,18 @@ class SnapshotMover:
             await trio.lowlevel.checkpoint()
 
     def open(self, meta: SnapshotMeta) -> SnapshotReader:
-        """Raises ``SnapshotNotFound``."""
+        """Open the snapshot described by ``meta`` for reading. Raise ``SnapshotNotFound`` if it no longer exists."""
         return self._store.find(meta.id)
 
     # Fetching.
 
     @property
     def is_receiving(self) -> bool:
-        """Is a snapshot being fetched or read?"""
+        """Return whether a snapshot from the leader is being downloaded or loaded."""
         return self._fetch is not None or self._arriving is not None
 
     def fetch(self, message: InstallSnapshot, arrived: Callable[[InstallSnapshot], object], machine: Machine) -> None:
-        """Get the snapshot from the sender of ``message``, read it for ``machine``, then call ``arrived``."""
+        """Download the snapshot that ``message`` offers, load it for ``machine``, and then call ``arrived``."""
         if self._arriving is not None and self._arriving.meta.id == message.meta.id:
             self._arriving = message  # the leader has repeated its offer
             return
@@ -281,7 +294,10 @@ class SnapshotMover:
             self._arrive(wanted, None)
 
     def _arrive(self, wanted: _Wanted, fetch: Fetch | None) -> None:
-        """All pieces are here: read the snapshot. ``fetch`` None: the store had it already."""
+        """Verify and load a snapshot whose download is complete.
+
+        ``fetch`` is None if the store already had the snapshot.
+        """
         self._fetch = None
         self._arriving = wanted.message
 
@@ -313,10 +329,10 @@ class SnapshotMover:
         wanted.arrived(message)
 
     def tick(self) -> None:
-        """Ask again for missing pieces; give up fetches and offers that were silent for ``STALLED_NS``."""
+        """Request missing chunks again, and abandon downloads and offers that have been idle for ``STALLED_NS``."""
         now_ns = self._clock.monotonic_ns()
         if self._ready is not None and now_ns - self._ready_ns > STALLED_NS:
-            self._ready = None  # the core did not need it: the entries came first
+            self._ready = None  # the core did not need the snapshot, because the entries arrived first
         if self._fetch is not None:
             wanted, fetch = self._fetch
             if fetch.is_stalled(now_ns):
@@ -327,11 +343,11 @@ class SnapshotMover:
             self.on_failed(member)
 
     def offered(self, member: Member, meta: SnapshotMeta) -> None:
-        """The core has sent ``member`` an ``InstallSnapshot``."""
+        """Open the snapshot that was just offered to ``member``, so that the member can download it."""
         try:
             self.offers.add(member, meta.id, self._clock.monotonic_ns())
         except SnapshotNotFound:
-            self.on_failed(member)  # deleted meanwhile: it is offered a newer one
+            self.on_failed(member)  # the snapshot has been deleted, so a newer one will be offered
 
     def _drop_fetch(self) -> None:
         if self._fetch is not None:
@@ -343,7 +359,7 @@ class SnapshotMover:
             self.send(wanted.message.sender.peer_id, frame, False)
 
     def take_frame(self, sender: str, frame: bytes) -> None:
-        """Take a PULL or CHUNK frame of a peer. Raises ``WireError``."""
+        """Handle a peer's PULL (chunk request) or CHUNK frame. Raise ``WireError`` if it is malformed."""
         try:
             if frame[0] == wire.PULL:
                 identifier, offset = wire.unpack(frame)
@@ -378,12 +394,12 @@ class SnapshotMover:
 
 
 def _take_apart(before: list[Any]) -> None:
-    """Free old rows one by one: freeing a million at once would hold the GIL for a fifth of a second."""
+    """Free old rows one by one, because freeing a million at once would hold the GIL for a fifth of a second."""
     for rows in before:
         while rows:
             rows.popitem()
 
 
 async def run_at_once(work: Callable[[], Any]) -> Any:
-    """In place of a worker thread, where nothing else has to go on meanwhile."""
+    """Run ``work`` in the current thread. This replaces a worker thread where blocking the event loop does no harm."""
     return work()

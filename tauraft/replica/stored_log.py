@@ -1,4 +1,4 @@
-"""The log on disk as the core reads it (``core.log.LogView``), with the newest snapshot that others can be sent."""
+"""Adapts a ``LogStore`` and the newest snapshot to the interface that the Raft core reads (``core.log.LogView``)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class StoredLog:
         self.store = store
         self.snapshot = snapshot
         self._is_readable = True
-        # A plugin's store need not have it: the first release did not ask for it.
+        # A plugin's store may lack this method, because the first release did not require it.
         self.prepare: Callable[[], None] = getattr(store, "prepare", lambda: None)
 
     def first_index(self) -> int:
@@ -36,7 +36,7 @@ class StoredLog:
             entries = self.store.read(low, high, max_bytes)
         except StoreCompacted as gone:
             raise Compacted(low) from gone
-        except StorageFull as full:  # no descriptor, or no memory: the core asks again
+        except StorageFull as full:  # out of file descriptors or memory; the core will retry
             if self._is_readable:
                 log.warning("the log cannot be read now, and is read again soon: %s", full)
             self._is_readable = False

@@ -1,12 +1,14 @@
-"""Decides when a replica takes its next turn: at once if something has arrived, otherwise at the next deadline.
+"""Schedules a replica's *turns* (rounds of processing): immediately when input arrives, otherwise at the next deadline.
 
-A frame, a proposal or a read runs a turn in the task that brought it, because switching to another task costs a whole pass of the event
-loop. At deadlines, turns run in the task ``run``, which also raises the failures of all turns.
+An incoming frame, proposal or read runs a turn in the task that delivered it, because switching to another task costs a
+full pass of the event loop. At a deadline, the turn runs in the ``run`` task, which also raises the failure of any
+turn.
 
-A busy leader has a new deadline every few milliseconds, which the next write makes needless. To wake ``run`` for each would cost a fifth of
-those writes, so where the loop has a lane, that looks at deadlines which come before ``run`` wakes anyway.
+A busy leader has a new deadline every few milliseconds, which the next write usually makes obsolete. Waking ``run`` for
+each would cost a fifth of the write throughput. If the event loop has a *lane* (``engine.lane``), its cheaper timers
+check the deadlines that come before ``run`` would wake anyway.
 
-Not here: what a turn does, and what is due when (``replica``).
+``replica`` defines what a turn does and when the next one is due.
 """
 
 from __future__ import annotations
@@ -21,8 +23,9 @@ from tauraft.engine.lane import Lane, lane_here
 from tauraft.limits import SECOND_NS
 from tauraft.replica.clock import Clock
 
-WORTH_MOVING_NS: Final = 10_000_000  # move the wake-up time only if the deadline is at least so much later
-SOON_NS: Final = 5_000_000  # a deadline so near changes with every write: waking for nothing is cheaper than moving it
+WORTH_MOVING_NS: Final = 10_000_000  # postpone the wake-up only if the deadline has moved at least this much later
+# A deadline this near changes with every write, so a wasted wake-up is cheaper than moving it.
+SOON_NS: Final = 5_000_000
 
 
 class TurnLoop:
@@ -30,17 +33,17 @@ class TurnLoop:
         self._clock, self._turn, self._next_deadline_ns = clock, turn, next_deadline_ns
         self._wake = trio.Event()
         self._is_running = False
-        self.is_turning = False  # set by the turn, which may also be taken by a test
-        self.is_behind = False  # the last turn has left work for the next one; each turn sets it back
+        self.is_turning = False  # set by the turn itself, because tests also call it directly
+        self.is_behind = False  # the last turn left work for the next; each turn resets this
         self._failure: Exception | None = None
-        self._sleep: trio.CancelScope | None = None  # the sleep of ``run``, until ``_sleeps_until_ns``
+        self._sleep: trio.CancelScope | None = None  # the sleep of ``run``, which ends at ``_sleeps_until_ns``
         self._sleeps_until_ns = clock.monotonic_ns()
         self._wakes_soon = False
         self._lane: Lane | None = None
         self._looks_at_ns = math.inf  # when the lane calls ``_look``
 
     async def run(self) -> None:
-        """Runs until cancelled, or until a turn fails: then it raises that exception."""
+        """Run the replica's turns until cancelled. If a turn fails, in any task, raise its exception."""
         self._is_running, self._lane = True, lane_here()
         try:
             while True:
@@ -48,11 +51,11 @@ class TurnLoop:
                     raise self._failure
                 self._turn()
                 if self._wake.is_set():
-                    # A turn may have taken long: let other tasks run before the next.
+                    # The turn may have been long, so let other tasks run before the next one.
                     await trio.lowlevel.checkpoint()
                 else:
                     self._set_deadline(self._next_deadline_ns())
-                    # Rounded up to a microsecond: waking a little too early would spin.
+                    # Round up to a microsecond, because waking slightly too early would cause a busy loop.
                     sleep_s = math.ceil((self._sleeps_until_ns - self._clock.monotonic_ns()) / 1_000) / 1e6
                     with trio.move_on_after(max(0.0, sleep_s)) as self._sleep:
                         await self._wake.wait()
@@ -63,16 +66,20 @@ class TurnLoop:
             self._is_running = False
 
     def wake(self) -> None:
-        """Have ``run`` take a turn soon."""
+        """Wake the ``run`` task, so that the replica processes pending work soon."""
         self._wake.set()
 
     def go_on_later(self) -> None:
-        """This turn left work for the next one; other tasks of the loop run in between."""
+        """Schedule another turn for the work that this one left unfinished, letting other tasks run first."""
         self.is_behind = True
         self.wake()
 
     def turn_now(self) -> bool:
-        """Take a turn at once, in the calling task. False if ``run`` does it later. A failure is raised by ``run``."""
+        """Process the replica's pending work immediately, in the calling task, and return True on success.
+
+        Return False if the work was deferred to the ``run`` task, or if it failed, in which case ``run`` raises the
+        error.
+        """
         if self.is_turning or self.is_behind or not self._is_running or self._failure is not None:
             self.wake()
             return False
@@ -102,7 +109,7 @@ class TurnLoop:
         self._wakes_soon = deadline_ns - self._clock.monotonic_ns() <= SOON_NS
 
     def _sleep_until(self, deadline_ns: int) -> None:
-        """Move the time at which ``run`` wakes, so that it does not wake for nothing."""
+        """Move the next wake-up of ``run`` to ``deadline_ns``, unless that costs more than a wasted wake-up."""
         if self._sleep is None:
             if deadline_ns < self._sleeps_until_ns:
                 self.wake()

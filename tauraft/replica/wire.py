@@ -1,17 +1,19 @@
-"""The format of frames between replicas: one byte for the kind, then msgpack.
+"""The wire format of frames between replicas: one byte for the kind of frame, followed by msgpack.
 
-``RAFT``: a message of the core.
-``FORWARD``: commands that a follower forwards to its leader.
-``PULL`` asks for a piece of a snapshot, ``CHUNK`` is one, and ``WANT`` asks the leader to offer its newest snapshot.
-``EXCLUDED``: the leader tells a member that it is out of service, because its disk was replaced.
-``MISMATCH``: a message was sent to, or came from, another incarnation than the one known.
-``WHO`` asks a member who the members are, ``MEMBERS`` is the answer (``member_filter.py``).
-``UNATTENDED``: nobody watches or waits at a follower (``withheld.py``). Like every kind, it is ignored by releases that do not know it.
+- ``RAFT`` carries a message of the Raft core.
+- ``FORWARD`` carries commands from a follower to its leader.
+- ``PULL`` requests a chunk of a snapshot, and ``CHUNK`` delivers it.
+- ``WANT`` asks the leader to offer its newest snapshot.
+- ``EXCLUDED`` tells a member that the leader has taken it out of service because its disk was restored or cloned.
+- ``MISMATCH`` reports that a message's sender or receiver had an unexpected incarnation.
+- ``WHO`` asks for the current member list, and ``MEMBERS`` is the reply (``member_filter.py``).
+- ``UNATTENDED`` reports that no client is watching or waiting on a follower (``withheld.py``).
 
-The format has a number (the first byte's high half) and golden bytes in tests/golden. A frame that does not decode exactly is refused with
-``WireError``: frames of peers are never trusted to be well formed.
+A release ignores kinds that it does not know. The high four bits of the first byte are the format number, and
+tests/golden has reference encodings. Frames from peers are never assumed to be well formed, and any decoding problem
+raises ``WireError``.
 
-The sender's peer id is not in the frame, because the transport has proven it.
+A frame does not contain the sender's peer id, because the transport has already authenticated it.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ RAFT, FORWARD, PULL, CHUNK, EXCLUDED, MISMATCH, WHO, MEMBERS, WANT, UNATTENDED =
 
 
 class WireError(Exception):
-    """The frame is malformed: no correct replica of this version sends it."""
+    """A frame from a peer is malformed. A correct replica of this version never sends such a frame."""
 
 
 _unpack_plain: Callable[[memoryview], Any] = partial(msgpack.unpackb, strict_map_key=True, max_ext_len=0)
@@ -75,11 +77,11 @@ def _bool(value: Any) -> bool:
 _Head = tuple[Member, Member, int, bytes]  # sender, to, term, cluster id
 
 
-# What every write and every read sends is coded without a call for each field: the calls would take most of the time.
+# The messages of every write and read avoid one function call per field, because those calls would dominate the cost.
 
 
 def _pack_append(m: Append) -> list[Any]:
-    # Entries have consecutive indexes, so these are not sent.
+    # Entry indexes are consecutive, so they are not sent.
     entries = [[entry.term, entry.kind, entry.data] for entry in m.entries]
     return [m.prev_index, m.prev_term, entries, m.commit, m.sequence]
 
@@ -120,7 +122,7 @@ def _unpack_heartbeat_reply(head: _Head, body: Sequence[Any]) -> HeartbeatReply:
 
 _ENTRY_KINDS = {kind.value: kind for kind in EntryKind}  # faster than ``EntryKind(value)``
 
-# Kind of message -> (its number, its own fields -> list, header and list -> message).
+# Message type -> (its number on the wire, the encoder of its own fields, the decoder from header and fields).
 _Packer = Callable[[Any], list[Any]]
 _Unpacker = Callable[[_Head, Sequence[Any]], Message]
 _FORMS: dict[type[Message], tuple[int, _Packer, _Unpacker]] = {
@@ -167,7 +169,7 @@ _UNPACKERS: dict[int, _Unpacker] = {number: unpacker for number, _, unpacker in 
 
 
 _RAFT = bytes((RAFT,))
-_new_tuple = tuple.__new__  # makes a named tuple without a Python call
+_new_tuple = tuple.__new__  # creates a named tuple without a Python-level call
 
 
 def encode_message(message: Message) -> bytes:
@@ -178,7 +180,7 @@ def encode_message(message: Message) -> bytes:
 
 
 def decode_message(frame: bytes, sender_peer_id: str, own_peer_id: str) -> Message:
-    """``frame``: with its kind byte. Raises ``WireError``."""
+    """Decode a Raft message from ``frame``, which starts with its kind byte. Raise ``WireError`` if it is malformed."""
     try:
         number, from_incarnation, to_incarnation, term, cluster_id, body = _unpack_plain(memoryview(frame)[1:])
         if not type(from_incarnation) is type(to_incarnation) is type(term) is int or type(cluster_id) is not bytes:
@@ -191,7 +193,7 @@ def decode_message(frame: bytes, sender_peer_id: str, own_peer_id: str) -> Messa
 
 
 def unpack(frame: bytes) -> Any:
-    """What follows the kind byte. Raises ``WireError``."""
+    """Decode the msgpack value after a frame's kind byte. Raise ``WireError`` if it is malformed."""
     try:
         return _unpack_plain(memoryview(frame)[1:])
     except (ValueError, msgpack.UnpackException) as error:
@@ -199,7 +201,7 @@ def unpack(frame: bytes) -> Any:
 
 
 def items(frame: bytes) -> list[Any]:
-    """What follows the kind byte, which must be a list. Raises ``WireError``."""
+    """Decode the list after a frame's kind byte. Raise ``WireError`` if it is malformed or not a list."""
     value = unpack(frame)
     if type(value) is not list:
         raise WireError("not a list")
@@ -207,7 +209,7 @@ def items(frame: bytes) -> list[Any]:
 
 
 def fields(frame: bytes, *types: type) -> list[Any]:
-    """The list that follows the kind byte, of exactly these types. Raises ``WireError``."""
+    """Decode the list after a frame's kind byte. Raise ``WireError`` unless its items have exactly these ``types``."""
     values = items(frame)
     if [type(value) for value in values] != list(types):
         raise WireError("wrong fields")

@@ -1,13 +1,13 @@
-"""When a leader sends what nobody waits for: the commit index, and what it has withheld from spare members (docs/internals/loop.md).
+"""Decides when a leader sends deferred entries and commit indexes to its followers (docs/internals/loop.md).
 
-A message for each follower and each write costs more than all the rest of that write. So the core sends at once only what a majority needs,
-and this says when the rest follows: together with a later entry, or ``WITHHELD_NS`` after the last one. That is also how long a call
-waits if a member of that majority stands still.
+Sending a message to every follower for every write would cost more than the rest of the write. The Raft core therefore
+sends immediately only what a majority needs, and this module schedules the rest. Deferred messages go out with a later
+entry, or ``WITHHELD_NS`` after the last one. That is also the delay of a call if a member of the usual majority stalls.
 
-While writes follow each other, spare members get them every ``WITHHELD_NS``. If all followers have said, with their answer to the last
-heartbeat, that nobody watches or waits there, they get them every ``UNATTENDED_NS``.
+During a steady stream of writes, the other (*spare*) members are updated every ``WITHHELD_NS``. If all followers
+reported at the last heartbeat that no client is watching or waiting on them, the interval is ``UNATTENDED_NS``.
 
-In:  each proposal, the end of each turn, heartbeats. Out: ``due_ns``, at which the replica calls ``send``.
+The replica reports each proposal, each heartbeat and the end of each turn, and calls ``send`` at ``due_ns``.
 """
 
 from __future__ import annotations
@@ -28,22 +28,25 @@ class Withheld:
         self.due_ns = NEVER_NS
         self._since_ns = 0
         self._lag_ns = WITHHELD_NS
-        self._unattended: set[str] = set()  # the peers that have said so since the last heartbeat
-        self._is_attended = False  # this replica, since the last heartbeat
+        self._unattended: set[str] = set()  # the peers that reported no waiting clients since the last heartbeat
+        self._is_attended = False  # a client has watched or waited on this replica since the last heartbeat
         self._news_ns = applying.news_ns  # at the last heartbeat
 
-    # A follower.
+    # On a follower.
 
     def attend(self) -> None:
         self._is_attended = True
 
     def may_lag(self) -> bool:
-        """Asked once for each heartbeat: were there writes since the last one, and nobody here who would notice if they came late?"""
+        """Return whether this follower can tolerate delayed updates from the leader. Call this once per heartbeat.
+
+        It can if writes have arrived since the last heartbeat but no local client was watching or waiting for them.
+        """
         may_lag = not self._is_attended and self._applying.news_ns != self._news_ns
         self._is_attended, self._news_ns = False, self._applying.news_ns
         return may_lag
 
-    # The leader.
+    # On the leader.
 
     def hear_unattended(self, peer_id: str) -> None:
         self._unattended.add(peer_id)
@@ -54,7 +57,10 @@ class Withheld:
         self._unattended.clear()
 
     def plan(self, now_ns: int) -> None:
-        """At the end of a turn. Commits of keepalives alone wait for the next heartbeat."""
+        """Set the deadline for sending deferred entries and the commit index to followers. Called after each turn.
+
+        A commit that covers only keepalives sets no deadline, because the next heartbeat carries it.
+        """
         applying = self._applying
         if not self._raft.withholds(with_commit=applying.has_news):
             self.due_ns, applying.has_news = NEVER_NS, False
@@ -62,7 +68,11 @@ class Withheld:
             self._since_ns, self.due_ns = now_ns, now_ns + WITHHELD_NS
 
     def before_entry(self, now_ns: int) -> None:
-        """Sent with an entry, it costs the majority no message of its own. So while commits follow each other, it waits for one."""
+        """Send the deferred messages along with the entry that is about to be proposed, or postpone them.
+
+        Combining them with an entry saves a separate message to the majority. While commits follow each other, they
+        therefore wait for an entry that is proposed after the allowed lag has passed.
+        """
         if self.due_ns == NEVER_NS:
             return
         log = self._raft.log

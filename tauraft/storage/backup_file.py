@@ -150,8 +150,7 @@ class BackupFile:
             raise self._refused(f"cannot be read ({error.strerror})") from error
 
     def _checked(self, read: Any) -> Any:
-        """Call ``read()`` and return its result, converting errors caused by a damaged archive into
-        ``InvalidArgument``.
+        """Call ``read()`` and return its result, raising ``InvalidArgument`` if the archive is damaged.
 
         ``tarfile`` and the decompression modules raise many types of exception for a damaged archive.
         """

@@ -106,9 +106,7 @@ def default_data_directory(namespace: str, environment: Mapping[str, str] = os.e
 
 
 def newest_archive(data_dir: str, namespace: str) -> str | None:
-    """Return the path of the backup that this node saved when its cluster was last dissolved, or None if there is
-    none.
-    """
+    """Return the path of the backup saved when this node's cluster was last dissolved, or None if there is none."""
     folder = re.compile(re.escape(encode_namespace(namespace)) + r"\.old-(\d+)")
     names = os.listdir(data_dir) if os.path.isdir(data_dir) else []
     found = [
@@ -472,8 +470,7 @@ def why_holder_is_away(path: str) -> str:
 
 
 def why_halted(path: str, namespace: str) -> str:
-    """Return text for an error message if the replica of ``namespace`` in data directory ``path`` has halted
-    permanently.
+    """Return text for an error message if the replica of ``namespace`` under ``path`` has halted permanently.
 
     Return "" if the replica has not halted, or if the directory is unreadable.
     """

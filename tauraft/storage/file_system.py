@@ -90,8 +90,7 @@ class FileSystem(Protocol):
 
 
 def is_transient(error: BaseException | None) -> bool:
-    """Return whether ``error`` is a temporary shortage, such as of file descriptors or memory, rather than a disk
-    fault.
+    """Return whether ``error`` is a temporary shortage, such as of descriptors or memory, rather than a disk fault.
 
     A failed sync is fatal whatever its error code (SAFETY 32).
     """
@@ -285,7 +284,7 @@ class PowerLost(Exception):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Sector:
-    """``SECTOR_BYTES`` of a file, from byte ``number * SECTOR_BYTES`` on."""
+    """One disk sector of a file: the ``SECTOR_BYTES`` bytes that start at offset ``number * SECTOR_BYTES``."""
 
     path: str
     number: int
@@ -433,9 +432,7 @@ class MemoryFileSystem:
         self._settle(self._root, random, seen)
 
     def restart_process(self) -> None:
-        """Simulate a process crash without a power cut: all written data remains, synced or not, and open files are
-        closed.
-        """
+        """Simulate a process crash: all written data remains, synced or not, and open files are closed."""
         self._boot += 1
         self._is_off = False
         self._power_until = self._fatal_sync_bytes = None

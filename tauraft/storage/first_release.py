@@ -1,5 +1,6 @@
-"""Detects data written by the first release (0.1.0), which ``tauraft migrate`` converts
-(``tauraft.node.first_release``).
+"""Detects data written by the first release (0.1.0), which must be converted with ``tauraft migrate``.
+
+The conversion itself is in ``tauraft.node.first_release``.
 
 That release's small records have no checksums and its log segments have no sector marks, so the current code must not
 run from them. The node's identity file is left unchanged, so that both releases can read it.

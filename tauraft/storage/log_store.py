@@ -80,9 +80,7 @@ def final_failures(path: str) -> Iterator[None]:
 
 
 def failure(path: str, error: OSError) -> StorageFull | StorageFailed:
-    """Return the error to raise for a failed write: ``StorageFull`` if it can be retried, otherwise
-    ``StorageFailed``.
-    """
+    """Return the error for a failed write: ``StorageFull`` if it can be retried, otherwise ``StorageFailed``."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StorageFull(path)
     if error.errno in (errno.EMFILE, errno.ENFILE):
@@ -179,18 +177,14 @@ class LogStore(Protocol):
         """
 
     def confirm_tail(self) -> None:
-        """Clear the ``is_tail_suspect`` flag, because a leader has resent every entry that this member may have
-        lost.
-        """
+        """Clear the ``is_tail_suspect`` flag, once a leader has resent every entry that may have been lost."""
 
     def close(self) -> None:
         """Close all files. This method is idempotent, and writes nothing because all writes are already durable."""
 
 
 def check_consecutive(entries: Sequence[Entry], base: Index, last: Index) -> None:
-    """Raise ``ValueError`` unless ``entries`` are consecutive and start after ``base`` but no later than ``last +
-    1``.
-    """
+    """Raise ``ValueError`` unless ``entries`` are consecutive and start in the range ``base + 1`` to ``last + 1``."""
     if not entries:
         return
     first = entries[0].index

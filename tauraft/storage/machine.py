@@ -31,9 +31,7 @@ _log = get_logger("tauraft.storage")
 
 @cache
 def boot_id() -> str:
-    """Return the kernel's boot id, which is unique to one boot of one machine, or the platform's name if there is
-    none.
-    """
+    """Return the kernel's random id for the current boot, or the platform's name if the system has no such id."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except (FileNotFoundError, PermissionError):
@@ -91,8 +89,7 @@ def remember(path: str, machine_id: str) -> None:
 
 
 def has_stayed(path: str, machine_id: str) -> bool:
-    """Return whether the data directory ``path`` is the original rather than a copy, although the machine id has
-    changed.
+    """Return whether the data directory ``path`` is the original, not a copy, although the machine id has changed.
 
     ``machine_id`` is the old id, to which the directory's identity is bound.
     """

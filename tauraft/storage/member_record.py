@@ -18,9 +18,7 @@ MEMBER_FILE: Final = "member"
 
 @dataclass(frozen=True, slots=True)
 class MemberRecord:
-    """The stored identity of a member: its peer id, its incarnation and the cluster that it belongs to (SAFETY 7,
-    14).
-    """
+    """The stored identity of a member: its peer id, its incarnation and its cluster (SAFETY 7, 14)."""
 
     peer_id: str
     incarnation: int

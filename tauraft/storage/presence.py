@@ -98,9 +98,7 @@ _all: weakref.WeakSet[Presence] = weakref.WeakSet()
 
 
 def _close_in_child() -> None:
-    """Close the inherited descriptors in a forked child, which would otherwise keep the parent's locks alive
-    (SAFETY 6).
-    """
+    """Close the descriptors that a forked child inherits, which would keep the parent's locks alive (SAFETY 6)."""
     for presence in list(_all):
         presence.close()
 

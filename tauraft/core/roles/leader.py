@@ -210,8 +210,7 @@ class Leader:
             self._append(EntryKind.CONFIG, (encode_change(MembershipChange(steps=())),))
 
     def leave_office(self) -> None:
-        """Transfer leadership to a voter that has the whole log, and step down. Called once the leader is no longer a
-        voter.
+        """Transfer leadership to a voter that has the whole log, because this leader is no longer a voter.
 
         Do nothing until such a voter exists. A voter that does not yet know that the change is committed still needs
         this member's vote, and would never get it if this member had the longer log.
