@@ -429,7 +429,7 @@ def test_the_state_of_a_handle_is_a_typed_snapshot(cluster: MemoryCluster, handl
     if type(told) in (int, bool):
         return
     assert dataclasses.is_dataclass(told)
-    assert type(told).__module__ == "tauraft.types"
+    assert getattr(tauraft.types, type(told).__name__) is type(told)
     assert hasattr(type(told), "__slots__")
     with pytest.raises(dataclasses.FrozenInstanceError):
         setattr(told, dataclasses.fields(told)[0].name, None)
