@@ -1,17 +1,22 @@
-"""Every error that users get: one class tree, stable codes, one sentence each.
+"""The exceptions that tauraft raises, and how they travel between processes.
 
-``args[0]`` says what happened, whether the command may have taken effect, and what to do. ``code`` is the class's name in kebab-case and
-never changes. ``outcome`` is "not-applied" if it is certain that the command had no effect, and "unknown" if it may have.
+``str(error)`` says what happened, whether the command may have taken effect, and what to do. ``code`` is the class name
+in kebab-case and never changes. ``outcome`` is "not-applied" if the command certainly had no effect, and "unknown" if
+it may have had one.
 
-Errors are sent as ``[code, message, outcome, {attribute: value}]``. If the receiver knows the class, also a plugin's own subclass of
-``Refused``, it raises that class; otherwise the nearest one that it knows, with the same code.
+An error is sent as ``[code, message, outcome, {attribute: value}]``, which every release can read. A plugin's error
+also carries *details*: its class and all of its attributes. They are one more entry among the attributes, which
+earlier releases ignore. The receiver rebuilds the error from its state, so the constructor's signature does not matter.
 
-Of tauraft this imports only the limits, because messages, plugins and the engine all import it.
+Messages, plugins and the engine all import this module, so it imports almost nothing itself.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from contextlib import suppress
+from types import MemberDescriptorType
 from typing import Any, ClassVar, Literal, TypeAlias
 
 import msgpack
@@ -21,7 +26,10 @@ from tauraft.limits import MAX_ERROR_BYTES
 Outcome: TypeAlias = Literal["not-applied", "unknown"]
 
 _BY_CODE: dict[str, type[TauraftError]] = {}
+_BY_NAME: dict[str, list[type]] = {}  # the classes that other modules define, in order of definition
 _IS_REFUSED = "is_refused"
+_DETAILS = ".details"  # not an identifier, so no attribute has this name
+_SENT_TEXT = "_sent_text"
 _LONGEST_TEXT = 10_000  # characters, for an error that would be too large
 
 
@@ -36,12 +44,22 @@ class TauraftError(Exception):
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         cls.code = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "-", cls.__name__).lower()
-        _BY_CODE.setdefault(cls.code, cls)
+        first = _BY_CODE.setdefault(cls.code, cls)
+        if "__dataclass_fields__" in vars(cls) and first.__module__ == cls.__module__:
+            _BY_CODE[cls.code] = cls  # ``@dataclass(slots=True)`` replaces the class that it decorates
+        if cls.__module__ != __name__:
+            _BY_NAME.setdefault(cls.__name__, []).append(cls)
+            if cls.__str__ is not BaseException.__str__:
+                cls.__str__ = _preferring_sent_text(cls.__str__)  # type: ignore[method-assign]
 
     def __init__(self, message: str = "", **attributes: Any) -> None:
         super().__init__(message)
         for name, value in attributes.items():
             setattr(self, name, value)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # By default, pickle and copy call the constructor with ``args``, which fails for most constructors.
+        return _restore, (type(self), self.args, _state_of(self))
 
 
 class InvalidArgument(TauraftError, ValueError):
@@ -288,47 +306,66 @@ def to_wire(error: TauraftError) -> tuple[str, str, str, dict[str, Any]]:
 
 
 def from_wire(code: str, message: str, outcome: str, attributes: dict[str, Any]) -> TauraftError:
-    """The error as its class, if that is known here; otherwise a ``Refused`` with its code."""
-    kind = _BY_CODE.get(code)
-    if kind is None or kind is Refused or _IS_REFUSED in attributes:
-        error: TauraftError = Refused(code, message)
-    elif issubclass(kind, Refused) and not issubclass(kind, _Coded):
-        error = kind(code, message)
-    else:
-        error = kind(message)
-    for name, value in attributes.items():
-        if name in error.wire_attributes:
-            setattr(error, name, tuple(value) if isinstance(value, list) else value)
-    error.outcome = "unknown" if outcome == "unknown" else "not-applied"
+    """Rebuild an error as its own class, or else as the nearest base class that this process knows."""
+    kind = Refused if _IS_REFUSED in attributes else _BY_CODE.get(code, Refused)
+    error: TauraftError | None = None
+    if _DETAILS in attributes:
+        with suppress(Exception):  # unreadable details must not turn a refusal into an unknown outcome
+            error = _from_details(attributes[_DETAILS], kind, message)
+    if error is None:
+        error = _from_code(kind, code, message)
+    for name in error.wire_attributes:
+        value = attributes.get(name)
+        if value is not None or (name in attributes and name not in _state_of(error)):
+            _set(error, name, tuple(value) if isinstance(value, list) else value)
+    _set(error, "code", code)
+    _set(error, "outcome", "unknown" if outcome == "unknown" else "not-applied")
+    if not _has_text(error, message):
+        error.args = (message,)
+        _set(error, _SENT_TEXT, message)
     return error
 
 
-def encode(error: TauraftError) -> bytes:
-    """An error as it is stored in a session, and sent. Attributes that are not plain values are left out; all of them, if they are too
-    large.
+def encode(error: TauraftError, *, with_details: bool = False) -> bytes:
+    """Encode an error to be sent, or to be stored as an answer.
 
-    Raises nothing: a plugin's error has data of its own, which must not stop the replica that stores it.
+    Without details, the result has only the ``wire_attributes``, and is the same in every release. Values that do not
+    fit are left out. This raises only what the error's own ``__str__`` or properties raise.
     """
     code, message, outcome, attributes = to_wire(error)
     plain = {name: _plain(value) for name, value in attributes.items()}
     try:
         packed: bytes = msgpack.packb([code, message, outcome, plain])
         if len(packed) <= MAX_ERROR_BYTES:
-            return packed
+            return _add_details(packed, error) if with_details else packed
     except (OverflowError, TypeError, ValueError):
         pass
     text = [str(part)[:_LONGEST_TEXT].encode(errors="replace").decode() for part in (code, message)]
     shortened: bytes = msgpack.packb([*text, outcome, {}])
-    return shortened
+    return _add_details(shortened, error) if with_details else shortened
 
 
 def decode(data: bytes) -> TauraftError:
-    """Raises ``ValueError`` for what ``encode`` did not make."""
+    """Decode the result of ``encode``. Raises ``ValueError`` for any other bytes."""
     try:
         code, message, outcome, attributes = msgpack.unpackb(data, strict_map_key=True, max_ext_len=0)
         return from_wire(code, message, outcome, attributes)
-    except (TypeError, msgpack.UnpackException) as error:
+    except (AttributeError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"not an encoded error: {error}") from error
+
+
+def without_details(data: bytes) -> bytes:
+    """Return the part of an encoded error that replicas compare with each other.
+
+    The details are left out because they differ for harmless reasons: one member runs the plugin as ``__main__``, or a
+    new package has moved the class to another module. That must not suspend the plugin.
+    """
+    if _DETAILS.encode() not in data:
+        return data
+    *head, attributes = msgpack.unpackb(data)
+    attributes.pop(_DETAILS, None)
+    packed: bytes = msgpack.packb([*head, attributes])
+    return packed
 
 
 def _plain(value: Any) -> Any:
@@ -338,3 +375,139 @@ def _plain(value: Any) -> Any:
         return [_plain(item) for item in value]
     fields = getattr(type(value), "__dataclass_fields__", None)
     return None if fields is None else {name: _plain(getattr(value, name)) for name in fields}
+
+
+# Details: [[[class name, origin, definition number], ...], the nearest class of this module, {attribute: packed value}]
+
+
+def _add_details(packed: bytes, error: TauraftError) -> bytes:
+    kinds = [kind for kind in type(error).__mro__ if issubclass(kind, TauraftError)]
+    classes = [kind for kind in kinds if kind.__module__ != __name__]
+    state = _state_of(error)
+    for name in ("code", "outcome", _SENT_TEXT, *(() if classes else error.wire_attributes)):
+        state.pop(name, None)
+    if not classes and not state:
+        return packed
+    from tauraft.error_values import origin_of, pack_value
+
+    if len(error.args) != 1 or not isinstance(error.args[0], str) or not _has_text(error, error.args[0]):
+        state["args"] = error.args
+    names = [[kind.__name__, origin_of(kind), _definitions(kind).index(kind) % 128] for kind in classes]
+    base = next(kind.code for kind in kinds if kind.__module__ == __name__)
+    values: dict[str, bytes] = {}
+    room = MAX_ERROR_BYTES - len(packed) - len(msgpack.packb([_DETAILS, names, base])) - 16
+    for name, value in state.items():
+        try:
+            data = msgpack.packb(pack_value(value), unicode_errors="surrogatepass")
+        except MemoryError:
+            raise
+        except Exception:  # packing runs the value's own code
+            data = b""
+        overhead = 4 * len(name) + 12  # the name, and the headers of the name and the value
+        if not data or len(data) + overhead > room:
+            data = msgpack.packb(None)
+        if name.isidentifier() and len(data) + overhead <= room:
+            values[name] = data
+            room -= len(data) + overhead
+    if room < 0:
+        return packed
+    *head, attributes = msgpack.unpackb(packed)
+    whole: bytes = msgpack.packb([*head, {**attributes, _DETAILS: [names, base, values]}])
+    return whole
+
+
+def _from_details(details: list[Any], by_code: type[TauraftError], message: str) -> TauraftError:
+    from tauraft.error_values import best_match, origin_of, unpack_value
+
+    names, base, values, *_ = details
+    kind: Any = _BY_CODE.get(base, Refused) if names else by_code
+    for name, origin, number in names:
+        found = best_match([known for known in _BY_NAME.get(name, ()) if issubclass(known, kind)], origin)
+        if found is not None:
+            same = _definitions(found)
+            kind = same[number] if origin_of(found) == origin and number < len(same) else found
+            break
+    state: dict[str, Any] = {}
+    for name, data in values.items():
+        state[name] = None
+        with suppress(Exception):  # for example, a set of dataclasses that arrive as dicts
+            state[name] = unpack_value(msgpack.unpackb(data, max_ext_len=0, unicode_errors="surrogatepass"))
+    return _restore(kind, tuple(state.pop("args", (message,)) or ()), state)
+
+
+def _definitions(kind: type) -> list[type]:
+    """List the classes defined at the same place as ``kind``, as by a function that builds several plugins."""
+    place = kind.__module__, kind.__qualname__
+    same = [other for other in _BY_NAME.get(kind.__name__, ()) if (other.__module__, other.__qualname__) == place]
+    return same if kind in same else [kind]
+
+
+def _from_code(kind: type[TauraftError], code: str, message: str) -> TauraftError:
+    """Rebuild an error that came without details. A constructor like its base's is called: it may set attributes."""
+    with suppress(Exception):
+        error = kind(code, message) if issubclass(kind, Refused) and not issubclass(kind, _Coded) else kind(message)
+        if kind.__module__ == __name__ or _has_text(error, message):
+            return error
+    return _restore(kind, (message,), {})
+
+
+def _restore(kind: type[TauraftError], args: tuple[Any, ...], state: dict[str, Any]) -> TauraftError:
+    """Create an error from its state, without calling its ``__new__`` or ``__init__``. Pickles name this function."""
+    builtin: Any = kind
+    while builtin.__module__ != "builtins":
+        builtin = builtin.__base__
+    error: TauraftError = builtin.__new__(kind)
+    _let_python_raise(kind)
+    error.args = args
+    for name, value in state.items():
+        _set(error, name, value)
+    return error
+
+
+def _let_python_raise(kind: Any) -> None:
+    """Let a frozen dataclass accept the attributes that ``contextlib`` and ``add_note`` assign to any exception."""
+    if not getattr(getattr(kind, "__dataclass_params__", None), "frozen", False):
+        return
+    refuse = kind.__setattr__
+    if refuse.__module__ == __name__:
+        return
+
+    def assign(error: BaseException, name: str, value: Any) -> None:
+        is_pythons = name == "__notes__" or name in vars(BaseException)
+        (BaseException.__setattr__ if is_pythons else refuse)(error, name, value)
+
+    kind.__setattr__ = assign
+
+
+def _state_of(error: TauraftError) -> dict[str, Any]:
+    state = dict(vars(error))
+    for kind in type(error).__mro__:
+        for name, slot in vars(kind).items() if "__slots__" in vars(kind) else ():
+            if isinstance(slot, MemberDescriptorType):
+                with suppress(AttributeError):  # the slot is empty
+                    state[name] = slot.__get__(error)
+    return state
+
+
+def _set(error: TauraftError, name: str, value: Any) -> None:
+    """Set an attribute, even if the class is frozen. An attribute that the class computes itself is left alone."""
+    if name == "__notes__" or not name.startswith("__"):
+        with suppress(AttributeError):
+            BaseException.__setattr__(error, name, value)
+
+
+def _has_text(error: TauraftError, text: str) -> bool:
+    try:
+        return str(error) == text
+    except Exception:  # its ``__str__`` needs an attribute that did not arrive
+        return False
+
+
+def _preferring_sent_text(own: Callable[[Any], str]) -> Callable[[Any], str]:
+    """Wrap a class's ``__str__``, so that a received error keeps its text even if an attribute could not be sent."""
+
+    def text_of(error: TauraftError) -> str:
+        sent: str | None = vars(error).get(_SENT_TEXT)
+        return own(error) if sent is None else sent
+
+    return text_of

@@ -23,6 +23,7 @@ HAS_LABELS: Final = 2  # of members: ``Announce.label``
 ENDS_IN_PORTIONS: Final = 2  # what a plugin's handler of ``@session_ended`` returns
 KEEPS_SCHEMAS: Final = 3  # the cluster stores the schema of each active plugin version
 FENCES_ANY_PLUGIN: Final = 3  # ``Context.is_held`` also asks third-party plugins, and no suspended ones
+DETAILED_ERRORS: Final = 3  # a stored refusal carries its class and all of its attributes
 NEWEST: Final = 3
 
 DIGEST: Final = b""  # of a level, where a plugin's version has the digest of its form

@@ -199,7 +199,7 @@ class Runner:
         if isinstance(result, Raised):
             # It takes one revision, wherever it failed: that must not influence later revisions.
             self.revision, self.user_commands = first, commands + (not message.declares)
-            return AnswerKind.ERROR, _failure(message, result.error), False
+            return AnswerKind.ERROR, _failure(message, result.error, self.level), False
         self._finish_scope(first, session_id)
         return result
 
@@ -345,7 +345,8 @@ class Runner:
         if message is None:
             return  # withdrawn meanwhile, or its session has ended; its plugin was told then
         if isinstance(value, Refused):
-            self._effects.append((ticket, message, AnswerKind.ERROR, errors.encode(value)))
+            refusal = errors.encode(value, with_details=self.level >= levels.DETAILED_ERRORS)
+            self._effects.append((ticket, message, AnswerKind.ERROR, refusal))
         else:
             self._effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
 
@@ -411,11 +412,11 @@ class Raised:
     error: BaseException
 
 
-def _failure(message: Message[Any], error: BaseException) -> bytes:
+def _failure(message: Message[Any], error: BaseException, level: int) -> bytes:
     """The answer to a command whose handler raised. It must be equal on every replica, so only refusals keep their text."""
     if issubclass(type(error), (Refused, TooLarge, PluginSuspended)):
         try:
-            return errors.encode(cast(errors.TauraftError, error))
+            return errors.encode(cast(errors.TauraftError, error), with_details=level >= levels.DETAILED_ERRORS)
         except MemoryError:
             raise
         except BaseException as worse:  # encoding it runs code of the plugin

@@ -69,7 +69,7 @@ class SessionRunner(Runner):
     ) -> None:
         """Store the answer of a command. ``fsm``: the plugin that it comes from."""
         session.answer(sequence, StoredAnswer(kind, data, hash_, self.revision, undo))
-        self.checkpoints.answered(fsm, data)
+        self.checkpoints.answered(fsm, errors.without_details(data) if kind is AnswerKind.ERROR else data)
         self._outcomes.append(Outcome(session.id, sequence, kind, data))
 
     def _deliver_effects(self) -> None:

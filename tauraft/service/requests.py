@@ -165,13 +165,19 @@ class Requests:
                 raise refused
             now_ns = replica.now_of_reads_ns(ask.seen_now_ns)
             data = encode_answer(query, replica.answer(query, now_ns))
-        except errors.TauraftError as error:
-            self.fail(end, ask.request, error)
         except Exception as error:  # a plugin's error must not stop the service
-            self._plugin_errors.tell(error, "a query failed")
-            self.fail(end, ask.request, errors.CommandFailed(f"the query's handler raised {type(error).__name__}"))
+            end.deliver(Failed(ask.request, 0, 0, self._failure_of_query(error)))
         else:
             end.deliver(Response(ask.request, index, data, now_ns))
+
+    def _failure_of_query(self, error: BaseException) -> bytes:
+        if isinstance(error, errors.TauraftError):
+            try:
+                return errors.encode(error, with_details=True)
+            except BaseException as worse:  # encoding runs the plugin's ``__str__``
+                error = worse
+        self._plugin_errors.tell(error, "a query failed")
+        return errors.encode(errors.CommandFailed(f"the query's handler raised {type(error).__name__}"))
 
     def fail(self, end: ClientEnd, request: int, error: errors.TauraftError) -> None:
         end.deliver(Failed(request, 0, 0, errors.encode(error)))
