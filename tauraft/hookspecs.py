@@ -1,5 +1,4 @@
-"""Every hook that a plugin may implement (pluggy). A plugin is a module or object that is found by entry point, or given as
-``plugins=[...]``.
+"""The hooks that a plugin can implement. Hooks are called through pluggy.
 
     from tauraft import hookimpl
 
@@ -7,32 +6,33 @@
     def tauraft_fsms() -> list[type[FSM]]:
         return [Counter]
 
-A plugin with a ``tauraft_`` hook that is not listed here, or that takes an unknown argument, is refused when it is loaded; the error names
-the hook. An implementation may leave out arguments that it does not need. Entry points are of the group ``tauraft``; with
-``TAURAFT_PLUGIN_AUTOLOAD=0`` they are not loaded.
+A plugin is a module or an object. It is found by its entry point in the group ``tauraft``, or passed in
+``plugins=[...]``. ``TAURAFT_PLUGIN_AUTOLOAD=0`` turns entry points off. An implementation may leave out arguments that
+it does not need. A plugin with an unknown ``tauraft_`` hook or an unknown argument is refused when it is loaded.
 
-Where hooks are called: *in the engine* means in the engine's loop, where nothing may block or do I/O. *On the hook thread* means on a
-thread of the node that only calls hooks, one at a time; there a plugin may take its time. An exception there is logged and counted, and the
-node goes on.
+Each hook says where it is called. *In the engine* means in the engine's event loop, where nothing may block or do I/O.
+*On the hook thread* means on a thread of the node that calls hooks one at a time. A plugin may block there, and an
+exception is logged and counted without stopping the node.
 
-Names of what a plugin adds have a dot, as those of its state machines do (``acme.dns``); names without one belong to tauraft.
+The names of things that a plugin adds contain a dot, such as ``acme.dns``. Names without a dot belong to tauraft.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
-
-import pluggy
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from tauraft.records import dataclass
-from tauraft.types import Sample as Sample  # what `tauraft_metrics` tells
+from tauraft.types import Finding as Finding, Sample as Sample
 
 if TYPE_CHECKING:
     from random import Random
 
-    import click
-
+    from tauraft import Client
+    from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.discovery.discovery import Discoverer
     from tauraft.fsm import FSM
@@ -40,9 +40,60 @@ if TYPE_CHECKING:
     from tauraft.transport.transport import Admission, Transport
 
 _F = TypeVar("_F", bound=Callable[..., Any])
-hookspec: Callable[[_F], _F] = pluggy.HookspecMarker("tauraft")
-hookimpl: Callable[[_F], _F] = pluggy.HookimplMarker("tauraft")
-_first: Callable[[_F], _F] = pluggy.HookspecMarker("tauraft")(firstresult=True)
+
+
+class _Marker:
+    """A pluggy marker that does not import pluggy.
+
+    Commands such as `tauraft lock` load a bundled plugin but need no plugin manager, and importing pluggy would slow
+    them down noticeably. Until pluggy is imported, the functions are only collected. ``flush`` then marks them.
+    """
+
+    def __init__(self, pluggy_class: str) -> None:
+        self._pluggy_class = pluggy_class
+        self._pending: list[tuple[Callable[..., Any], dict[str, Any]]] = []
+
+    @overload
+    def __call__(self, function: _F, **options: Any) -> _F: ...
+
+    @overload
+    def __call__(self, function: None = None, **options: Any) -> Callable[[_F], _F]: ...
+
+    def __call__(self, function: Any = None, **options: Any) -> Any:
+        if function is None:
+            return partial(self, **options)
+        if "pluggy" in sys.modules:
+            return self._mark(function, options)
+        self._pending.append((function, options))
+        return function
+
+    def flush(self) -> None:
+        """Mark the collected functions. Marking is idempotent, so several threads may call this at once."""
+        for function, options in self._pending:
+            self._mark(function, options)
+
+    def _mark(self, function: Callable[..., Any], options: dict[str, Any]) -> Any:
+        return getattr(import_module("pluggy"), self._pluggy_class)("tauraft")(function, **options)
+
+
+hookspec: Final = _Marker("HookspecMarker")
+hookimpl: Final = _Marker("HookimplMarker")
+
+
+def lazy_attributes(module: str, /, **sources: str) -> Callable[[str], Any]:
+    """Return a ``__getattr__`` for ``module`` that imports each attribute from its source module on first use.
+
+    This lets a plugin's module offer names and still be cheap to load:
+
+        __getattr__ = lazy_attributes(__name__, Counter="acme_counter.fsm")
+    """
+
+    def attribute(name: str) -> Any:
+        if name not in sources:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(import_module(sources[name]), name)
+
+    return attribute
 
 
 # ---- arguments of hooks ----
@@ -113,7 +164,7 @@ def tauraft_discoverers(config: DiscoveryConfig) -> list[Discoverer]:  # type: i
     """
 
 
-@_first
+@hookspec(firstresult=True)
 def tauraft_log_store(config: LogStoreConfig) -> LogStore | None:
     """The log store of a namespace, if ``config.storage`` is the plugin's own name for it, like ``acme.rocks``; otherwise None.
 
@@ -122,7 +173,7 @@ def tauraft_log_store(config: LogStoreConfig) -> LogStore | None:
     """
 
 
-@_first
+@hookspec(firstresult=True)
 def tauraft_transport(config: TransportConfig) -> Transport | None:
     """A transport for this node in place of libp2p (or of the one in memory); None: this plugin has none.
 
@@ -181,16 +232,35 @@ def tauraft_metrics() -> Callable[[Sequence[Sample]], None]:  # type: ignore[emp
 
 @hookspec
 def tauraft_console_pages() -> list[ConsolePage]:  # type: ignore[empty-body]
-    """Pages for the console (``tauraft.console``): functions that say what to show.
+    """Return the plugin's pages for the console; see ``tauraft.console``.
 
-    Called when somebody first looks at the console of this process, in the thread that serves it. The pages' functions run there, too.
+    Called when the console of this process starts. The pages' functions run in the thread that serves it. If this hook
+    fails, the error is logged and only this plugin's pages are missing.
     """
 
 
 @hookspec
-def tauraft_cli(group: click.Group) -> None:
-    """Adds commands to the command line: ``group.add_command(mine)``. Only for plugins found by entry point.
+def tauraft_plotted_metrics() -> list[str]:  # type: ignore[empty-body]
+    """Return the names of the metrics whose last hour the console should keep. Pages read them from ``view.numbers``.
 
-    Called when the command line gets a name that it does not know, or lists its commands. Names of tauraft's own
-    commands are refused.
+    Called when the console of this process starts. If this hook fails, the error is logged and only this plugin's plots
+    are empty.
+    """
+
+
+@hookspec
+def tauraft_cli(group: CommandGroup) -> None:
+    """Add commands to the command line with ``group.add_lazy_command`` or ``group.add_command``; see ``tauraft.cli``.
+
+    Called when the command line looks for a command or lists its commands, for installed plugins only. A name that is
+    already taken is refused. If this hook fails, only this plugin's commands are missing.
+    """
+
+
+@hookspec
+def tauraft_doctor(client: Client) -> Iterable[Finding]:  # type: ignore[empty-body]
+    """Check the plugin's state for `tauraft doctor`, and return or yield a ``Finding`` for each problem.
+
+    Called by the command line, for installed plugins only. ``client`` only reads, from one node's own state, so it also
+    works while the cluster has no leader. If this hook fails, the failure is reported as a finding.
     """

@@ -1,28 +1,37 @@
-"""Finds the plugins of this process, and checks their hooks.
+"""Finds the plugins of this process and checks their hooks.
 
-Plugins are found by entry point (group ``tauraft``; ``TAURAFT_PLUGIN_AUTOLOAD=0`` turns that off) or given as modules, objects with hooks,
-or FSM classes. If one cannot be loaded, ``PluginMissing`` or ``InvalidOption`` names it in one sentence.
+A plugin is bundled, installed with an entry point in the group ``tauraft``, or passed in as a module, an object with
+hooks or an FSM class. ``TAURAFT_PLUGIN_AUTOLOAD=0`` leaves out the first two kinds.
 
-Not here: whether their state machines fit together (``machine.registry``), and when a hook is called (``hookspecs``).
+A node needs all its plugins, so ``find_plugins`` fails if one of them cannot be loaded. The command line and the console
+can do without one, so they use ``call_each``, which keeps the failure of one plugin from affecting the others.
+
+``machine.registry`` checks that the state machines fit together, and ``hookspecs`` says when each hook is called.
 """
 
 from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Iterable, Sequence
-from importlib import metadata
-from typing import Any, TypeGuard
-
-import pluggy
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from importlib import import_module
+from itertools import chain
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from tauraft import hookspecs
-from tauraft.errors import InvalidOption, PluginMissing
+from tauraft.errors import InvalidOption, PluginMissing, TauraftError
 from tauraft.fsm import FSM
 from tauraft.records import dataclass
 
+if TYPE_CHECKING:
+    import pluggy
+
+T = TypeVar("T")
+
 ENTRY_POINT_GROUP = "tauraft"
-# What tauraft's own entry points say, for programs without the metadata of packages: frozen ones, and copied folders.
+# The bundled plugins. This list repeats tauraft's entry points, because reading package metadata is slow, and because
+# frozen programs and copied folders have none.
 OWN_PLUGINS = {
     "barriers": "tauraft_plugins.barriers",
     "console": "tauraft_plugins.console",
@@ -36,9 +45,13 @@ OWN_PLUGINS = {
     "once": "tauraft_plugins.once",
     "queues": "tauraft_plugins.queues",
     "rates": "tauraft_plugins.rates",
+    "rwlocks": "tauraft_plugins.rwlocks",
+    "semaphores": "tauraft_plugins.semaphores",
     "windows": "tauraft_integrations.windows",
     "znodes": "tauraft_integrations.znodes",
 }
+# Up to version 0.3 these were one plugin, so a program that passes the first in ``plugins=`` still gets all of them.
+_SPLIT_OFF = {OWN_PLUGINS["locks"]: (OWN_PLUGINS["rwlocks"], OWN_PLUGINS["semaphores"])}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,42 +61,44 @@ class Plugins:
     packages: dict[str, str]  # by top-level module: the distribution to install
 
 
-def find_plugins(given: Sequence[object] = (), *, autoload: bool | None = None, with_own: bool = True) -> Plugins:
-    """All plugins of this process. Raises ``PluginMissing``, ``InvalidOption``.
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """A plugin that may not be imported yet. ``target`` and ``package`` are empty for one that was passed in."""
 
-    ``with_own`` False: without those that tauraft brings, for hooks that none of these has. That saves half a second.
-    """
-    manager = pluggy.PluginManager("tauraft")
-    manager.add_hookspecs(hookspecs)
+    name: str
+    target: str  # the value of its entry point
+    package: str
+    get: Callable[[], object]
+
+    def __str__(self) -> str:
+        return f"the plugin {self.name!r}" + (f" of {self.package}" if self.package else "")
+
+    def load(self) -> object:
+        try:
+            return self.get()
+        except (Exception, SystemExit) as error:
+            raise PluginMissing(
+                f"{self} cannot be imported ({type(error).__name__}: {error}); "
+                f"repair or uninstall {self.package}, or set TAURAFT_PLUGIN_AUTOLOAD=0",
+                package=self.package,
+            ) from error
+
+
+def find_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) -> Plugins:
+    """Load all plugins of this process. Raises ``PluginMissing`` or ``InvalidOption``, which name the plugin at fault."""
+    manager = _new_manager()
     found = Plugins(manager.hook, [], {})
     if autoload is None:
-        autoload = os.environ.get("TAURAFT_PLUGIN_AUTOLOAD", "1") != "0"
-    if autoload:
-        for point in sorted(_entry_points(), key=lambda p: (p.name, p.value)):
-            if point.value in OWN_PLUGINS.values():
-                package = "tauraft"  # to ask for the name would parse all of its metadata, for each of them
-            else:
-                package = point.value if point.dist is None else point.dist.name
-            if package == "tauraft" and not with_own:
-                continue
-            try:
-                plugin = point.load()
-            except Exception as error:
-                raise PluginMissing(
-                    f"the plugin {point.name!r} of {package} cannot be imported ({type(error).__name__}: {error}); "
-                    f"repair or uninstall {package}, or set TAURAFT_PLUGIN_AUTOLOAD=0",
-                    package=package,
-                ) from error
-            if _is_fsm(plugin):
-                found.fsms.append(plugin)
-            else:
-                _register(manager, plugin, point.name)
-            found.packages[point.value.partition(".")[0].partition(":")[0]] = package
-    for plugin in given:
+        autoload = _is_autoload_on()
+    automatic = sorted(chain(_bundled(), _installed()), key=lambda one: (one.name, one.target)) if autoload else []
+    for source in chain(automatic, _passed_in(given)):
+        plugin = source.load()
         if _is_fsm(plugin):
             found.fsms.append(plugin)
         else:
-            _register(manager, plugin, getattr(plugin, "__name__", type(plugin).__name__))
+            _register(manager, plugin, source.name)
+        if source.package:
+            found.packages[source.target.partition(".")[0].partition(":")[0]] = source.package
     for fsms in manager.hook.tauraft_fsms():
         if not isinstance(fsms, Iterable):
             raise InvalidOption(f"tauraft_fsms() returned {fsms!r}, which is no list of FSM classes", option="plugins")
@@ -94,18 +109,119 @@ def find_plugins(given: Sequence[object] = (), *, autoload: bool | None = None, 
     return found
 
 
+def call_each(
+    hook: str,
+    use: Callable[[Callable[..., Any]], T],
+    on_error: Callable[[TauraftError], object],
+    given: Sequence[object] = (),
+    *,
+    always_bundled: bool = False,
+) -> Iterator[tuple[str, T]]:
+    """For each plugin that implements ``hook``, yield its description and the result of ``use(implementation)``.
+
+    ``use`` calls the implementation with keyword arguments and checks what it returns. If a plugin cannot be loaded, or
+    ``use`` raises, ``on_error`` gets an error that names the plugin, and the iteration continues with the next one.
+
+    Plugins are loaded one at a time, the bundled ones first, so a caller that stops early does not pay for the rest.
+    ``always_bundled`` includes the bundled plugins even with ``TAURAFT_PLUGIN_AUTOLOAD=0``.
+    """
+    autoload = _is_autoload_on()
+    sources = chain(
+        _bundled() if autoload or always_bundled else (), _installed() if autoload else (), _passed_in(given)
+    )
+    seen: list[object] = []
+    for source in sources:
+        try:
+            plugin = source.load()
+            if _is_fsm(plugin) or any(plugin is other for other in seen):
+                continue
+            seen.append(plugin)
+            implementation = _implementation(source, plugin, hook)
+            if implementation is None:
+                continue
+            try:
+                result = use(implementation)
+            except (Exception, SystemExit) as error:
+                raise InvalidOption(
+                    f"{source} failed in {hook} ({type(error).__name__}: {error})", option="plugins"
+                ) from error
+        except TauraftError as error:
+            on_error(error)
+        else:
+            yield str(source), result
+
+
+def list_of(kind: type[T], returned: object) -> list[T]:
+    """Check that a hook returned instances of ``kind``, and return them as a list. None counts as no instances."""
+    if returned is None:
+        return []
+    if isinstance(returned, str) or not isinstance(returned, Iterable):
+        if inspect.iscoroutine(returned):
+            returned.close()
+        raise TypeError(f"expected a list of {kind.__name__}, got {type(returned).__name__}")
+    found = list(returned)
+    for item in found:
+        if not isinstance(item, kind):
+            raise TypeError(f"expected a list of {kind.__name__}, got {item!r:.100} in it")
+    return found
+
+
+def _implementation(source: _Source, plugin: object, hook: str) -> Callable[..., Any] | None:
+    """Return a function that calls this plugin's implementation of ``hook`` alone, or None if it has none."""
+    if source.target in OWN_PLUGINS.values():
+        # These take every argument of their hooks and use no options of pluggy, so there is no need to import it.
+        return getattr(plugin, hook, None)
+    manager = _new_manager()
+    _register(manager, plugin, source.name)
+    caller = getattr(manager.hook, hook)
+    if not caller.get_hookimpls():
+        return None
+    return lambda **arguments: next(iter(caller(**arguments)), None)
+
+
+def _is_autoload_on() -> bool:
+    return os.environ.get("TAURAFT_PLUGIN_AUTOLOAD", "1") != "0"
+
+
+def _bundled() -> Iterator[_Source]:
+    for name, module in OWN_PLUGINS.items():
+        yield _Source(name, module, "tauraft", partial(import_module, module))
+
+
+def _installed() -> Iterator[_Source]:
+    from importlib import metadata
+
+    for point in sorted(metadata.entry_points(group=ENTRY_POINT_GROUP), key=lambda one: (one.name, one.value)):
+        if point.value not in OWN_PLUGINS.values():
+            yield _Source(point.name, point.value, point.value if point.dist is None else point.dist.name, point.load)
+
+
+def _passed_in(given: Sequence[object]) -> Iterator[_Source]:
+    for plugin in given:
+        name = getattr(plugin, "__name__", type(plugin).__name__)
+        yield _Source(name, "", "", partial(lambda same: same, plugin))
+        for module in _SPLIT_OFF.get(name, ()):
+            yield _Source(module, module, "tauraft", partial(import_module, module))
+
+
 def _is_fsm(found: object) -> TypeGuard[type[FSM]]:
     return isinstance(found, type) and issubclass(found, FSM)
 
 
-def _entry_points() -> list[metadata.EntryPoint]:
-    found = list(metadata.entry_points(group=ENTRY_POINT_GROUP))
-    if any(point.value in OWN_PLUGINS.values() for point in found):
-        return found
-    return found + [metadata.EntryPoint(name, value, ENTRY_POINT_GROUP) for name, value in OWN_PLUGINS.items()]
+def _new_manager() -> pluggy.PluginManager:
+    import pluggy
+
+    # From now on the markers mark at once, because pluggy is imported.
+    hookspecs.hookspec.flush()
+    hookspecs.hookimpl.flush()
+    manager = pluggy.PluginManager("tauraft")
+    manager.add_hookspecs(hookspecs)
+    return manager
 
 
 def _register(manager: pluggy.PluginManager, plugin: object, name: str) -> None:
+    import pluggy
+
     if manager.is_registered(plugin):
         return
     known = {hook for hook in vars(hookspecs) if hook.startswith("tauraft_")}

@@ -21,6 +21,7 @@ is printed as text or as JSON, and sets the exit code.
 The names in ``__all__`` are public. The modules inside this package are not.
 """
 
+from tauraft.cli.groups import CommandGroup
 from tauraft.cli.holding import run_while_held
 from tauraft.cli.listing import Fetch, Listing, fetch_all, fetch_by_name, fetch_rows, paginated
 from tauraft.cli.output import bytes_to_json, format_table, print_error, print_notice, to_json
@@ -28,7 +29,7 @@ from tauraft.cli.target import Output, Seconds, Target, pass_client, pass_target
 from tauraft.cli.watching import Line, row_lines, since_option, state_line, watch_table
 
 __all__ = [
-    "Fetch", "Line", "Listing", "Output", "Seconds", "Target", "bytes_to_json", "fetch_all", "fetch_by_name",
-    "fetch_rows", "format_table", "paginated", "pass_client", "pass_target", "print_error", "print_notice", "row_lines",
-    "run_while_held", "since_option", "state_line", "to_json", "watch_table",
+    "CommandGroup", "Fetch", "Line", "Listing", "Output", "Seconds", "Target", "bytes_to_json", "fetch_all",
+    "fetch_by_name", "fetch_rows", "format_table", "paginated", "pass_client", "pass_target", "print_error",
+    "print_notice", "row_lines", "run_while_held", "since_option", "state_line", "to_json", "watch_table",
 ]  # fmt: skip

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -14,9 +14,7 @@ from tauraft.cli import (
     Output,
     Seconds,
     Target,
-    fetch_all,
     fetch_by_name,
-    fetch_rows,
     paginated,
     pass_client,
     pass_target,
@@ -24,7 +22,7 @@ from tauraft.cli import (
     to_json,
     watch_table,
 )
-from tauraft.types import Owner
+from tauraft_plugins.cron.doctor import jobs_without_process
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -35,23 +33,6 @@ if TYPE_CHECKING:
 @click.group()
 def cron() -> None:
     """See the jobs of the cluster and what became of their ticks; put, pause, trigger and delete jobs."""
-
-
-def jobs_without_process(client: Client) -> dict[str, str]:
-    """The jobs that no process runs at the moment, and who declared them, if that is known: a function was renamed or removed, or its program
-    is not there.
-    """
-    served = {row["key_0"] for row in _rows(client, "tauraft_cron_crews_of")}
-    found: dict[str, str] = {}
-    for job in _rows(client, "tauraft_cron_jobs"):
-        if job["key"] not in served:
-            who = job.get("who") or {}
-            found[job["key"]] = f"declared by {Owner(**who)}" if who.get("host") else ""
-    return found
-
-
-def _rows(client: Client, table: str) -> list[Mapping[str, Any]]:
-    return fetch_all(fetch_rows(client, table, longest=512))[0]
 
 
 @cron.command("list")

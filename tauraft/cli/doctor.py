@@ -1,36 +1,36 @@
-"""`tauraft doctor`: every member is asked how it is, and each finding says what to do."""
+"""`tauraft doctor`: collects the findings of the members and of the plugins' checks, and prints them."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from tauraft.cli import Output, pass_client, to_json
-from tauraft.cli.cron import jobs_without_process
 from tauraft.errors import TauraftError
+from tauraft.plugin_finder import call_each, list_of
 from tauraft.types import Examination, Finding, MemberHealth
 
 if TYPE_CHECKING:
     from tauraft import Client
 
-MAX_NAMED: Final = 10  # jobs
 AGAIN_S: Final = 3.0
 
 
 @click.command()
 @pass_client(stale=True)
 def doctor(client: Client) -> Output:
-    """Ask every member how it is, and say what to do.
+    """Check the health of every member, and suggest what to do about each problem.
 
-    Looked at are: who leads, and how many voters may fail; connections, both ways; disks, clocks, releases and plugins; and whether
-    peers without a key are kept out. Exit code 1: something is urgent.
+    The checks cover the leader and the failure tolerance, connections in both directions, disks, clocks, versions,
+    access without a key, and whatever the installed plugins check. Exits with 1 if a finding is urgent.
     """
     found = _examined(client)
-    found = replace(found, findings=(*found.findings, *_of_jobs(client)))
+    findings = sorted([*found.findings, *_plugin_findings(client)], key=lambda finding: not finding.is_urgent)
+    found = replace(found, findings=tuple(findings))
     lines = [_line(member) for member in found.members]
     for finding in found.findings:
         lines += ["", f"{'URGENT  ' if finding.is_urgent else ''}{finding.text}"]
@@ -41,7 +41,7 @@ def doctor(client: Client) -> Output:
 
 
 def _examined(client: Client) -> Examination:
-    """What is urgent is looked at twice: for some seconds after a start or a change of keys, members connect anew, and all is well."""
+    """Examine again if a finding is urgent: healthy members reconnect for some seconds after a start or a key change."""
     found = client.examine()
     if any(finding.is_urgent for finding in found.findings):
         time.sleep(AGAIN_S)
@@ -49,18 +49,22 @@ def _examined(client: Client) -> Examination:
     return found
 
 
-def _of_jobs(client: Client) -> Iterator[Finding]:
-    try:
-        idle = [f"{name} ({who})" if who else name for name, who in sorted(jobs_without_process(client).items())]
-    except TauraftError:
-        return  # no member answers: that is among the findings already, or the cluster has no cron
-    if idle:
-        named = ", ".join(idle[:MAX_NAMED]) + (f" and {len(idle) - MAX_NAMED} more" if len(idle) > MAX_NAMED else "")
-        yield Finding(
-            False,
-            f"no process runs these cron jobs: {named}",
-            "start the program that has their functions; a job that is not needed any more: `tauraft cron delete NAME`",
+def _plugin_findings(client: Client) -> list[Finding]:
+    """Run the checks of all plugins. A plugin that cannot be loaded, or whose check fails, becomes a finding itself."""
+    findings: list[Finding] = []
+
+    def check(tauraft_doctor: Callable[..., Any]) -> list[Finding]:
+        return list_of(Finding, tauraft_doctor(client=client))
+
+    def report(error: TauraftError) -> None:
+        advice = (
+            "the plugin's own checks did not run; make sure that the cluster runs the version that is installed here"
         )
+        findings.append(Finding(False, str(error), advice))
+
+    for _, found in call_each("tauraft_doctor", check, report, always_bundled=True):
+        findings += found
+    return findings
 
 
 def _line(member: MemberHealth) -> str:

@@ -23,7 +23,6 @@ from tauraft.cli import (
     to_json,
     watch_table,
 )
-from tauraft.cli.lock import say_what_is_waited_for
 
 if TYPE_CHECKING:
     from tauraft import Client, ElectionInfo, Leader
@@ -50,7 +49,6 @@ def run(
     As `lock run`: the command gets TAURAFT_TOKEN, and is ended with all its processes when leadership is lost.
     --timeout is how long to wait to be elected (124).
     """
-    say_what_is_waited_for()
     with target.client(waits=True) as client:
         standing = client.election(name, min_tenure=min_tenure)
         term = standing.campaign(value, priority=priority, timeout=target.wait_timeout)

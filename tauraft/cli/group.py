@@ -23,7 +23,6 @@ from tauraft.cli import (
     to_json,
     watch_table,
 )
-from tauraft.cli.lock import say_what_is_waited_for
 
 if TYPE_CHECKING:
     from tauraft import Client, GroupMember
@@ -49,7 +48,6 @@ def join(target: Target, name: str, command: tuple[str, ...], id_: str | None, m
     As `lock run`: the command gets TAURAFT_TOKEN, and is ended with all its processes when the membership is lost. While another
     member has --id, it waits: at most --timeout seconds.
     """
-    say_what_is_waited_for()
     with target.client(waits=True) as client:
         member = client.group(name).join(metadata, id=id_, timeout=target.wait_timeout)
         return run_while_held(member, command, what=f"the membership of {name!r}", grace_s=grace)

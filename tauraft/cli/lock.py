@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING
 
 import click
@@ -17,6 +16,7 @@ from tauraft.cli import (
     paginated,
     pass_client,
     pass_target,
+    print_notice,
     row_lines,
     run_while_held,
     since_option,
@@ -49,7 +49,6 @@ def run(target: Target, name: str, command: tuple[str, ...], reason: str | None,
     The command gets TAURAFT_TOKEN, the fencing token. Signals are passed on to it. When the lock is lost its whole
     process group is ended: SIGTERM, and SIGKILL after --grace. --timeout is how long to wait for the lock (124).
     """
-    say_what_is_waited_for()
     with target.client(waits=True) as client:
         hold = client.lock(name, reason=reason).acquire(timeout=target.wait_timeout)
         return run_while_held(hold, command, what=f"the lock {name!r}", grace_s=grace)
@@ -95,8 +94,7 @@ def break_(target: Target, name: str, reason: str) -> int:
         try:
             was_held = lock.break_(reason, timeout=SAY_AFTER_S)
         except WaitTimeout as waits:
-            say_what_is_waited_for()
-            logging.getLogger("tauraft.locks").warning("%s", waits)
+            print_notice(f"tauraft: {waits}")
             broken = lock.info().last_break  # to break it once more could take it from the next holder
             if broken is not None:
                 client.submit(AwaitEnd(name, broken.token), timeout=target.wait_timeout)
@@ -143,10 +141,3 @@ def in_words(info: LockInfo) -> str:
         return f"{info.name} is free{waiting}"
     reason = "" if info.reason is None else f" ({info.reason!r})"
     return f"{info.name} is held by {info.holder} for {how_long_since(info.since)}{reason}, token {info.token}{waiting}"
-
-
-def say_what_is_waited_for() -> None:
-    """Print to stderr what the library logs about long waits."""
-    handler = logging.StreamHandler()
-    handler.setFormatter(logging.Formatter("tauraft: %(message)s"))
-    logging.getLogger("tauraft.locks").addHandler(handler)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import atexit
 import gc
-import importlib
 import logging
 import os
 import sys
@@ -19,11 +18,12 @@ from typing import Any
 
 import click
 
-from tauraft.cli.output import AS_JSON, discard_output, print_error
+from tauraft.cli.groups import LazyGroup
+from tauraft.cli.output import AS_JSON, discard_output, print_error, warnings_shown
 from tauraft.cli.target import global_options
 from tauraft.typed import listed
 
-# Where each command is. `tauraft --help` imports none of them.
+# The built-in commands, each with where it is defined and its summary. `tauraft --help` imports none of them.
 COMMANDS = {
     "up": ("tauraft.cli.up:up", "Run a node of a namespace until told to stop."),
     "status": ("tauraft.cli.cluster:status", "What the node knows of its cluster."),
@@ -61,51 +61,7 @@ COMMANDS = {
 }
 
 
-class LazyGroup(click.Group):
-    """The commands of the table above, and those of installed plugins (``tauraft_cli``), which are loaded only if needed."""
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*COMMANDS, *sorted(self._of_plugins())]
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in COMMANDS:
-            return self._of_plugins().get(cmd_name)
-        module, _, name = COMMANDS[cmd_name][0].partition(":")
-        found: click.Command = getattr(importlib.import_module(module), name)
-        return found
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, help_text) for name, (_, help_text) in COMMANDS.items()])
-        from tauraft.errors import TauraftError
-
-        try:
-            theirs = sorted(self._of_plugins().items())
-        except TauraftError as error:  # the help must work even if a plugin does not
-            formatter.write_paragraph()
-            formatter.write_text(f"The commands of plugins are missing here: {error}")
-            return
-        if theirs:
-            with formatter.section("Commands of plugins"):
-                formatter.write_dl([(name, command.get_short_help_str(limit=80)) for name, command in theirs])
-
-    def _of_plugins(self) -> dict[str, click.Command]:
-        from tauraft.errors import InvalidOption
-        from tauraft.plugin_finder import find_plugins
-
-        theirs = click.Group()
-        find_plugins(with_own=False).hooks.tauraft_cli(group=theirs)
-        taken = sorted(COMMANDS.keys() & theirs.commands.keys())
-        if taken:
-            raise InvalidOption(
-                f"a plugin brings the command {taken[0]!r} (tauraft_cli), which is tauraft's own: uninstall it, or have it "
-                "renamed",
-                option="plugins",
-            )
-        return dict(theirs.commands)
-
-
-@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=LazyGroup, built_in=COMMANDS, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="tauraft", message="tauraft %(version)s")
 @partial(global_options, of_root=True)
 @click.pass_context
@@ -115,6 +71,8 @@ def root(context: click.Context, /, **options: Any) -> None:
         options["addresses"] = listed(os.environ["TAURAFT_ADDRESSES"])
     context.obj = {name: value for name, value in options.items() if value is not None}
     context.meta[AS_JSON] = bool(options["as_json"])
+    if context.invoked_subcommand not in COMMANDS:
+        context.with_resource(warnings_shown())
 
 
 def exit_code(error: Exception) -> int:

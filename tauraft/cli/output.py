@@ -5,9 +5,11 @@ from __future__ import annotations
 import base64
 import dataclasses
 import json
+import logging
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from enum import Enum
 from typing import Any, Final, TextIO
@@ -95,3 +97,37 @@ def discard_output(stream: TextIO) -> None:
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
+
+
+class _WarningPrinter(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        if not logging.getLogger().handlers:  # Otherwise the command has set up logging itself.
+            print_notice(f"tauraft: {record.getMessage()}")
+
+
+_printer: Final = _WarningPrinter(logging.WARNING)
+
+
+@contextmanager
+def warnings_shown() -> Iterator[None]:
+    """Print the library's warnings on stderr, so that a command never waits for a cluster or a lock in silence."""
+    logger = logging.getLogger("tauraft")
+    logger.addHandler(_printer)
+    try:
+        yield
+    finally:
+        logger.removeHandler(_printer)
+
+
+@contextmanager
+def warnings_hidden(*, except_of: str = "") -> Iterator[None]:
+    """Suspend ``warnings_shown``, except for the logger named ``except_of``."""
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return record.name == except_of
+
+    _printer.addFilter(is_shown)
+    try:
+        yield
+    finally:
+        _printer.removeFilter(is_shown)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import fields
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeAlias, TypeVar, overload
 
 import click
 
-from tauraft.cli.output import AS_JSON, to_json
+from tauraft.cli.output import AS_JSON, to_json, warnings_hidden
 from tauraft.records import dataclass
 from tauraft.typed import clean, seconds
 
@@ -89,11 +89,11 @@ class Target:
             timeout=min(timeout, 60.0),
             label="tauraft cli",
         )
-        client.start(timeout=timeout)
-        try:
+        with warnings_hidden():  # This wait has a timeout, and its error gives the same reason.
+            client.start(timeout=timeout)
+        # Programs parse stderr when they pass --json, so only reports of long waits are added to the error object.
+        with warnings_hidden(except_of="tauraft.locks") if self.as_json else nullcontext(), closing(client):
             yield client
-        finally:
-            client.close()
 
     def show(self, value: Mapping[str, Any], text: str | bytes) -> None:
         """Print one result on stdout: ``value``, converted by ``to_json``, with ``--json``, and ``text`` without."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Final
@@ -23,13 +23,13 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response, Stream
 from starlette.routing import Route
 
 from tauraft.console.blocks import Block, Note
+from tauraft.console.contributions import pages_of, plotted_metrics_of
 from tauraft.console.frame import FILES, contents, door, framed, moment_of
 from tauraft.console.html import ROOT, Place, Writer
 from tauraft.console.numbers import Numbers
-from tauraft.console.own_pages import OVERVIEW, SQL, TABLES
+from tauraft.console.own_pages import OVERVIEW
 from tauraft.console.page import Answers, Change, ConsolePage, Reach, View
-from tauraft.errors import InvalidOption, TauraftError
-from tauraft.plugin_finder import find_plugins
+from tauraft.errors import TauraftError
 from tauraft.types import Status
 from tauraft_primitives.console.messages import Enter, IsAdmitted, Leave, Visitor, WhoVisits, hash_of
 
@@ -49,28 +49,6 @@ HEADERS: Final = {
 }
 
 
-def pages_of(plugins: Sequence[object]) -> dict[str, ConsolePage]:
-    """All pages by name, in the order in which they are listed. Raises ``InvalidOption`` for two of one name."""
-    theirs: list[ConsolePage] = []
-    for found in find_plugins(plugins).hooks.tauraft_console_pages():
-        for page in found:
-            if not isinstance(page, ConsolePage):
-                raise InvalidOption(
-                    f"tauraft_console_pages() returned {page!r:.100}, which is no page", option="plugins"
-                )
-            theirs.append(page)
-    return _with_built_in(sorted(theirs, key=lambda page: ("." in page.name, page.title)))
-
-
-def _with_built_in(theirs: Sequence[ConsolePage]) -> dict[str, ConsolePage]:
-    pages: dict[str, ConsolePage] = {}
-    for page in (OVERVIEW, *theirs, TABLES, SQL):
-        if page.name in pages:
-            raise InvalidOption(f"two pages of the console are named {page.name!r}", option="plugins")
-        pages[page.name] = page
-    return pages
-
-
 class Console:
     """``numbers``: somebody else fills them. ``clock``: gives seconds since 1970."""
 
@@ -79,11 +57,10 @@ class Console:
         self._door = Reach(cluster, MOST_AT_THE_DOOR)
         self._namespace: str = cluster.namespace
         self._cookie = f"tauraft-{sha256(self._namespace.encode()).hexdigest()[:8]}"  # browsers do not tell ports apart
-        try:  # now, as the node does: later, other packages may be installed than those that this process runs
-            self._pages = pages_of(getattr(getattr(cluster, "options", None), "plugins", ()))
-        except Exception:  # of whoever wrote the plugin; `/livez` is served all the same
-            _log.exception("%s: the console has no pages of plugins", self._namespace)
-            self._pages = _with_built_in(())
+        # Plugins are loaded now, as the node does, because other packages may be installed while this process runs.
+        plugins = getattr(getattr(cluster, "options", None), "plugins", ())
+        self._pages = pages_of(plugins, self._log_plugin_error)
+        numbers.keep(plotted_metrics_of(plugins, self._log_plugin_error))
         self._readers = {False: 0, True: 0}  # by whether they have signed in: the others leave room for them
         self.has_ended = False  # readers are told nothing any more
         self.application = Starlette(
@@ -99,6 +76,9 @@ class Console:
             ],
             exception_handlers={HTTPException: self._refused},
         )
+
+    def _log_plugin_error(self, error: TauraftError) -> None:
+        _log.error("%s: the console runs without a part of a plugin: %s", self._namespace, error, exc_info=error)
 
     # ---- pages ----
 

@@ -1,4 +1,4 @@
-"""The node's measurements of the last hour, in memory, for plots: one sample every ten seconds, as Prometheus would take them."""
+"""Keeps the last hour of selected metrics in memory, one sample every ten seconds, for the console's plots."""
 
 from __future__ import annotations
 
@@ -6,46 +6,49 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from itertools import pairwise
-from typing import Final
+from typing import Final, TypeAlias
 
 from tauraft.types import Sample
 
 EVERY_S: Final = 10.0
 KEPT: Final = 360
-MOST_SERIES: Final = 500  # later ones are not kept
-PLOTTED: Final = frozenset(
-    {"tauraft_revision", "tauraft_queue_items", "tauraft_queue_oldest_seconds", "tauraft_locks_held"}
-)
+MOST_SERIES: Final = 500  # for each metric, so that one plugin's labels cannot crowd out the plots of another
+
+_Labels: TypeAlias = tuple[tuple[str, str], ...]
 
 
 class Numbers:
+    """The recent values of the metrics that plugins name in ``tauraft_plotted_metrics``. Pages get it as ``view.numbers``."""
+
     def __init__(self) -> None:
-        self._series: dict[tuple[str, tuple[tuple[str, str], ...]], deque[tuple[float, float]]] = {}
+        self._metrics: dict[str, dict[_Labels, deque[tuple[float, float]]]] = {"tauraft_revision": {}}
+
+    def keep(self, names: Iterable[str]) -> None:
+        """Keep the samples of these metrics from now on."""
+        for name in names:
+            self._metrics.setdefault(name, {})
 
     def take(self, samples: Iterable[Sample], time: float) -> None:
-        """``time``: seconds since 1970."""
+        """Record the samples of the kept metrics. ``time`` is in seconds since 1970."""
         for sample in samples:
-            if sample.name in PLOTTED:
-                series = self._series.get((sample.name, sample.labels))
-                if series is None:
-                    if len(self._series) >= MOST_SERIES:
-                        continue
-                    series = self._series[sample.name, sample.labels] = deque(maxlen=KEPT)
-                series.append((time, sample.value))
-        for key in [key for key, series in self._series.items() if series[-1][0] < time - KEPT * EVERY_S]:
-            del self._series[key]
+            metric = self._metrics.get(sample.name)
+            if metric is not None and (sample.labels in metric or len(metric) < MOST_SERIES):
+                metric.setdefault(sample.labels, deque(maxlen=KEPT)).append((time, sample.value))
+        for metric in self._metrics.values():
+            for labels in [labels for labels, series in metric.items() if series[-1][0] < time - KEPT * EVERY_S]:
+                del metric[labels]
 
     def of(self, name: str, by: str = "", **labels: str) -> Mapping[str, list[tuple[datetime, float]]]:
-        """The series with these labels, by the value of the label ``by``."""
+        """Return the lines for a ``Plot``: the series of ``name`` that have ``labels``, named by their label ``by``."""
         found = {}
-        for (series_name, pairs), points in self._series.items():
-            told = dict(pairs)
-            if series_name == name and labels.items() <= told.items():
-                found[told.get(by, name)] = [(datetime.fromtimestamp(time, UTC), value) for time, value in points]
+        for pairs, points in self._metrics.get(name, {}).items():
+            present = dict(pairs)
+            if labels.items() <= present.items():
+                found[present.get(by, name)] = [(datetime.fromtimestamp(time, UTC), value) for time, value in points]
         return found
 
     def rate(self, name: str, label: str) -> Mapping[str, list[tuple[datetime, float]]]:
-        """By how much it grows in a second."""
+        """Return one line for a ``Plot``, named ``label``, with the growth per second of the counter ``name``."""
         for points in self.of(name).values():
             return {
                 label: [

@@ -1,22 +1,31 @@
-"""Meeting points: gates, double and cyclic barriers, latches."""
+"""Gates, latches, double barriers and cyclic barriers."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tauraft.fsm import FSM
-from tauraft.hookspecs import hookimpl
-from tauraft_plugins.barriers.cyclics import CyclicBarriers
-from tauraft_plugins.barriers.doubles import DoubleBarriers
-from tauraft_plugins.barriers.gates import Gates
-from tauraft_plugins.barriers.latches import Latches
+from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
     from tauraft.console import ConsolePage
+    from tauraft.fsm import FSM
+
+__getattr__ = lazy_attributes(
+    __name__,
+    Gates="tauraft_plugins.barriers.gates",
+    Latches="tauraft_plugins.barriers.latches",
+    DoubleBarriers="tauraft_plugins.barriers.doubles",
+    CyclicBarriers="tauraft_plugins.barriers.cyclics",
+)
 
 
 @hookimpl
 def tauraft_fsms() -> list[type[FSM]]:
+    from tauraft_plugins.barriers.cyclics import CyclicBarriers
+    from tauraft_plugins.barriers.doubles import DoubleBarriers
+    from tauraft_plugins.barriers.gates import Gates
+    from tauraft_plugins.barriers.latches import Latches
+
     return [Gates, Latches, DoubleBarriers, CyclicBarriers]
 
 

@@ -1,10 +1,19 @@
-"""Who has signed in to the console, and where it is served."""
+"""Records who has signed in to the console, and which nodes serve it."""
 
-from tauraft.fsm import FSM
-from tauraft.hookspecs import hookimpl
-from tauraft_plugins.console.fsm import Console
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tauraft.hookspecs import hookimpl, lazy_attributes
+
+if TYPE_CHECKING:
+    from tauraft.fsm import FSM
+
+__getattr__ = lazy_attributes(__name__, Console="tauraft_plugins.console.fsm")
 
 
 @hookimpl
 def tauraft_fsms() -> list[type[FSM]]:
+    from tauraft_plugins.console.fsm import Console
+
     return [Console]

@@ -1,10 +1,19 @@
 """Counters that never wrap around, and blocks of unique ids."""
 
-from tauraft.fsm import FSM
-from tauraft.hookspecs import hookimpl
-from tauraft_plugins.counters.fsm import Counters, Ids
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tauraft.hookspecs import hookimpl, lazy_attributes
+
+if TYPE_CHECKING:
+    from tauraft.fsm import FSM
+
+__getattr__ = lazy_attributes(__name__, Counters="tauraft_plugins.counters.fsm", Ids="tauraft_plugins.counters.fsm")
 
 
 @hookimpl
 def tauraft_fsms() -> list[type[FSM]]:
+    from tauraft_plugins.counters.fsm import Counters, Ids
+
     return [Counters, Ids]

@@ -1,19 +1,25 @@
-"""Jobs on a calendar, and a ledger of their ticks."""
+"""Scheduled jobs, and a record of their runs."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tauraft.fsm import FSM
-from tauraft.hookspecs import hookimpl
-from tauraft_plugins.cron.fsm import Cron
+from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from tauraft import Client, Finding
     from tauraft.console import ConsolePage
+    from tauraft.fsm import FSM
+
+__getattr__ = lazy_attributes(__name__, Cron="tauraft_plugins.cron.fsm")
 
 
 @hookimpl
 def tauraft_fsms() -> list[type[FSM]]:
+    from tauraft_plugins.cron.fsm import Cron
+
     return [Cron]
 
 
@@ -22,3 +28,10 @@ def tauraft_console_pages() -> list[ConsolePage]:
     from tauraft_primitives.cron.page import PAGE
 
     return [PAGE]
+
+
+@hookimpl
+def tauraft_doctor(client: Client) -> Iterable[Finding]:
+    from tauraft_plugins.cron.doctor import check
+
+    return check(client)

@@ -1,19 +1,22 @@
-"""Who leads, by name, with a fencing token."""
+"""Named leader elections with fencing tokens."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tauraft.fsm import FSM
-from tauraft.hookspecs import hookimpl
-from tauraft_plugins.elections.fsm import Elections
+from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
     from tauraft.console import ConsolePage
+    from tauraft.fsm import FSM
+
+__getattr__ = lazy_attributes(__name__, Elections="tauraft_plugins.elections.fsm")
 
 
 @hookimpl
 def tauraft_fsms() -> list[type[FSM]]:
+    from tauraft_plugins.elections.fsm import Elections
+
     return [Elections]
 
 

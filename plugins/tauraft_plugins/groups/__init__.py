@@ -1,20 +1,25 @@
-"""Who is there, and who has which partition."""
+"""Group membership, and the assignment of partitions to workers."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tauraft.fsm import FSM
-from tauraft.hookspecs import hookimpl
-from tauraft_plugins.groups.fsm import Groups
-from tauraft_plugins.partitions.fsm import Partitions
+from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
     from tauraft.console import ConsolePage
+    from tauraft.fsm import FSM
+
+__getattr__ = lazy_attributes(
+    __name__, Groups="tauraft_plugins.groups.fsm", Partitions="tauraft_plugins.partitions.fsm"
+)
 
 
 @hookimpl
 def tauraft_fsms() -> list[type[FSM]]:
+    from tauraft_plugins.groups.fsm import Groups
+    from tauraft_plugins.partitions.fsm import Partitions
+
     return [Groups, Partitions]
 
 

@@ -1,19 +1,22 @@
-"""Keys and values, with revisions, conditions and expiry."""
+"""A key-value store with revisions, conditional writes and expiry."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tauraft.fsm import FSM
-from tauraft.hookspecs import hookimpl
-from tauraft_plugins.kv.fsm import KeyValue
+from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
     from tauraft.console import ConsolePage
+    from tauraft.fsm import FSM
+
+__getattr__ = lazy_attributes(__name__, KeyValue="tauraft_plugins.kv.fsm")
 
 
 @hookimpl
 def tauraft_fsms() -> list[type[FSM]]:
+    from tauraft_plugins.kv.fsm import KeyValue
+
     return [KeyValue]
 
 

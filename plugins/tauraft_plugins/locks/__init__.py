@@ -1,22 +1,26 @@
-"""Locks, semaphores, and locks for readers and writers: first come, first served, with fencing tokens."""
+"""Distributed locks with fencing tokens, granted first come, first served."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tauraft.fsm import FSM
-from tauraft.hookspecs import hookimpl
-from tauraft_plugins.locks.fsm import Locks
-from tauraft_plugins.rwlocks.fsm import RwLocks
-from tauraft_plugins.semaphores.fsm import Semaphores
+from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from tauraft import Client, Finding
     from tauraft.console import ConsolePage
+    from tauraft.fsm import FSM
+
+__getattr__ = lazy_attributes(__name__, Locks="tauraft_plugins.locks.fsm")
 
 
 @hookimpl
 def tauraft_fsms() -> list[type[FSM]]:
-    return [Locks, Semaphores, RwLocks]
+    from tauraft_plugins.locks.fsm import Locks
+
+    return [Locks]
 
 
 @hookimpl
@@ -24,3 +28,15 @@ def tauraft_console_pages() -> list[ConsolePage]:
     from tauraft_primitives.locks.page import PAGE
 
     return [PAGE]
+
+
+@hookimpl
+def tauraft_plotted_metrics() -> list[str]:
+    return ["tauraft_locks_held"]
+
+
+@hookimpl
+def tauraft_doctor(client: Client) -> Iterable[Finding]:
+    from tauraft_plugins.locks.doctor import check
+
+    return check(client)

@@ -1,19 +1,22 @@
-"""Queues whose items are claimed under a token."""
+"""Durable work queues whose items are claimed with a fencing token."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tauraft.fsm import FSM
-from tauraft.hookspecs import hookimpl
-from tauraft_plugins.queues.fsm import Queues
+from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
     from tauraft.console import ConsolePage
+    from tauraft.fsm import FSM
+
+__getattr__ = lazy_attributes(__name__, Queues="tauraft_plugins.queues.fsm")
 
 
 @hookimpl
 def tauraft_fsms() -> list[type[FSM]]:
+    from tauraft_plugins.queues.fsm import Queues
+
     return [Queues]
 
 
@@ -22,3 +25,8 @@ def tauraft_console_pages() -> list[ConsolePage]:
     from tauraft_primitives.queues.page import PAGE
 
     return [PAGE]
+
+
+@hookimpl
+def tauraft_plotted_metrics() -> list[str]:
+    return ["tauraft_queue_items", "tauraft_queue_oldest_seconds"]

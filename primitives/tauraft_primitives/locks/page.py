@@ -21,6 +21,7 @@ from tauraft.console import (
     Later,
     Link,
     Note,
+    Plot,
     Search,
     Since,
     Span,
@@ -61,26 +62,9 @@ async def show(view: View) -> Sequence[Block]:
             more=holds.more,
             empty="No lock is held.",
         ),
+        Plot("Locks held", view.numbers.of("tauraft_locks_held", "namespace")),
     ]
-    for title, table in (
-        ("Semaphores", "tauraft_semaphores_holds"),
-        ("Locks for readers and writers", "tauraft_rwlocks_holds"),
-    ):
-        shared = await _shared(view, table)
-        if shared.rows:
-            blocks += [Heading(title), shared]
     return blocks
-
-
-async def _shared(view: View, table: str) -> Grid:
-    holds = await view.rows(table, prefix=view.search, from_start=True)
-    return Grid(
-        ("name", "holder", "held for", "token"),
-        [
-            (hold["key_0"], person(hold["asked"]["owner"]), Since(instant(hold["since_ns"])), hold["key_1"])
-            for hold in holds
-        ],
-    )
 
 
 def _waits(requests: Sequence[Mapping[str, Any]]) -> Grid:

@@ -1,0 +1,7 @@
+"""Read-write locks in the console."""
+
+from typing import Final
+
+from tauraft_plugins.holders_page import holders_page
+
+PAGE: Final = holders_page("rwlocks", "Read-write locks", "tauraft_rwlocks_holds")
