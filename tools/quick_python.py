@@ -30,7 +30,7 @@ from typing import Any
 ROOT = Path(__file__).parents[1]
 PR_SET_CHILD_SUBREAPER = 36
 PRELOADED = (
-    "tauraft.cli.main", "tauraft.cli.up", "tauraft.cli.cluster", "tauraft.cli.kv", "tauraft.cli.lock", "tauraft.cli.queue",
+    "tauraft.cli.main", "tauraft.cli.up", "tauraft.cli.cluster", "tauraft_plugins.kv.cli", "tauraft_plugins.locks.cli", "tauraft_plugins.queues.cli",
     "tauraft.facade._blocking.cluster", "tauraft.facade.cluster", "tauraft.node.host", "tauraft.node.namespace",
     "tauraft.transport.libp2p.transport", "tauraft.sql.recorder",
     *(plugin.module for plugin in metadata.entry_points(group="tauraft")),

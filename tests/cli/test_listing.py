@@ -11,12 +11,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from tauraft.cli import Target, listing
-from tauraft.cli.cron import cron
-from tauraft.cli.election import election
-from tauraft.cli.group import group
-from tauraft.cli.lock import lock
-from tauraft.cli.queue import queue
 from tauraft.testing import MemoryCluster
+from tauraft_plugins.cron.cli import cron
+from tauraft_plugins.elections.cli import election
+from tauraft_plugins.groups.cli import group
+from tauraft_plugins.locks.cli import lock
+from tauraft_plugins.queues.cli import queue
 
 COUNT = 7
 LISTS: dict[str, tuple[Any, list[str], str, Callable[[MemoryCluster, str], Any]]] = {

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from tauraft.cli.group import MemberLines
 from tauraft.cli.main import main
-from tauraft.cli.queue import ItemLines
 from tauraft.cli.watching import Line, lines_by_revision
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
+from tauraft_plugins.groups.cli import MemberLines
+from tauraft_plugins.queues.cli import ItemLines
 from tauraft_primitives.groups.messages import MEMBERS, Join, LeaveGroup, members_of
 from tauraft_primitives.queues.messages import ITEMS, Enqueue, Pop, items_of
 from tests.facade.test_election_facade import end_session

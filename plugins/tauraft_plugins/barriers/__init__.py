@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
+    from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
 
@@ -30,7 +31,14 @@ def tauraft_fsms() -> list[type[FSM]]:
 
 
 @hookimpl
+def tauraft_cli(group: CommandGroup) -> None:
+    group.add_lazy_command(
+        "barrier", "tauraft_plugins.barriers.cli:barrier", "Use gates, latches, double barriers and cyclic barriers."
+    )
+
+
+@hookimpl
 def tauraft_console_pages() -> list[ConsolePage]:
-    from tauraft_primitives.barriers.page import PAGE
+    from tauraft_plugins.barriers.page import PAGE
 
     return [PAGE]

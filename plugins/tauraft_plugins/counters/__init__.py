@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
+    from tauraft.cli import CommandGroup
     from tauraft.fsm import FSM
 
 __getattr__ = lazy_attributes(__name__, Counters="tauraft_plugins.counters.fsm", Ids="tauraft_plugins.counters.fsm")
@@ -17,3 +18,8 @@ def tauraft_fsms() -> list[type[FSM]]:
     from tauraft_plugins.counters.fsm import Counters, Ids
 
     return [Counters, Ids]
+
+
+@hookimpl
+def tauraft_cli(group: CommandGroup) -> None:
+    group.add_lazy_command("counter", "tauraft_plugins.counters.cli:counter", "Add to a counter, or read it.")

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from tauraft import Client, Finding
+    from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
 
@@ -24,8 +25,13 @@ def tauraft_fsms() -> list[type[FSM]]:
 
 
 @hookimpl
+def tauraft_cli(group: CommandGroup) -> None:
+    group.add_lazy_command("cron", "tauraft_plugins.cron.cli:cron", "Manage scheduled jobs and show their runs.")
+
+
+@hookimpl
 def tauraft_console_pages() -> list[ConsolePage]:
-    from tauraft_primitives.cron.page import PAGE
+    from tauraft_plugins.cron.page import PAGE
 
     return [PAGE]
 

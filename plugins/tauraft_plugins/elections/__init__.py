@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
+    from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
 
@@ -21,7 +22,14 @@ def tauraft_fsms() -> list[type[FSM]]:
 
 
 @hookimpl
+def tauraft_cli(group: CommandGroup) -> None:
+    group.add_lazy_command(
+        "election", "tauraft_plugins.elections.cli:election", "Show who leads, or run a command as the leader."
+    )
+
+
+@hookimpl
 def tauraft_console_pages() -> list[ConsolePage]:
-    from tauraft_primitives.elections.page import PAGE
+    from tauraft_plugins.elections.page import PAGE
 
     return [PAGE]

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
+    from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
 
@@ -24,7 +25,14 @@ def tauraft_fsms() -> list[type[FSM]]:
 
 
 @hookimpl
+def tauraft_cli(group: CommandGroup) -> None:
+    group.add_lazy_command(
+        "group", "tauraft_plugins.groups.cli:group", "Show a group's members and partitions, or join it."
+    )
+
+
+@hookimpl
 def tauraft_console_pages() -> list[ConsolePage]:
-    from tauraft_primitives.groups.page import PAGE
+    from tauraft_plugins.groups.page import PAGE
 
     return [PAGE]

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from tauraft import Client, Finding
+    from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
 
@@ -24,8 +25,18 @@ def tauraft_fsms() -> list[type[FSM]]:
 
 
 @hookimpl
+def tauraft_cli(group: CommandGroup) -> None:
+    group.add_lazy_command(
+        "lock", "tauraft_plugins.locks.cli:lock", "Run a command under a lock, inspect a lock, or break it."
+    )
+    group.add_lazy_command(
+        "explain lock", "tauraft_plugins.locks.cli:explain", "Show who holds a lock, who waits, and what will free it."
+    )
+
+
+@hookimpl
 def tauraft_console_pages() -> list[ConsolePage]:
-    from tauraft_primitives.locks.page import PAGE
+    from tauraft_plugins.locks.page import PAGE
 
     return [PAGE]
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
+    from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
 
@@ -21,8 +22,15 @@ def tauraft_fsms() -> list[type[FSM]]:
 
 
 @hookimpl
+def tauraft_cli(group: CommandGroup) -> None:
+    group.add_lazy_command(
+        "queue", "tauraft_plugins.queues.cli:queue", "Put items, inspect queues, and handle dead letters."
+    )
+
+
+@hookimpl
 def tauraft_console_pages() -> list[ConsolePage]:
-    from tauraft_primitives.queues.page import PAGE
+    from tauraft_plugins.queues.page import PAGE
 
     return [PAGE]
 

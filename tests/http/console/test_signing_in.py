@@ -11,10 +11,10 @@ from click.testing import CliRunner
 
 import tauraft
 import tauraft.http
-from tauraft.cli.console import addresses_from
 from tauraft.cli.main import root
 from tauraft.keys import Key, Rank
 from tauraft.types import Owner
+from tauraft_plugins.console.cli import addresses_from
 from tauraft_primitives.console.messages import Serving
 from tests.http.console.visitors import Visitor
 from tests.http.nodes import wait_until

@@ -1,7 +1,8 @@
-"""`tauraft lock run`, `info`, `list`, `watch` and `break`."""
+"""`tauraft lock run`, `info`, `list`, `watch` and `break`, and `tauraft explain lock`."""
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 import click
@@ -131,6 +132,37 @@ def watch(target: Target, name: str, since: int | None) -> None:
         return (old and old.token) != (new and new.token)
 
     watch_table(target, HOLDS, row_lines(line_of, is_news), since=since, key=name)
+
+
+@click.command("lock")
+@click.argument("name")
+@pass_client
+def explain(client: Client, name: str) -> Output:
+    """Who holds the lock NAME, since when, who waits and for how long, and what ends the hold."""
+    from tauraft.handle import how_long_since
+    from tauraft_primitives.locks.messages import ExplainLock
+
+    found = client.query(ExplainLock(name))
+    lines = [in_words(found.info), f"  {found.ends}"]
+    if found.ttl is not None and found.expires is not None:
+        lines.append(f"  ttl {found.ttl:g} s, runs out {clock(found.expires)} unless it is renewed")
+    if found.lock_delay:
+        lines.append(f"  when lost, not when released, it cools down for {found.lock_delay:g} s")
+    for place, wait in enumerate(found.waits, start=1):
+        line = f"  {place}. {wait.owner} waits for {how_long_since(wait.since)}"
+        if wait.priority:
+            line += f", priority {wait.priority}"
+        if len(wait.names) > 1:
+            line += f", for {', '.join(wait.names)} together"
+        lines.append(line + ("" if wait.reason is None else f" ({wait.reason!r})"))
+    last = found.info.last_break
+    if last is not None:
+        lines.append(f"  last broken {clock(last.at)} by {last.by} ({last.reason!r}), taken from {last.holder}")
+    return to_json(found), "\n".join(lines)
+
+
+def clock(instant: datetime) -> str:
+    return f"{instant:%Y-%m-%d %H:%M:%S} UTC"
 
 
 def in_words(info: LockInfo) -> str:
