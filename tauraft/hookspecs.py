@@ -31,10 +31,10 @@ from tauraft.types import Finding as Finding, Sample as Sample
 if TYPE_CHECKING:
     from random import Random
 
-    from tauraft import Client
     from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.discovery.discovery import Discoverer
+    from tauraft.facade._blocking.cluster import Client
     from tauraft.fsm import FSM
     from tauraft.storage.log_store import LogStore
     from tauraft.transport.transport import Admission, Transport

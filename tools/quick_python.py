@@ -23,14 +23,15 @@ import sys
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from importlib import metadata
+from importlib import import_module, metadata
 from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[1]
 PR_SET_CHILD_SUBREAPER = 36
 PRELOADED = (
-    "tauraft.cli.main", "tauraft.cli.up", "tauraft.cli.cluster", "tauraft_plugins.kv.cli", "tauraft_plugins.locks.cli", "tauraft_plugins.queues.cli",
+    "tauraft.cli.main", "tauraft.cli.up", "tauraft.cli.cluster",
+    "tauraft_plugins.kv.cli", "tauraft_plugins.locks.cli", "tauraft_plugins.queues.cli",
     "tauraft.facade._blocking.cluster", "tauraft.facade.cluster", "tauraft.node.host", "tauraft.node.namespace",
     "tauraft.transport.libp2p.transport", "tauraft.sql.recorder",
     *(plugin.module for plugin in metadata.entry_points(group="tauraft")),
@@ -202,6 +203,8 @@ def main() -> None:
     for module in PRELOADED:
         with suppress(ModuleNotFoundError):  # another tree may lack it
             __import__(module)
+    with suppress(ModuleNotFoundError):  # Plugins import their state machines only when they are asked for them.
+        import_module("tauraft.plugin_finder").find_plugins()
     gc.collect()
     gc.freeze()
     way.send(b"ready")

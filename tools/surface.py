@@ -34,6 +34,7 @@ from typing import Any, Final
 # The modules that pages and examples import from. Where only some names of a module are public, they are listed.
 MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft": (),
+    "tauraft.cli": (),
     "tauraft.commands": (),
     "tauraft.console": (),
     "tauraft.core.messages": ("Entry", "EntryKind", "HardState", "SnapshotMeta"),

@@ -1,12 +1,15 @@
-"""The bundled state machines: plugins on the public hook like anyone's, with no privilege.
+"""The bundled plugins. They use the same public hooks and modules as any other plugin.
 
 Each primitive has a folder of the same name here and in ``primitives/tauraft_primitives``:
 
-    primitives/tauraft_primitives/locks/messages.py    what is sent, and what comes back
+    primitives/tauraft_primitives/locks/messages.py    the commands, queries and result types
     primitives/tauraft_primitives/locks/handle.py      ``cluster.lock("x")``; ``_blocking.py`` is generated from it
-    primitives/tauraft_primitives/locks/page.py        its page in the console
+    plugins/tauraft_plugins/locks/__init__.py          the hooks
     plugins/tauraft_plugins/locks/fsm.py               what each message does to the replicated state
+    plugins/tauraft_plugins/locks/cli.py               `tauraft lock`
+    plugins/tauraft_plugins/locks/page.py              its page in the console
+    plugins/tauraft_plugins/locks/doctor.py            its check in `tauraft doctor`
 
-Leases are in ``kv``, and what holds have in common is in ``tauraft_primitives.holds``. A client needs only the first tree.
-``turns.py`` here has the queue that semaphores and read-write locks share.
+Each hook imports what it returns only when it is called. A node therefore does not load the commands, and a command
+does not load the state machines. Leases are part of ``kv``.
 """

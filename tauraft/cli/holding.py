@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Final
 from tauraft.cli.output import print_error
 
 if TYPE_CHECKING:
-    from tauraft import Hold
+    import tauraft
 
 LOST: Final = 125
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 
 
-def run_while_held(hold: Hold, command: Sequence[str], *, what: str, grace_s: float = 5.0) -> int:
+def run_while_held(hold: tauraft.Hold, command: Sequence[str], *, what: str, grace_s: float = 5.0) -> int:
     """Run ``command`` with the fencing token in TAURAFT_TOKEN, then release ``hold``. Call this in the main thread.
 
     If the hold is lost, the command's process group gets SIGTERM, and SIGKILL after ``grace_s``. ``what`` names the

@@ -18,7 +18,7 @@ from tauraft.cli.target import Target, pass_target
 from tauraft.records import dataclass
 
 if TYPE_CHECKING:
-    from tauraft import Client
+    from tauraft.facade._blocking.cluster import Client
 
 P = ParamSpec("P")
 T = TypeVar("T")

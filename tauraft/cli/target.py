@@ -16,7 +16,7 @@ from tauraft.records import dataclass
 from tauraft.typed import clean, seconds
 
 if TYPE_CHECKING:
-    from tauraft import Client
+    from tauraft.facade._blocking.cluster import Client
 
 F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")

@@ -251,7 +251,10 @@ def test_with_json_every_error_is_an_object(shell: Shell, arguments: list[str], 
 
 def test_an_error_is_said_in_one_way() -> None:
     """Elsewhere it would be plain text whatever was asked for."""
-    for path in (Path(__file__).parents[2] / "tauraft/cli").glob("*.py"):
+    for path in (
+        *Path(__file__).parents[2].glob("tauraft/cli/*.py"),
+        *Path(__file__).parents[2].glob("plugins/*/*/cli.py"),
+    ):
         if path.name != "output.py":
             assert "err=True" not in path.read_text(encoding="utf-8"), path
 
@@ -478,7 +481,8 @@ def test_help_loads_nothing_heavy() -> None:
         "import sys; from tauraft.cli.main import main\n"
         "try: main(['--help'])\n"
         "except SystemExit: pass\n"
-        "print(sorted({'libp2p', 'trio', 'duckdb', 'cryptography', 'anyio', 'tauraft_plugins'} & set(sys.modules)), file=sys.stderr)"
+        "heavy = {'libp2p', 'trio', 'duckdb', 'cryptography', 'anyio'} & set(sys.modules)\n"
+        "print(sorted(heavy) + [m for m in sys.modules if m.startswith('tauraft_plugins.') and m.count('.') > 1], file=sys.stderr)"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=30, check=False)
     assert done.stderr.strip() == "[]"

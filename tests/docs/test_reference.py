@@ -12,6 +12,7 @@ from tauraft.cli.main import COMMANDS, exit_code, root
 from tests.docs.pages import DOCS, load_extension, section, table
 
 CONFIGURATION, ERRORS, CLI = DOCS / "configuration.md", DOCS / "errors.md", DOCS / "cli.md"
+OF_BUNDLED_PLUGINS = ("barrier", "console", "counter", "cron", "election", "group", "kv", "lock", "queue")
 
 
 def code(cell: str) -> str:
@@ -129,7 +130,7 @@ def test_exit_codes_are_those_of_the_program() -> None:
 def test_the_reference_of_the_command_line_has_every_command() -> None:
     found = [name for name, _ in load_extension().commands(root, "tauraft")]
     assert len(found) == len(set(found)) > 20
-    assert {name.split()[1] for name in found} == set(COMMANDS)
+    assert {name.split()[1] for name in found} == {*COMMANDS, *OF_BUNDLED_PLUGINS}
     assert "```{cli-reference}\n```" in CLI.read_text(encoding="utf-8")
 
 

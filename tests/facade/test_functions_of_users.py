@@ -14,7 +14,8 @@ import click
 import pytest
 
 import tauraft
-from tauraft.cli.main import LazyGroup, main
+from tauraft.cli.groups import LazyGroup
+from tauraft.cli.main import main
 from tauraft.node.hook_calls import HookCalls
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tests.facade.test_facade import wait_until
@@ -204,7 +205,7 @@ def test_a_command_of_a_plugin_that_only_makes_a_coroutine_does_not_end_well(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = click.Command("mine", callback=Work().coroutine)
-    monkeypatch.setattr(LazyGroup, "_of_plugins", lambda group: {"mine": command})
+    monkeypatch.setattr(LazyGroup, "get_command", lambda group, context, name: command)
     with pytest.raises(SystemExit) as ended:
         main(["mine"])
     assert ended.value.code == 2

@@ -12,10 +12,8 @@ from typing import Any
 
 import anyio
 import pytest
-from click.testing import CliRunner
 
 from tauraft import Client, Cluster, errors, hookimpl
-from tauraft.cli.main import root
 from tauraft.commands import Put
 from tauraft.discovery.discovery import Found
 from tauraft.fsm import FSM
@@ -432,67 +430,6 @@ def test_a_log_need_not_have_the_method_that_the_first_release_did_not_ask_for(t
     options: dict[str, Any] = {"data_dir": tmp_path / "node", "storage": "acme.shelf", "plugins": [Brings()]}
     with Cluster("/raft/room", force_bootstrap=True, preset="local", discovery=[], **options) as cluster:
         assert cluster.kv.put("k", b"v")
-
-
-# ---- the command line ----
-
-CLI_PLUGIN = """
-import click
-from tauraft import hookimpl
-
-@click.command("{name}")
-def command():
-    "Does what acme does."
-    click.echo("acme was here")
-
-@hookimpl
-def tauraft_cli(group):
-    group.add_command(command)
-"""
-
-
-@pytest.fixture
-def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str, str], None]:
-    """Puts a module on the path, with the entry point that an installed package has."""
-
-    def install(module: str, text: str) -> None:
-        (tmp_path / f"{module}.py").write_text(text, encoding="utf-8")
-        about = tmp_path / f"{module}-1.0.dist-info"
-        about.mkdir()
-        (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {module}\nVersion: 1.0\n", encoding="utf-8")
-        (about / "entry_points.txt").write_text(f"[tauraft]\n{module} = {module}\n", encoding="utf-8")
-        monkeypatch.syspath_prepend(tmp_path)
-
-    return install
-
-
-def test_a_plugin_adds_commands(installed: Callable[[str, str], None]) -> None:
-    installed("acme_commands", CLI_PLUGIN.format(name="acme"))
-    told = CliRunner().invoke(root, ["acme"])
-    assert told.output == "acme was here\n", told.exception
-    told = CliRunner().invoke(root, ["--help"])
-    assert "Commands of plugins" in told.output
-    assert "Does what acme does." in told.output
-
-
-def test_a_plugin_takes_no_command_of_ours(installed: Callable[[str, str], None]) -> None:
-    installed("acme_thief", CLI_PLUGIN.format(name="kv"))
-    told = CliRunner().invoke(root, ["unknown"])
-    assert isinstance(told.exception, errors.InvalidOption)
-    assert "'kv'" in str(told.exception)
-
-
-def test_help_is_there_although_a_plugin_is_broken(installed: Callable[[str, str], None]) -> None:
-    installed("acme_broken", "import nothing_of_that_name")
-    told = CliRunner().invoke(root, ["--help"])
-    assert told.exit_code == 0
-    assert "acme_broken" in told.output
-    assert "counter" in told.output
-
-
-def test_no_command_of_ours_loads_a_plugin(installed: Callable[[str, str], None]) -> None:
-    installed("acme_broken_too", "import nothing_of_that_name")
-    assert CliRunner().invoke(root, ["counter", "--help"]).exit_code == 0
 
 
 # ---- loading ----

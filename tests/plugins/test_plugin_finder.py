@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import tauraft_plugins.locks
 from tauraft import plugin_finder
 from tauraft.machine.registry import load_plugins
 
@@ -20,13 +21,17 @@ def without_ours(*, group: str) -> metadata.EntryPoints:
 def test_a_frozen_program_has_what_tauraft_brings_though_it_has_no_metadata(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call on such a cluster was an unknown command."""
     whole = load_plugins()
-    monkeypatch.setattr(plugin_finder.metadata, "entry_points", without_ours)
+    monkeypatch.setattr(metadata, "entry_points", without_ours)
     frozen = load_plugins()
     assert frozen.supported() == whole.supported()
     assert frozen.packages == whole.packages
-    assert not plugin_finder.find_plugins(with_own=False).packages
 
 
 def test_what_a_frozen_program_loads_is_what_the_entry_points_say() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     assert project["entry-points"]["tauraft"] == plugin_finder.OWN_PLUGINS
+
+
+def test_the_locks_plugin_passed_in_alone_still_brings_semaphores_and_read_write_locks() -> None:
+    found = plugin_finder.find_plugins([tauraft_plugins.locks], autoload=False)
+    assert {fsm.fsm_name for fsm in found.fsms} == {"tauraft.locks", "tauraft.rwlocks", "tauraft.semaphores"}

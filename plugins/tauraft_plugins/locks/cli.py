@@ -28,6 +28,7 @@ from tauraft.types import LockInfo
 
 if TYPE_CHECKING:
     from tauraft import Client
+    from tauraft_primitives.locks._blocking import Lock
 
 
 SAY_AFTER_S = 1.0  # seconds after which ``break`` says whose answer it waits for
@@ -51,7 +52,7 @@ def run(target: Target, name: str, command: tuple[str, ...], reason: str | None,
     process group is ended: SIGTERM, and SIGKILL after --grace. --timeout is how long to wait for the lock (124).
     """
     with target.client(waits=True) as client:
-        hold = client.lock(name, reason=reason).acquire(timeout=target.wait_timeout)
+        hold = _lock(client, name, reason).acquire(timeout=target.wait_timeout)
         return run_while_held(hold, command, what=f"the lock {name!r}", grace_s=grace)
 
 
@@ -60,7 +61,7 @@ def run(target: Target, name: str, command: tuple[str, ...], reason: str | None,
 @pass_client
 def info(client: Client, name: str) -> Output:
     """Who holds the lock NAME, since when, and who waits."""
-    found = client.lock(name).info()
+    found = _lock(client, name).info()
     lines = [in_words(found)]
     if found.last_break is not None:
         last = found.last_break
@@ -91,7 +92,7 @@ def break_(target: Target, name: str, reason: str) -> int:
     from tauraft_primitives.locks.messages import AwaitEnd
 
     with target.client(waits=True) as client:
-        lock = client.lock(name)
+        lock = _lock(client, name)
         try:
             was_held = lock.break_(reason, timeout=SAY_AFTER_S)
         except WaitTimeout as waits:
@@ -163,6 +164,12 @@ def explain(client: Client, name: str) -> Output:
 
 def clock(instant: datetime) -> str:
     return f"{instant:%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _lock(client: Client, name: str, reason: str | None = None) -> Lock:
+    from tauraft_primitives.locks._blocking import Lock
+
+    return Lock(client, name, reason=reason)
 
 
 def in_words(info: LockInfo) -> str:

@@ -1,1 +1,1 @@
-"""Shares of the work for a group's workers. ``tauraft_plugins.groups`` brings it along."""
+"""Assigns partitions to a group's workers. The plugin ``tauraft_plugins.groups`` registers this state machine."""

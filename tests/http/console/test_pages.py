@@ -15,6 +15,7 @@ import tauraft.http
 from tauraft import hookimpl
 from tauraft.console import Block, Change, ConsolePage, Form, Grid, Note, View
 from tauraft.console.application import MOST_READERS
+from tauraft.console.contributions import pages_of
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tests.http.console.visitors import Visitor
 from tests.http.nodes import wait_until
@@ -334,11 +335,10 @@ def test_strangers_leave_room_for_those_who_have_signed_in(address: str, reader:
         assert follow(reader.cookie) == 200
 
 
-def test_two_pages_of_one_name_are_refused() -> None:
-    from tauraft.console.application import pages_of
-
-    with pytest.raises(tauraft.InvalidOption, match=r"two pages.*acme\.counter"):
-        pages_of([WithPage(), WithPage()])
+def test_of_two_pages_of_one_name_the_second_is_refused() -> None:
+    errors: list[tauraft.TauraftError] = []
+    assert {"acme.counter", "locks"} <= pages_of([WithPage(), WithPage()], errors.append).keys()
+    assert "adds the page 'acme.counter', but that name is taken" in str(errors[0])
 
 
 def install_what_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -354,10 +354,10 @@ def test_what_is_installed_beside_a_running_console_does_not_concern_it(
         assert "Counters" in Visitor(server.address).see("locks")
 
 
-def test_a_plugin_that_cannot_be_loaded_is_logged_and_costs_only_the_pages_of_plugins(
+def test_a_plugin_that_cannot_be_loaded_is_logged_and_costs_only_its_own_pages(
     cluster: tauraft.Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     install_what_cannot_be_imported(monkeypatch)
     with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
-        assert "Counters" not in Visitor(server.address).see("")
+        assert "Counters" in Visitor(server.address).see("locks")
     assert "acme_not_on_the_path" in caplog.text
