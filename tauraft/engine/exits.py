@@ -12,8 +12,9 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
+_PR_SET_PDEATHSIG: Final = 1
 _heeded_in = 0
 _kept: list[Any] = []  # C calls it, and does not keep it
 
@@ -31,9 +32,26 @@ def heed_ends(close: Callable[[], object]) -> None:
         Finalize(None, close, exitpriority=0)
     signals = sys.modules.get("celery.signals")
     if signals is not None:  # sent in the processes of Celery's pool alone
-        signals.worker_process_shutdown.connect(lambda **signal: close(), weak=False, dispatch_uid="tauraft")
+        signals.worker_process_shutdown.connect(
+            lambda **signal: _close_in_celery_child(close), weak=False, dispatch_uid="tauraft"
+        )
     if "uwsgi" in sys.modules:  # only uWSGI itself has this module
         _before_openssl_ends(close)
+
+
+def _close_in_celery_child(close: Callable[[], object]) -> None:
+    """Call ``close`` in a process of Celery's pool that is exiting, and keep Linux from killing the process meanwhile.
+
+    Celery asks Linux to send SIGKILL to such a process when its parent dies. Linux takes the parent to be the thread
+    that forked it. With some brokers, replacement processes are forked by a supervisor thread, which ends at the
+    beginning of a warm shutdown. Cancelling the request cannot leave an orphan behind, because this process is already
+    exiting and ``close`` has a timeout.
+    """
+    if sys.platform == "linux":
+        import ctypes
+
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(0))
+    close()
 
 
 def _before_openssl_ends(close: Callable[[], object]) -> None:

@@ -70,16 +70,39 @@ def test_a_cluster_that_gunicorn_preloads_started_is_started_again_by_each_worke
 
 
 TASKS = """
-import threading, time
-import tauraft
+import os, pathlib, threading, time
+import billiard.pool, tauraft
 from celery import Celery
 from celery.signals import worker_process_init
 
 app = Celery("shop", broker="filesystem://")
 app.conf.broker_transport_options = {"data_folder_in": "tasks", "data_folder_out": "tasks", "control_folder": "control"}
 cluster = tauraft.Cluster("/raft/x")
-worker_process_init.connect(lambda **signal: cluster.start(), weak=False)
-has_begun = threading.Event()
+has_begun, is_closing = threading.Event(), threading.Event()
+
+
+@worker_process_init.connect
+def start(**signal):
+    cluster.start()
+    threading.Thread(target=notice_the_close, daemon=True).start()
+
+
+def notice_the_close():
+    try:
+        cluster.queue("empty").claim(timeout=None)
+    except tauraft.AlreadyClosed:
+        pathlib.Path(f"closing-{os.getpid()}").touch()
+        is_closing.set()
+
+
+def supervise(thread, body=billiard.pool.Supervisor.body):
+    # Linux kills the second process when this thread, which forked it, ends. Make that happen during its close.
+    body(thread)
+    while len(list(pathlib.Path().glob("closing-*"))) < 2:
+        time.sleep(0.01)
+
+
+billiard.pool.Supervisor.body = supervise
 
 
 def note(word):
@@ -91,7 +114,8 @@ def note(word):
 def report(tick):
     note(f"begun {tick.scheduled_at.timestamp()}")
     has_begun.set()
-    time.sleep(0.5)
+    is_closing.wait()
+    time.sleep(1.2)  # the supervisor checks every 0.8 s whether it should end
     note(f"ended {tick.scheduled_at.timestamp()}")
 
 
@@ -103,6 +127,7 @@ def work():
 
 
 def test_a_process_of_celerys_pool_that_has_had_its_tasks_finishes_what_else_it_does(tmp_path: Path) -> None:
+    """Both processes are in a tick when they exit: the first after its only task, the second at the worker's SIGTERM."""
     for name in ("tasks", "control"):
         (tmp_path / name).mkdir()
     (tmp_path / "shop.py").write_text(TASKS)
@@ -114,11 +139,9 @@ def test_a_process_of_celerys_pool_that_has_had_its_tasks_finishes_what_else_it_
         wait_until("the next process has begun", lambda: sum(line.startswith("begun") for line in lines(done)) > 1)
         process.send_signal(signal.SIGTERM)
         process.wait(PATIENCE_S)
-        # The worker does not wait for a process that has had its tasks.
-        wait_until("the last tick has ended", lambda: sum(line != "task" for line in lines(done)) % 2 == 0)
     ticks = [line.split() for line in lines(done) if line != "task"]
-    assert [what for what, _ in ticks] == ["begun", "ended"] * (len(ticks) // 2)
-    assert len({at for _, at in ticks}) == len(ticks) // 2, "a tick was run again"
+    assert [what for what, _ in ticks] == ["begun", "ended"] * 2
+    assert len({at for _, at in ticks}) == 2, "a tick was run again"
 
 
 DJANGO_APPLICATION = """
