@@ -1,1 +1,1 @@
-"""The thread that runs all nodes and sessions of a process, the way into it and back, and background work."""
+"""The engine thread that runs all nodes and sessions of a process, the bridge to its callers, and background work."""

@@ -1,10 +1,13 @@
-"""Background work of a facade, which goes on between calls: ``start`` begins it, ``stop`` ends it, ``wait`` waits until it has ended.
+"""Runs the background work of a cluster object between calls, and invokes the functions that users pass in.
 
-``AsyncTasks`` runs coroutines as tasks of the loop in which it was first used, asyncio's or trio's; ``Tasks``, the sync version, runs
-functions on threads. After ``wait`` nothing of it runs any more, except for a thread whose function does not check whether it is to stop: a
-thread cannot be cancelled, so ``wait`` gives up after a time, and the thread ends with the process.
+``start`` begins a piece of work, ``stop`` tells all work to end, and ``wait`` waits until it has ended. ``AsyncTasks``
+runs coroutines as tasks of the asyncio or trio loop in which it was first used. ``Tasks``, the sync version, runs
+functions on threads.
 
-No caller waits for this work, so its exceptions are logged with their tracebacks, and the rest goes on.
+After ``wait`` returns, nothing is running any more, except a thread whose function ignores the stop request. A thread
+cannot be cancelled, so ``wait`` gives up after a timeout, and that thread ends with the process.
+
+No caller waits for this work, so its exceptions are logged with their tracebacks, and the other work continues.
 """
 
 from __future__ import annotations
@@ -32,13 +35,16 @@ Work = Callable[..., Coroutine[Any, Any, object]]
 
 
 def asyncio_loop_here() -> asyncio.AbstractEventLoop | None:
-    """That which runs in this thread. A program without one need not import asyncio for the answer; another thread may be importing it."""
+    """Return the asyncio loop that is running in this thread, or None.
+
+    This avoids importing asyncio in programs that do not use it, and is safe while another thread is importing it.
+    """
     running = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
     return None if running is None else running()
 
 
 class AsyncTasks:
-    """Tasks of one loop. Used in that loop only."""
+    """A group of background tasks in one asyncio or trio loop. It may be used only from that loop."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[object]] = set()
@@ -49,11 +55,11 @@ class AsyncTasks:
 
     @property
     def count(self) -> int:
-        """How many tasks run."""
+        """The number of running tasks."""
         return len(self._tasks) + len(self._scopes)
 
     def start(self, work: Work, *arguments: Any) -> None:
-        """Run ``work`` in the background. Does nothing once closed."""
+        """Run ``work`` in a background task. Do nothing if ``stop`` has been called."""
         if self.is_closed:
             return
         if (loop := asyncio_loop_here()) is not None:
@@ -79,7 +85,10 @@ class AsyncTasks:
         trio.lowlevel.spawn_system_task(run)
 
     def soon(self, work: Work, *arguments: Any) -> None:
-        """As ``start``, and ``settled`` waits for it. The sync version runs it at once, and raises what it raises."""
+        """Run ``work`` in a background task that ``settled`` waits for.
+
+        The sync version, ``Tasks.soon``, runs it immediately and propagates its exceptions.
+        """
         import anyio
 
         ended = anyio.Event()
@@ -100,13 +109,13 @@ class AsyncTasks:
             await self._unsettled[0].wait()
 
     async def pause(self, seconds: float) -> None:
-        """Sleep; ``stop`` ends it early."""
+        """Sleep for ``seconds``, or until ``stop`` cancels the calling task."""
         import anyio
 
         await anyio.sleep(seconds)
 
     def stop(self) -> None:
-        """Cancel all work except the calling task. Nothing is started from here on."""
+        """Cancel all tasks except the calling one, and ignore further calls to ``start``."""
         self.is_closed = True
         if asyncio_loop_here() is not None:
             for task in self._others():
@@ -116,7 +125,7 @@ class AsyncTasks:
                 scope.cancel()
 
     async def wait(self, patience: float) -> None:
-        """Wait until all have ended, or ``patience`` seconds are over."""
+        """Wait until all other tasks have ended, for at most ``patience`` seconds."""
         if asyncio_loop_here() is not None:
             import asyncio
 
@@ -157,7 +166,11 @@ class AsyncTasks:
 
 
 class Tasks:
-    """Threads. Used from any thread, and by signals' handlers: so without a lock, for which one of these could wait for ever."""
+    """A group of background threads, the sync counterpart of ``AsyncTasks``.
+
+    It may be used from any thread and from signal handlers. It has no lock, because a signal handler could deadlock on
+    one.
+    """
 
     def __init__(self) -> None:
         self._threads: set[threading.Thread] = set()
@@ -183,12 +196,12 @@ class Tasks:
 
         if self._closing.is_set():
             return
-        # A daemon thread: a function that never ends must not keep the process alive.
+        # Use a daemon thread, so that a function that never returns cannot keep the process alive.
         thread = threading.Thread(target=run, name=f"tauraft-{_name_of(work)}", daemon=True)
         self._threads.add(thread)
         try:
             thread.start()
-        except BaseException:  # there are no more threads, or Ctrl-C
+        except BaseException:  # the thread limit was reached, or Ctrl-C arrived
             self._threads.discard(thread)
             raise
 
@@ -212,25 +225,32 @@ class Tasks:
 
 
 class AsyncCalls:
-    """How a user's function is called. What it returns is awaited if that is possible: a coroutine function behind a plain decorator is known
-    by this alone.
+    """Calls users' functions on behalf of an async cluster object.
+
+    An awaitable result is awaited, because that is the only way to recognize a coroutine function that is wrapped in a
+    plain decorator.
     """
 
     @staticmethod
     def check(function: object, what: str = "the function", takes: Sequence[str] | None = None) -> None:
-        """Raises ``TypeError`` if a call would only make a generator, and never run it, or if it cannot be called with the arguments that it
-        ``takes``. None: with any.
+        """Raise ``TypeError`` if ``function`` is not callable, is a generator function, or has the wrong signature.
+
+        ``takes`` names the positional arguments that it must accept, and None skips that check. ``what`` describes the
+        function in the error message.
         """
         _run_by_its_call(function, what, takes)
 
     @staticmethod
     async def of(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        """Call it in this task, and return its result."""
+        """Call ``function`` in the current task, await the result if it is awaitable, and return it."""
         return await _result_of(function(*arguments, **options))
 
     @staticmethod
     async def in_background(function: Callable[..., Any], *arguments: Any) -> None:
-        """Call it for nobody who waits: a plain function on a worker thread, which goes on by itself if this task is cancelled."""
+        """Call ``function`` and discard its result.
+
+        A plain function runs on a worker thread, and keeps running there if this task is cancelled.
+        """
         if _is(function, inspect.iscoroutinefunction):
             await _result_of(function(*arguments))
             return
@@ -238,7 +258,7 @@ class AsyncCalls:
 
         from tauraft.engine.worker_threads import run_in_thread
 
-        # A limiter of its own: the program's other use of worker threads must not delay this.
+        # Use a separate limiter, so that the application's own use of worker threads cannot delay this call.
         limiter = anyio.CapacityLimiter(1)
 
         def call() -> Any:
@@ -265,18 +285,18 @@ async def _result_of(returned: Any) -> Any:
 
 
 class Calls:
-    """The sync version: the function is called directly, and refused if it returns something to await."""
+    """Calls users' functions on behalf of a sync cluster object. A function that returns an awaitable is rejected."""
 
     @staticmethod
     def check(function: object, what: str = "the function", takes: Sequence[str] | None = None) -> None:
-        """As ``AsyncCalls.check``; a coroutine function is refused, too."""
+        """Validate ``function`` as ``AsyncCalls.check`` does, and also reject a coroutine function."""
         if _is(_run_by_its_call(function, what, takes), inspect.iscoroutinefunction):
             raise TypeError(f"{what} is a coroutine function; this cluster runs plain ones, an AsyncCluster those")
 
     @staticmethod
     def of(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         returned = function(*arguments, **options)
-        while isinstance(returned, Future):  # it has passed its work on to an executor
+        while isinstance(returned, Future):  # the function has submitted its work to an executor
             returned = returned.result()
         return must_have_run(returned)
 
@@ -295,7 +315,10 @@ def _without_exit(call: Callable[[], Any]) -> Any:
 
 
 def in_words(error: BaseException, most_bytes: int = 4_096) -> str:
-    """What a user's function raised, as text that can be stored. An exception's text is the program's own code, which may fail itself."""
+    """Describe an exception from a user's function in at most ``most_bytes`` of text that can be stored.
+
+    This tolerates a ``__str__`` method that itself raises, since that is application code too.
+    """
     kind = type(error).__name__
     try:
         text = str(error)
@@ -305,7 +328,10 @@ def in_words(error: BaseException, most_bytes: int = 4_096) -> str:
 
 
 def must_have_run(result: Any) -> Any:
-    """Returns what a user's function returned. Raises ``TypeError`` if the call has only made something that nobody will run."""
+    """Return the result of a user's function, after checking that the call did its work.
+
+    Raises ``TypeError`` if the result is an awaitable or a generator, which nothing would ever run.
+    """
     if inspect.isawaitable(result):
         if inspect.iscoroutine(result):
             result.close()  # otherwise Python warns, much later, that it was never awaited
@@ -320,8 +346,10 @@ def must_have_run(result: Any) -> Any:
 
 
 def close_connections() -> None:
-    """Called at the end of a user's function, in its thread. Django has a database connection for each thread, and closes it at the end of a
-    request; here there is none, and when the thread ends the connection stays open.
+    """Close the current thread's Django database connections. Call this after a user's function has returned.
+
+    Django opens a connection per thread and closes it at the end of a request. There is no request here, so the
+    connection would stay open after the thread ends.
     """
     database, conf = sys.modules.get("django.db"), sys.modules.get("django.conf")
     if database is None or conf is None or not conf.settings.configured:
@@ -333,7 +361,10 @@ def close_connections() -> None:
 
 
 def check_callback(function: object, what: str, takes: Sequence[str]) -> None:
-    """Check a callback, which is called and never awaited, by either facade. Raises ``TypeError``."""
+    """Raise ``TypeError`` unless ``function`` is a plain function that accepts the arguments in ``takes``.
+
+    Both sync and async cluster objects call callbacks without awaiting them.
+    """
     if _is(_run_by_its_call(function, what, takes), inspect.iscoroutinefunction):
         raise TypeError(f"{what} must be a function that is called, not awaited")
 
@@ -349,11 +380,15 @@ def _run_by_its_call(function: object, what: str, takes: Sequence[str] | None) -
 
 
 def _check_arguments(function: Callable[..., object], what: str, takes: Sequence[str]) -> None:
-    """A cron function or a candidate's may be called much later, at night or after another host's death: a wrong one is told now."""
+    """Raise ``TypeError`` if ``function`` cannot be called with the positional arguments in ``takes``.
+
+    A cron job or an election callback may first be called much later, at night or after another host has died, so a
+    wrong signature is reported when the function is registered.
+    """
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):
-        return  # some functions in C do not say what they take
+        return  # some C functions have no signature
     try:
         signature.bind(*takes)
     except TypeError:
@@ -361,7 +396,7 @@ def _check_arguments(function: Callable[..., object], what: str, takes: Sequence
 
 
 def _is(function: Callable[..., object], kind: Callable[[object], bool]) -> bool:
-    """``kind(function)``, also for an object with ``__call__``, and for a partial of one."""
+    """Apply the predicate ``kind`` to ``function``, looking through ``functools.partial`` and ``__call__`` methods."""
     while isinstance(function, partial):
         function = function.func
     return kind(function) or kind(type(function).__call__)

@@ -1,4 +1,4 @@
-"""Recurring work of a loop runs at whole multiples of its interval, so that an idle process wakes once for all of it."""
+"""Aligns periodic work to multiples of its interval, so that an idle process wakes only once for all of it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import trio
 
 
 async def next_beat(interval_s: float) -> float:
-    """Sleep until the next multiple of ``interval_s`` on the loop's clock; returns that moment."""
+    """Sleep until the next multiple of ``interval_s`` on the loop's clock, and return that time."""
     moment = (trio.current_time() // interval_s + 1) * interval_s
     await trio.sleep_until(moment)
     return moment

@@ -1,16 +1,16 @@
-"""Carries calls from a caller's thread or event loop to the engine's thread, and results back.
+"""Carries calls from a caller's thread or event loop to the engine thread, and results back.
 
-A caller makes a ``Reply``, posts it, and waits: on an asyncio future, as a parked trio task, or on a lock. The engine
-completes it from its own thread. The expensive part is waking the other side (a system call, and the GIL changes
-hands). So posts of one turn of an asyncio loop wake the engine once, and completions of one turn of the engine wake
-each caller's loop once.
+A caller creates a ``Reply``, posts it to the engine, and waits on an asyncio future, as a parked trio task, or on a
+lock. The engine completes the reply from its own thread. The expensive part is waking the other side, which takes a
+system call and a GIL handover. Wakeups are therefore batched: all posts from one iteration of an asyncio loop wake the
+engine once, and all completions from one engine turn wake each caller's loop once.
 
-Cancellation and Ctrl-C: whatever ends the wait early posts ``abandon``, and the engine decides what to do (withdraw a
-wait, give back a lock that was granted meanwhile, or forget a plain command). ``taken`` tells the engine that the value
-has arrived. It wakes nobody, since nothing depends on it.
+If cancellation or Ctrl-C ends a wait early, the caller posts ``abandon``. The engine then withdraws the wait, releases
+a lock that was granted in the meantime, or forgets a plain command. ``taken`` tells the engine that the caller has
+received the value. It does not wake the engine, because nothing depends on it.
 
-``SignalState`` is a switch that is set once; any thread may read it, and any loop may wait for it. A ``Feed`` passes
-things on in order. Waiting and taking are separate calls, so a wait that is cancelled loses nothing.
+``SignalState`` is a flag that is set once. Any thread may read it, and any loop may wait for it. A ``Feed`` delivers
+items in order. Waiting for an item and taking it are separate calls, so a cancelled wait loses nothing.
 """
 
 from __future__ import annotations
@@ -40,30 +40,30 @@ logger: Final = get_logger("tauraft.engine")
 
 
 class Post(Protocol):
-    """How calls get into the engine: ``call(argument)`` runs in its loop, in order."""
+    """A function that schedules ``call(argument)`` in the engine's loop. Calls run in the order of posting."""
 
     def __call__(self, call: Call, argument: Any, /) -> None: ...
 
 
 class Mailbox(Protocol):
-    """Where completions for one caller's loop are gathered."""
+    """Collects the completed waiters of one caller's event loop, so that the loop is woken once for all of them."""
 
     is_dirty: bool
-    has_woken_one: bool  # task, and no others with it; and nothing was posted since
+    has_woken_one: bool  # the last wakeup resumed exactly one task, and nothing was posted since
     promised_to: object | None  # the engine that this loop will wake at the end of its turn
     waiters: deque[Waiter]
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Called in the loop: run ``call`` at the end of its turn."""
+        """Run ``call`` at the end of the current iteration of the caller's loop. Called from that loop."""
 
     def wake(self) -> None:
-        """Called in the engine's thread, once in each turn. Drops the waiters if their loop has ended."""
+        """Wake the caller's loop, or drop its waiters if the loop has ended. The engine calls this once per turn."""
 
     def new_handle(self) -> Any: ...
 
 
 class Waiter:
-    """A caller's wait for something that happens in the engine. Made and awaited by one caller."""
+    """One caller's wait for an event in the engine. The caller that creates it is the only one that awaits it."""
 
     __slots__ = ("handle", "is_done", "mailbox")
 
@@ -82,10 +82,10 @@ class Waiter:
             self.handle = mailbox.new_handle()
 
     def dropped(self) -> None:
-        """The caller's loop has ended: nobody will ever take the result."""
+        """Clean up after the caller's event loop has ended, which means that the result will never be collected."""
 
     async def wait(self) -> None:
-        """Wait until completed, in the loop of this waiter's mailbox."""
+        """Wait until the engine completes this waiter. Call this in the event loop that owns the waiter's mailbox."""
         await self.mailbox.park(self)  # type: ignore[union-attr]
 
     def wait_blocking(self, timeout: float | None = None) -> bool:
@@ -128,8 +128,8 @@ class AsyncioMailbox:
         await waiter.handle
 
     async def park_for(self, waiter: Waiter, timeout: float | None) -> None:
-        # Not by ``asyncio.wait``, which needs two more turns of the loop: what the caller says next would come too late to travel with
-        # what others say now.
+        # Avoid ``asyncio.wait``, which needs two more loop iterations. The caller's next request would then be too late
+        # to be batched with the requests of other tasks.
         future = waiter.handle
         timer = None if timeout is None else self.loop.call_later(timeout, _end_wait, future)
         try:
@@ -138,15 +138,13 @@ class AsyncioMailbox:
             if timer is not None:
                 timer.cancel()
             if not waiter.is_done:
-                waiter.handle = self.loop.create_future()  # it may be waited for again
+                waiter.handle = self.loop.create_future()  # the waiter may be awaited again
 
     def soon(self, call: Callable[[], object]) -> None:
         self.loop.call_soon(call)
 
     def caller_of(self, call: Callable[[], object]) -> Callable[[], object]:
-        """A function that any thread may call, to have ``call`` run in this loop; it does nothing once the loop has
-        ended.
-        """
+        """Return a thread-safe function that schedules ``call`` in this loop, or does nothing if the loop has ended."""
         loop = self.loop
 
         def post() -> None:
@@ -245,7 +243,7 @@ _here = threading.local()
 
 
 def mailbox_here() -> AsyncioMailbox | TrioMailbox:
-    """The mailbox of the running loop. Raises ``RuntimeError`` outside asyncio and trio."""
+    """Return the mailbox of the running event loop. Raises ``RuntimeError`` outside asyncio and trio."""
     loop = asyncio_loop_here()
     if loop is not None:
         mailbox = getattr(_here, "asyncio", None)
@@ -264,12 +262,12 @@ def mailbox_here() -> AsyncioMailbox | TrioMailbox:
 
 
 def begin_engine() -> None:
-    """Called by the engine in its thread: to wait there for the cluster would take for ever."""
+    """Mark the current thread as the engine thread, so that a blocking call on it raises instead of deadlocking."""
     _here.is_engine = True
 
 
 def task_number() -> int:
-    """The number of the running task. Raises ``RuntimeError`` outside asyncio and trio, and in a loop's callback."""
+    """Return a unique number for the running task. Raises ``RuntimeError`` if no asyncio or trio task is running."""
     task: Any
     if asyncio_loop_here() is not None:
         import asyncio
@@ -290,7 +288,7 @@ def task_number() -> int:
 
 
 def thread_number() -> int:
-    """The number of the running thread. Unlike a thread's ident, it is never used again for another one."""
+    """Return a unique number for the current thread. Unlike a thread's ident, the number is never reused."""
     number: int | None = getattr(_here, "number", None)
     if number is None:
         number = _here.number = next(_numbers)
@@ -298,7 +296,7 @@ def thread_number() -> int:
 
 
 def scope_here() -> int:
-    """The number of the running task, or of the thread if no task runs in it."""
+    """Return the unique number of the running task, or of the current thread if no task is running."""
     try:
         return task_number()
     except RuntimeError:
@@ -306,7 +304,7 @@ def scope_here() -> int:
 
 
 def blocks_here() -> list[Any]:
-    """A list of this thread: the tenures of the holds under which its ``with`` blocks are."""
+    """Return the thread-local list of the holds (``Tenure`` objects) whose ``with`` blocks this thread is inside."""
     blocks: list[Any] | None = getattr(_here, "blocks", None)
     if blocks is None:
         blocks = _here.blocks = []
@@ -318,17 +316,17 @@ _task_numbers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 
 
 class Completions:
-    """In the engine: the waiters completed in this turn, by mailbox."""
+    """Tracks which mailboxes have completed waiters, so that the engine wakes each one once at the end of its turn."""
 
     def __init__(self, request_flush: Callable[[], object]) -> None:
-        self.dirty: list[Mailbox] = []  # to be woken at the end of this turn
+        self.dirty: list[Mailbox] = []  # the mailboxes to wake at the end of this turn
         self._have_woken = False
         self._request_flush = request_flush
         self._is_forked = False
 
     @property
     def is_forked(self) -> bool:
-        """Is this a copy in a forked child? Then nobody will be completed."""
+        """Whether this object was inherited by a forked child, in which no waiter will ever be completed."""
         forks.notice()
         return self._is_forked
 
@@ -336,7 +334,10 @@ class Completions:
         self._is_forked = True
 
     def complete(self, waiter: Waiter) -> None:
-        """Called in the engine's thread, after the waiter's result was set."""
+        """Mark ``waiter`` as done and arrange to wake its caller.
+
+        Call this on the engine thread after setting the result.
+        """
         waiter.is_done = True
         self._have_woken = True
         mailbox = waiter.mailbox
@@ -351,7 +352,7 @@ class Completions:
             self.dirty.append(mailbox)
 
     def have_woken(self) -> bool:
-        """Was any waiter completed since the last call?"""
+        """Return whether any waiter was completed since the previous call."""
         have_woken, self._have_woken = self._have_woken, False
         return have_woken
 
@@ -362,7 +363,7 @@ class Completions:
 
 
 class Way(Protocol):
-    """What callers need of the engine."""
+    """The part of the engine's interface that callers use to post calls and receive results."""
 
     completions: Completions
 
@@ -372,10 +373,10 @@ class Way(Protocol):
 
 
 class Reply(Waiter):
-    """A result that the engine will give: an ``AsyncPending`` if a task waits for it, a ``Pending`` if a thread does.
+    """A result that the engine will provide later. Tasks wait on an ``AsyncPending``, and threads on a ``Pending``.
 
-    ``ask(session, reply)``: called in the engine; returns what is ``held``, with which the reply can be abandoned or acknowledged, in the same
-    ``session``.
+    The engine calls ``ask(session, reply)`` to start the request, and stores the return value in ``held``. It later
+    uses ``held`` to abandon or acknowledge the reply in the same ``session``.
     """
 
     __slots__ = ("_abandon", "_taken", "_way", "ask", "blocks", "data", "error", "held", "session")
@@ -390,19 +391,19 @@ class Reply(Waiter):
         self.error: BaseException | None = None
         self.held: Any = None
         self.session: Any = None
-        self.blocks = tuple(blocks_here())  # that were running when the call was made
+        self.blocks = tuple(blocks_here())  # the holds whose ``with`` blocks enclose the call
 
     @staticmethod
     def _mailbox() -> Mailbox | None:
         raise NotImplementedError
 
     def complete(self, data: Any, error: BaseException | None) -> None:
-        """Called in the engine's thread, once."""
+        """Set the result or error and wake the caller. The engine thread calls this exactly once."""
         self.data, self.error = data, error
         self._way.completions.complete(self)
 
     def dropped(self) -> None:
-        self._abandon(self)  # already in the engine's thread
+        self._abandon(self)  # no need to post, since this already runs on the engine thread
 
     def _given(self) -> Any:
         if self.error is not None:
@@ -427,7 +428,7 @@ class AsyncPending(Reply):
         return mailbox_here()
 
     def begin(self, call: Call) -> None:
-        """Have the engine run ``call(self)``, which completes the result at some time."""
+        """Schedule ``call(self)`` in the engine. That call is responsible for eventually completing this result."""
         self._way.post_from_loop(call, self, self.mailbox)
 
     async def result(self) -> Any:
@@ -441,7 +442,10 @@ class AsyncPending(Reply):
             self.error = None  # otherwise the traceback makes a reference cycle
 
     async def comes_within(self, timeout: float | None, *, is_shielded: bool = False) -> bool:
-        """Wait for it without taking it. ``is_shielded``: even if the task is cancelled."""
+        """Wait at most ``timeout`` seconds for the result without consuming it, and return whether it has arrived.
+
+        If ``is_shielded`` is True, keep waiting even if the task is cancelled.
+        """
         if is_shielded:
             import anyio
 
@@ -452,7 +456,7 @@ class AsyncPending(Reply):
 
 
 class Pending(Reply):
-    """The sync version: a result for which a thread waits."""
+    """A result for which a thread waits, the sync counterpart of ``AsyncPending``."""
 
     __slots__ = ()
 
@@ -478,7 +482,7 @@ class Pending(Reply):
 
 
 class OfThisProcess:
-    """What belongs to a cluster object, and handles such as locks that refer to one, cannot be pickled."""
+    """A mixin that forbids pickling, for objects such as locks that are tied to a cluster object in this process."""
 
     __slots__ = ()
 
@@ -489,15 +493,15 @@ class OfThisProcess:
 
 
 class Awaited:
-    """Something that callers wait for in tasks and threads. ``_has_come`` says whether it has happened.
+    """The base class of conditions that tasks and threads can wait for. Subclasses implement ``_has_come``.
 
-    What waits is in dicts, in order, as their keys: one of thousands is removed as fast as one of two, and of those that are empty, as most
-    are, Python's garbage collector has nothing to look at.
+    Waiters are stored as the keys of a dict. That preserves their order, removes one in constant time, and costs the
+    garbage collector nothing while the dict is empty, as most are.
 
-    There are no locks in it, and in what is built on it. A signal's handler or a finalizer may interrupt any line here, and then
-    use the cluster, or close it: it would wait for ever for a lock that the interrupted code has. Instead each side first writes down
-    what it has (a waiter; that it has happened) and then looks for what the other side wrote. So at least one of them sees both, and
-    whoever takes a thing from its dict deals with it.
+    This class and its subclasses use no locks. A signal handler or a finalizer may interrupt any line here and then use
+    or close the cluster, and it would deadlock on a lock that the interrupted code holds. Instead, each side first
+    writes its own part (it adds a waiter, or marks the condition as true) and then reads the other side's part. At
+    least one side therefore sees both, and whichever side removes an entry from the dict handles it.
     """
 
     __slots__ = ("_waiters",)
@@ -509,7 +513,7 @@ class Awaited:
         raise NotImplementedError
 
     async def wait(self, timeout: float | None) -> bool:
-        """Wait until it has happened, at most ``timeout`` seconds. Returns whether it has."""
+        """Wait at most ``timeout`` seconds for the condition, and return whether it holds."""
         mailbox = mailbox_here()
         waiter = Waiter(mailbox)
         try:
@@ -520,7 +524,7 @@ class Awaited:
         return self._has_come()
 
     def wait_blocking(self, timeout: float | None) -> bool:
-        """As ``wait``, in a thread."""
+        """Block the thread at most ``timeout`` seconds for the condition, and return whether it holds."""
         waiter = Waiter(None)
         try:
             if self._register(waiter):
@@ -530,18 +534,18 @@ class Awaited:
         return self._has_come()
 
     def _register(self, waiter: Waiter) -> bool:
-        """Returns whether there is something to wait for."""
+        """Add ``waiter``, and return True if the condition does not hold yet, so that the caller must wait."""
         self._waiters[waiter] = None
         return not self._has_come()
 
     def _unregister(self, waiter: Waiter) -> None:
-        self._waiters.pop(waiter, None)  # unless it was completed
+        self._waiters.pop(waiter, None)  # it is already gone if it was completed
 
 
 class SignalState(OfThisProcess, Awaited):
-    """Off, then on for good. ``set`` is called in the engine's thread, everything else in any.
+    """A flag that is set once and never cleared. Only the engine thread calls ``set``, and any thread may wait.
 
-    In a forked child the state is not known: waiting or asking there raises ``ForkedProcess``.
+    A forked child cannot know the flag's state, so waiting for it or querying it there raises ``ForkedProcess``.
     """
 
     __slots__ = ("_completions", "_hooks", "is_set")
@@ -556,7 +560,7 @@ class SignalState(OfThisProcess, Awaited):
         if self.is_set:
             return
         self.is_set = True
-        # A thread that adds one of these now sees that it is set.
+        # A thread that adds a hook or a waiter from now on sees that the flag is set.
         for hook in _taken_from(self._hooks):
             hook()
         for waiter in _taken_from(self._waiters):
@@ -568,8 +572,10 @@ class SignalState(OfThisProcess, Awaited):
             raise errors.ForkedProcess("this belongs to the process that forked this one; make your own in the child")
 
     def add_hook(self, hook: Callable[[], object]) -> None:
-        """For our own code, not users' callbacks: ``hook`` runs in the thread that calls ``set``, or at once if it is
-        set already. It must neither block nor raise.
+        """Run ``hook`` in the thread that calls ``set``, or immediately if the flag is already set.
+
+        The hook must neither block nor raise. This is for tauraft's own code. Use ``add_callback`` for users'
+        callbacks.
         """
         self._hooks[hook] = None
         if self.is_set and self._hooks.pop(hook, False) is None:
@@ -591,14 +597,17 @@ class SignalState(OfThisProcess, Awaited):
 
 
 def _taken_from(things: dict[T, None]) -> Iterator[T]:
-    """Those that are there now, one after another; each thing is taken by one thread only."""
+    """Remove and yield the keys that ``things`` has now. If threads race, each key is yielded in only one of them."""
     for thing in list(things) if things else ():
         if things.pop(thing, False) is None:
             yield thing
 
 
 class Bodies:
-    """Counts the running blocks that are cancelled when what they hold is lost. Used from any thread; without a lock, as ``Awaited``."""
+    """Counts the running ``with`` blocks that are cancelled when their hold is lost.
+
+    Any thread may use it. It has no lock, for the reason given in ``Awaited``.
+    """
 
     def __init__(self, post: Post) -> None:
         self._running: list[None] = []
@@ -614,7 +623,7 @@ class Bodies:
             self._post(lambda _: self._gone.set(), None)
 
     async def have_ended(self) -> None:
-        """Wait, in the engine's loop, until no such block runs."""
+        """Wait until none of the counted blocks is running. Call this in the engine's loop."""
         import trio
 
         self._gone = trio.Event()
@@ -623,8 +632,9 @@ class Bodies:
 
 
 class Work:
-    """Something that this process has begun, and must report, or give back, before its session ends. It has ended, too, when nobody refers to it
-    any more.
+    """Marks work in progress that this process must report or release before its session ends.
+
+    The work counts as finished when ``ended`` is called or when this object is garbage collected.
     """
 
     __slots__ = ("_of", "number")
@@ -637,16 +647,19 @@ class Work:
         self._of.end(self.number)
 
     def __del__(self, is_at_exit: Callable[[], bool] = sys.is_finalizing) -> None:
-        if hasattr(self, "number") and not is_at_exit():  # without: Ctrl-C came while it was made
+        if hasattr(self, "number") and not is_at_exit():  # ``number`` is missing if Ctrl-C interrupted ``__init__``.
             self.ended()
 
 
 class WorkInHand:
-    """All ``Work`` of one facade. Used from any thread; without a lock, as ``Awaited``."""
+    """Tracks the unfinished ``Work`` of one cluster object, so that closing the object can wait for that work.
+
+    Any thread may use it. It has no lock, for the reason given in ``Awaited``.
+    """
 
     def __init__(self, post: Post) -> None:
         self._post = post
-        self._scopes: dict[int, int] = {}  # which task or thread began it, by its number
+        self._scopes: dict[int, int] = {}  # maps each work number to the task or thread that began it
         self._closers: list[tuple[int, SignalState]] = []
 
     def begin(self) -> Work:
@@ -659,11 +672,14 @@ class WorkInHand:
             self._post(self._look, None)
 
     def is_here(self) -> bool:
-        """Whether this task or thread has work in hand."""
+        """Return whether the current task or thread has unfinished work."""
         return bool(self._scopes) and scope_here() in list(self._scopes.values())
 
     def rests(self, completions: Completions) -> SignalState:
-        """Set once nothing is left but what the calling task or thread has begun: it would wait for itself."""
+        """Return a signal that is set once all other tasks and threads have finished their work.
+
+        The caller's own work is excluded, because waiting for it would deadlock.
+        """
         rests = SignalState(completions)
         self._closers.append((scope_here(), rests))
         self._post(self._look, None)
@@ -677,10 +693,10 @@ class WorkInHand:
 
 
 class Feed(Awaited):
-    """Things that the engine puts and callers take, in order, until the feed ends. The caller of ``put`` has to bound
-    how many wait.
+    """An ordered queue of items that the engine produces and callers consume, until the engine ends it.
 
-    ``put`` and ``end`` are called in the engine's thread; ``taken(size)`` in the taker's, for each thing taken.
+    The queue is unbounded, so the producer must limit how many items wait. ``put`` and ``end`` are called on the engine
+    thread. The callback ``taken(size)`` runs in the consumer's thread for each item that it takes.
     """
 
     __slots__ = ("_completions", "_error", "_taken", "_things")
@@ -697,14 +713,14 @@ class Feed(Awaited):
         self._wake_takers()
 
     def end(self, error: BaseException) -> None:
-        """End the feed. What was put before can still be taken."""
+        """End the feed with ``error``. Items that are already queued can still be taken."""
         if self._error is None:
             self._error = error
         self._wake_takers()
 
     def take(self) -> Any | None:
-        """The next thing; None if there is none yet. Once all are taken, raises the error with which the feed ended."""
-        error = self._error  # looked at first: nothing is put after it
+        """Return the next item, or None if there is none yet. If the feed has ended and is empty, raise its error."""
+        error = self._error  # read the error first, because no item is added after it is set
         try:
             thing, size = self._things.popleft()
         except IndexError:
@@ -720,13 +736,15 @@ class Feed(Awaited):
             self._completions.complete(waiter)
 
     def _has_come(self) -> bool:
-        """There is something to take, or the feed has ended. Another taker may be faster."""
+        """Return whether an item is available or the feed has ended. Another consumer may still take the item first."""
         return bool(self._things) or self._error is not None
 
 
 def run_apart(call: Callable[[], object]) -> None:
-    """Run a user's callback on a thread of its own: on the engine's thread it could block every session of the process, and on one with
-    other callbacks it could keep these from running.
+    """Run a user's callback on a new thread.
+
+    On the engine thread it could block every session of the process, and on a shared thread it could block other
+    callbacks.
     """
 
     def run() -> None:
@@ -741,5 +759,5 @@ def run_apart(call: Callable[[], object]) -> None:
 
     try:
         threading.Thread(target=run, name="tauraft-signal", daemon=True).start()
-    except RuntimeError:  # the system gives this process no more threads; the engine has to go on
+    except RuntimeError:  # the process cannot start more threads, but the engine must keep running
         logger.exception("a callback was not called")

@@ -1,22 +1,28 @@
-"""The engine: one thread in the process, in which trio runs every replica, link and session of it.
+"""The engine: the one thread in which trio runs all replicas, connections and sessions of a process.
 
-The first facade that starts, starts it; when the last one has closed, it stops. Callers reach it by ``post`` (from any thread, never
-blocks) and get results by ``Completions``; there is no other way in or out. Work that arrives in one turn is done in one turn, and all
-callers that were completed in it are woken at its end.
+The engine starts with the first cluster object and stops when the last one is closed. Callers reach it only through
+``post``, which any thread may call and which never blocks, and they get results only through ``Completions``. A *turn*
+handles everything that arrived together, and wakes the callers that it completed when it ends.
 
-A C call that holds the GIL stops this thread, too. So it measures how late it runs (``lag_s``), and the status reports it. While an engine
-runs, the interpreter's switch interval is at most ``SWITCH_INTERVAL_S``: with the default of 5 ms, a busy caller delays every heartbeat by
-that much. The first threshold of the garbage collector is at least ``COLLECT_AFTER``: with the default of 700, a busy replica had a full
-collection of all that the process has loaded every 10,000 commands, 0.1 s each with the GIL held, which was a seventh of its time.
+A C call that holds the GIL also stalls this thread, so the engine measures how late it runs (``lag_s``) and the status
+reports that. While an engine runs, it changes two interpreter settings:
 
-fork: the child has no engine thread. The engine that it inherited refuses calls (``post`` raises ``ForkedProcess``), and a new facade
-starts a new one; sockets and locks are closed in the child by those that opened them.
+- The switch interval is at most ``SWITCH_INTERVAL_S``. With the default of 5 ms, a busy caller delays every heartbeat
+  by that much.
+- The garbage collector's first threshold is at least ``COLLECT_AFTER``. With the default of 700, a busy replica
+  triggers a full collection every 10,000 commands. Each holds the GIL for 0.1 s, which adds up to a seventh of the
+  replica's time.
 
-A caller that awaits one command after another posts the next one within about 0.2 ms of an answer, and needs the GIL for that. So the
-engine's thread releases the GIL and waits for that post, before it does work that nobody waits for (``linger``). With several processes on
-one CPU, it yields the CPU to the one whose answer a caller awaits (``give_way``). docs/internals/loop.md has the gains.
+A forked child has no engine thread. The inherited engine rejects calls (``post`` raises ``ForkedProcess``), and a new
+cluster object starts a new engine. The modules that opened sockets and locks close them in the child.
 
-It is a daemon thread, so that a forgotten ``close`` does not keep the process alive; ``atexit`` closes what is open.
+A caller that awaits one command after another posts the next within about 0.2 ms of an answer, and needs the GIL to do
+so. The engine therefore releases the GIL and waits briefly for that post before it does work that nobody is waiting for
+(``linger``). When several processes share one CPU, it yields the CPU to the process whose answer a caller awaits
+(``give_way``). docs/internals/loop.md lists the measured gains.
+
+The engine is a daemon thread, so a forgotten ``close`` does not keep the process alive. An ``atexit`` handler closes
+whatever is still open.
 """
 
 from __future__ import annotations
@@ -51,19 +57,23 @@ SWITCH_INTERVAL_S: Final = 0.0005
 COLLECT_AFTER: Final = 10_000
 MAX_WAITING_POSTS: Final = 200_000
 LINGER_S: Final = 0.0003
-FOLLOWS_S: Final = 0.0005  # within this time comes the next post of a caller that needs no answer, or much later
-# it waits only if it had at most so many turns since it last did: otherwise it has other callers to serve
+FOLLOWS_S: Final = 0.0005  # A caller that needs no answer posts again either within this time or much later.
+# The engine waits for a post only if at most this many turns ran since it last did. More turns mean that it has other
+# callers to serve.
 LONE_TURNS: Final = 8
 LAG_PROBE_S: Final = 0.25
 IDLE_LAG_PROBE_S: Final = 1.0
 LAG_KEPT_PER_S: Final = 0.75
 STOP_TIMEOUT_S: Final = 5.0
-POSTS_NS: Final = 5_000_000  # that posts are taken for without a break, about,
-POSTS_A_LOOK: Final = 16  # of which the time is looked at once for so many
+POSTS_NS: Final = 5_000_000  # roughly how long posts are processed before other tasks get to run
+POSTS_A_LOOK: Final = 16  # the clock is checked once per this many posts
 
 
 def boottime_ns() -> int:
-    """CLOCK_BOOTTIME counts while the machine is suspended; macOS's monotonic clock is the nearest there."""
+    """Return a monotonic time in ns that keeps counting while the machine is suspended (``CLOCK_BOOTTIME``).
+
+    On macOS, the monotonic clock is the closest equivalent.
+    """
     return time.clock_gettime_ns(_CLOCK)
 
 
@@ -71,18 +81,19 @@ _CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class SystemClock:
-    """The machine's clocks (``replica.clock.Clock``)."""
+    """The real system clocks, as an implementation of ``replica.clock.Clock``."""
 
-    # Without a call of ours: they are asked some fifty times for each write.
+    # These are bound directly, without a Python wrapper, because each write reads them about fifty times.
     monotonic_ns = staticmethod(time.monotonic_ns)
     boottime_ns = staticmethod(partial(time.clock_gettime_ns, _CLOCK))
     wall_ns = staticmethod(time.time_ns)
 
 
 class Engine:
-    """See the module's docstring. Made by ``acquire``; tests make their own.
+    """The thread and trio loop that run all replicas, connections and sessions of a process.
 
-    ``clock``, the loop's own ``loop_clock`` and ``entropy`` are the machine's unless ``tauraft.testing`` passes others.
+    ``acquire`` creates the shared instance, and tests create their own. ``clock``, the trio loop's ``loop_clock`` and
+    ``entropy`` default to the system's, and ``tauraft.testing`` passes simulated ones.
     """
 
     def __init__(
@@ -106,26 +117,26 @@ class Engine:
         self._wakers: set[int] = set()  # threads that are about to wake the loop
         self._token: trio.lowlevel.TrioToken | None = None
         self._lane: lane.Lane | None = None
-        self._ringer = -1  # the descriptor that wakes the lane
+        self._ringer = -1  # the eventfd that wakes the lane
         self._is_over = False
         self._is_flush_due = False
         self._flush = trio.Event()
-        self._turns = 0  # turns begun and not ended: one may begin inside another
+        self._turns = 0  # nesting depth of the turns in progress
         self._at_end: list[Callable[[], object]] = []
-        self._turns_since = 0  # turns since it last lingered, or could have
-        self._could_linger_ns = 0  # the time of that
-        self._is_answered_promptly = False  # the caller woken then posted again within ``LINGER_S``
-        self._may_be_followed = False  # the last post taken said ``expect_successor``
-        self._was_followed = False  # the last time, the next post came within ``FOLLOWS_S``
-        self._not_awaited_ns = 0  # when such a post was taken whose successor was not waited for
-        self._lingers = False  # it waits for ``_bell`` now, not for the loop's own wake-up
+        self._turns_since = 0  # turns since the last opportunity to linger
+        self._could_linger_ns = 0  # the time of that opportunity
+        self._is_answered_promptly = False  # the caller woken at that time posted again within ``LINGER_S``
+        self._may_be_followed = False  # the last post called ``expect_successor``
+        self._was_followed = False  # last time, the successor arrived within ``FOLLOWS_S``
+        self._not_awaited_ns = 0  # when the engine last expected a successor but did not wait for it
+        self._lingers = False  # the engine is blocked on ``_bell``, so a normal loop wakeup would not reach it
         self._bell: SimpleQueue[None] = SimpleQueue()
         self._stop = trio.Event()
         self._ready = threading.Event()
         self._thread = threading.Thread(target=self._main, name="tauraft-engine", daemon=True)
         self._failure: BaseException | None = None
 
-    # ---- any thread ----
+    # ---- methods that any thread may call ----
 
     def start(self) -> None:
         self._thread.start()
@@ -140,16 +151,16 @@ class Engine:
             raise errors.Shutdown(f"{why}; nothing was started") from self._failure
 
     def post(self, call: Call, argument: Any, /) -> None:
-        """Run ``call(argument)`` in the engine's loop, after what was posted before. ``call`` must not raise."""
+        """Schedule ``call(argument)`` in the engine's loop, after all earlier posts. ``call`` must not raise."""
         self._inbox.append((call, argument))
         if not self._is_woken or (self._wakers and threading.get_ident() in self._wakers):
             self._wake_once()
 
     def _wake_once(self) -> None:
-        """Wake the loop, once for all that post before it takes the posts.
+        """Wake the engine's loop. Later posts skip the wakeup until the loop has drained its inbox.
 
-        There is one exception. If a signal handler interrupts this thread here, posts and waits, this thread goes on only after the
-        handler: so the handler wakes the loop itself.
+        There is one exception. A signal handler may interrupt this thread here, post, and wait for the result. This
+        thread resumes only after the handler returns, so the handler must wake the loop itself.
         """
         here = threading.get_ident()
         is_interrupted = here in self._wakers
@@ -157,7 +168,7 @@ class Engine:
             self._wakers.add(here)
             self._is_woken = True
             self._wake()
-        except BaseException:  # Ctrl-C, perhaps before the loop was woken: the next post must wake it
+        except BaseException:  # Ctrl-C may have prevented the wakeup, so the next post must do it
             self._is_woken = False
             raise
         finally:
@@ -165,14 +176,15 @@ class Engine:
                 self._wakers.discard(here)
 
     def post_lazily(self, call: Call, argument: Any, /) -> None:
-        """As ``post``, but without waking the loop: ``call`` runs when the loop next takes posts."""
+        """Queue ``call(argument)`` without waking the engine. It runs the next time the engine drains its inbox."""
         self._inbox.append((call, argument))
 
     def post_from_loop(self, call: Call, argument: Any, mailbox: Mailbox, /) -> None:
-        """As ``post``, from a callback of a caller's loop: the engine is woken at the end of that loop's turn, for all its tasks together; at
-        once after an answer that woke one task alone.
+        """Queue ``call(argument)`` from a caller's event loop, and batch the wakeup with that loop's other tasks.
 
-        Only posts of that loop rely on this, because the loop may be stopped before the end of its turn.
+        The engine is woken at the end of the loop's current iteration, or immediately if the previous answer resumed
+        only one task. Only posts from the same loop rely on the deferred wakeup, because the loop may be stopped before
+        its iteration ends.
         """
         self._inbox.append((call, argument))
         is_alone, mailbox.has_woken_one = mailbox.has_woken_one, False
@@ -200,13 +212,16 @@ class Engine:
             raise errors.Shutdown(f"the engine stopped: {self._failure!r}")
 
     def stop(self, timeout: float = STOP_TIMEOUT_S) -> None:
-        """End the loop and what still runs in it. Must not be called in the engine's thread."""
+        """Stop the engine's loop and cancel its tasks. This must not be called on the engine thread."""
         self.post(lambda _: self._stop.set(), None)
         self._thread.join(timeout)
 
     @property
     def has_failed(self) -> bool:
-        """Has it ended by an error? The facades that used it have ended, too; new ones get another engine."""
+        """Whether the engine stopped because of an error.
+
+        The cluster objects that used it have stopped too, and new ones get a new engine.
+        """
         return self._failure is not None
 
     @property
@@ -215,7 +230,7 @@ class Engine:
 
     @property
     def is_poisoned(self) -> bool:
-        """Is this a copy in a forked child?"""
+        """Whether this engine was inherited by a forked child, in which its thread does not exist."""
         forks.notice()
         return self._is_poisoned
 
@@ -242,7 +257,7 @@ class Engine:
             self._refuse_all()
 
     def _refuse_all(self) -> None:
-        """The loop has ended: answer all that is still posted, so that nobody waits for ever."""
+        """Fail all pending posts after the loop has ended, so that no caller waits forever."""
         self._is_woken = False
         while self._inbox:
             _, argument = self._inbox.popleft()
@@ -250,10 +265,10 @@ class Engine:
                 argument.complete(None, errors.Shutdown("the engine has stopped; nothing was sent"))
         self.completions.flush()
 
-    # ---- the engine's thread ----
+    # ---- methods that only the engine thread may call ----
 
     def spawn(self, task: Callable[[], Awaitable[Any]], done: Callable[[Any, BaseException | None], object]) -> None:
-        """Run a task of its own; ``done(result, error)`` is called when it ends."""
+        """Run ``task`` as a new trio task, and call ``done(result, error)`` when it ends."""
         self.nursery.start_soon(self._owned, task, done)
 
     async def _owned(
@@ -264,14 +279,14 @@ class Engine:
         except Exception as error:
             done(None, _only(error))
         except BaseException:
-            # Cancelled, alone or in an exception group: the engine is stopping.
+            # This is a cancellation, possibly inside an exception group, so the engine is stopping.
             done(None, errors.Shutdown("the engine is stopping"))
             raise
         else:
             done(result, None)
 
     def begin_turn(self) -> None:
-        """Begin a turn. ``at_end_of_turn`` calls, and the waking of completed callers, wait until it ends."""
+        """Begin a batch of work. ``at_end_of_turn`` callbacks and caller wakeups are deferred until ``end_turn``."""
         self._turns += 1
 
     def end_turn(self) -> None:
@@ -285,17 +300,17 @@ class Engine:
         self._turns -= 1
 
     def linger(self) -> None:
-        """Call it between turns, when all requests are answered: wait at most ``LINGER_S`` for the next post of the
-        caller that was woken last.
+        """Wait at most ``LINGER_S`` for the next post from the caller that was woken last.
 
-        It waits only if that caller was so fast the last time, and nobody else has kept this thread busy since.
+        Call this between turns, once all requests are answered. It waits only if that caller was equally fast the
+        previous time and no other caller has kept the engine busy since.
         """
         if self._turns or self._loop_clock is not None or not self.completions.have_woken():
             return
         is_worth_it = self._is_answered_promptly and self._turns_since <= LONE_TURNS and not self._is_woken
         self._turns_since = 0
         self._could_linger_ns = self.clock.monotonic_ns()
-        self._is_answered_promptly = False  # until the next post comes in time
+        self._is_answered_promptly = False  # set again if the next post arrives in time
         if not is_worth_it:
             return
         self._wait_for_post(LINGER_S)
@@ -303,36 +318,41 @@ class Engine:
             self._drain()
 
     def _wait_for_post(self, seconds: float) -> None:
-        """Look into the inbox afterwards: who posted meanwhile wakes nobody else."""
+        """Block until a post arrives or ``seconds`` have passed.
+
+        The caller must check the inbox afterwards, because a post made during the wait does not wake the loop.
+        """
         while not self._bell.empty():
-            self._bell.get_nowait()  # a signal that came too late the last time
+            self._bell.get_nowait()  # discard a signal that arrived too late for the previous wait
         self._lingers = True
         with suppress(Empty):
             self._bell.get(timeout=seconds)
         self._lingers = False
 
     def expect_successor(self) -> None:
-        """Call it for a post whose caller goes on without an answer, and may post again at once, as in a loop of short ``with`` blocks.
-        If it did so the last time, the turn waits for that post, at most ``FOLLOWS_S``: both then reach the cluster together.
+        """Note that the caller of the current post needs no answer and may post again immediately.
+
+        This happens in a loop of short ``with`` blocks, for example. If the caller did post again last time, the turn
+        waits at most ``FOLLOWS_S`` for the next post, so that both reach the cluster together.
         """
         self._may_be_followed = True
 
     def give_way(self) -> None:
-        """Yield the CPU to another process that waits for it: nobody waits for what this one does next."""
+        """Yield the CPU to another runnable process. Call this when no caller is waiting for the engine's next work."""
         os.sched_yield()
 
     def at_end_of_turn(self, call: Callable[[], object]) -> None:
-        """Run ``call`` once at the end of the present turn; outside of one, when the loop has run all tasks that are
-        ready now. It must not raise.
+        """Run ``call`` once at the end of the current turn. ``call`` must not raise.
 
-        Starting a task for it instead would cost a whole pass of the loop.
+        Outside a turn, it runs after all tasks that are ready now. Starting a task for it instead would cost a whole
+        iteration of the loop.
         """
         if call not in self._at_end:
             self._at_end.append(call)
         self._request_flush()
 
     def _drain(self) -> None:
-        # Cleared first, so that whoever posts from here on wakes the loop again.
+        # Clear the flag first, so that any post from now on wakes the loop again.
         self._is_woken = False
         self._was_asked = True
         now_ns = self.clock.monotonic_ns()
@@ -355,11 +375,11 @@ class Engine:
             self.end_turn()
 
     def has_posts(self) -> bool:
-        """Have callers posted more, which is taken next?"""
+        """Return whether more posts are waiting to be processed."""
         return bool(self._inbox)
 
     def _take_posts(self) -> None:
-        """Take what is posted by now. Of thousands of posts, others in the loop have their turn before the rest."""
+        """Process the posts that are in the inbox now. If there are very many, let other tasks run before the rest."""
         inbox = self._inbox
         ends_ns = 0
         for number in range(len(inbox)):
@@ -374,7 +394,7 @@ class Engine:
             call(argument)
 
     def _request_flush(self) -> None:
-        """For what happens outside a turn: one without tasks of its own follows."""
+        """Schedule an empty turn, so that work deferred from outside a turn still gets flushed."""
         if self._turns or self._is_flush_due:
             return
         if self._lane is None:
@@ -403,7 +423,7 @@ class Engine:
             sys.setswitchinterval(SWITCH_INTERVAL_S)
         thresholds = gc.get_threshold()
         ours = thresholds
-        if 0 < thresholds[0] < COLLECT_AFTER:  # 0: the collector is off
+        if 0 < thresholds[0] < COLLECT_AFTER:  # 0 means that the collector is disabled
             ours = (COLLECT_AFTER, *thresholds[1:])
         gc.set_threshold(*ours)
         try:
@@ -412,7 +432,7 @@ class Engine:
             self._failure = error
             logger.exception("the engine stopped")
         finally:
-            self._is_over = True  # first: a thread that posts from here on sees to it itself
+            self._is_over = True  # set first, so that a thread that posts from now on fails its own post
             self._refuse_all()
             self._ready.set()
             sys.setswitchinterval(before)
@@ -439,12 +459,13 @@ class Engine:
         self._lane = lane.begin()
         if self._lane is not None:
             self._ringer = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-            # Not before: a thread may still be about to write to it, and the number would be that of another file.
+            # Close it only when the engine is garbage collected. Until then a thread may be about to write to it, and
+            # the descriptor number could by then belong to another file.
             finalize(self, os.close, self._ringer).atexit = False
             self._lane.add(self._ringer, self._ring)
 
     async def _end_turns(self) -> None:
-        """End a turn for tasks that complete callers without a turn of their own."""
+        """Run an empty turn whenever a task has completed callers outside a turn, so that those callers are woken."""
         while True:
             await self._flush.wait()
             self._flush = trio.Event()
@@ -452,30 +473,31 @@ class Engine:
 
     async def _measure_lag(self) -> None:
         while True:
-            # Measure seldom while nobody posts anything.
+            # Measure less often while there are no posts.
             interval = LAG_PROBE_S if self._was_asked else IDLE_LAG_PROBE_S
             self._was_asked = False
             expected = await next_beat(interval)
             late = trio.current_time() - expected
-            # A stall is remembered for some seconds, so that an occasional look at the status shows it.
+            # Let a stall decay over a few seconds, so that an occasional status check still shows it.
             self.lag_s = late if late > self.lag_s else self.lag_s * LAG_KEPT_PER_S**interval
 
 
 def _only(error: BaseException) -> BaseException:
-    """The exception itself, if a nursery wrapped a single one in a group."""
+    """Unwrap an exception group that contains a single exception. Return any other exception unchanged."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
 
 
-_guard = threading.RLock()  # a signal's handler may come to it again in the same thread, at any line
+_guard = threading.RLock()  # reentrant, because a signal handler may interrupt the holder at any line
 _engine: Engine | None = None
 _open: WeakSet[Any] = WeakSet()
 
 
 def acquire(user: Any) -> Engine:
-    """The process's engine; started if necessary. ``user.close_at_exit()`` is called when the interpreter exits, unless ``release`` was
-    called before.
+    """Return the process's engine, starting it if necessary, and register ``user`` with it.
+
+    ``user.close_at_exit()`` is called when the interpreter exits, unless ``release`` was called before.
     """
     global _engine
     forks.notice()
@@ -484,7 +506,7 @@ def acquire(user: Any) -> Engine:
         engine = _engine
         if engine is not None and not engine.has_failed:
             engine.users.add(user)
-            if engine is _engine:  # else a handler has just released it for the last other user
+            if engine is _engine:  # otherwise a signal handler has just released its last other user
                 return engine
         engine = Engine()
         engine.users.add(user)
@@ -495,14 +517,14 @@ def acquire(user: Any) -> Engine:
 
 
 def release(user: Any, engine: Engine) -> None:
-    """Stops the engine when its last user releases it."""
+    """Unregister ``user``, and stop the engine if that was its last user."""
     global _engine
     forks.notice()
     with _guard:
         _open.discard(user)
         engine.users.discard(user)
         if engine is not _engine or engine.users:
-            return  # others use it; or it is the engine of the process that this one was forked from
+            return  # the engine is still in use, or belongs to the parent of this forked process
         _engine = None
     if not engine.is_engine_thread:
         engine.stop()

@@ -1,10 +1,12 @@
-"""The ends of a process that Python's ``atexit`` does not hear of, or too late.
+"""Closes cluster objects on process exits for which Python's ``atexit`` runs too late or not at all.
 
-Processes that a pool or ``multiprocessing`` has forked end by ``os._exit``, and what they began was cut off: a cron function ran twice, though nobody
-was killed. Each of these has a hook of its own.
+Worker processes forked by ``multiprocessing`` or Celery exit through ``os._exit``. That would cut off their work in
+progress, so a cron job could run twice although no process was killed. Each of these libraries has its own exit hook,
+which this module uses.
 
-uWSGI calls C's ``exit``. There OpenSSL cleans up before Python's ``atexit`` has its turn, and whatever is signed or hashed after that ends the process by
-a segmentation fault. C calls first what was registered last.
+uWSGI calls C's ``exit``, where OpenSSL cleans up before Python's ``atexit`` runs. Signing or hashing anything after
+that causes a segmentation fault. C runs exit handlers in reverse order, so this module registers its own after
+OpenSSL's.
 """
 
 from __future__ import annotations
@@ -16,11 +18,14 @@ from typing import Any, Final
 
 _PR_SET_PDEATHSIG: Final = 1
 _heeded_in = 0
-_kept: list[Any] = []  # C calls it, and does not keep it
+_kept: list[Any] = []  # keeps the ctypes callbacks alive, because C holds no reference to them
 
 
 def heed_ends(close: Callable[[], object]) -> None:
-    """If this process ends in such a way, ``close`` is called before. Call it when there is something to close."""
+    """Arrange for ``close`` to run when this process exits as a multiprocessing, Celery or uWSGI worker.
+
+    Call this once there is something to close.
+    """
     global _heeded_in
     if _heeded_in == os.getpid():
         return
@@ -31,11 +36,11 @@ def heed_ends(close: Callable[[], object]) -> None:
 
         Finalize(None, close, exitpriority=0)
     signals = sys.modules.get("celery.signals")
-    if signals is not None:  # sent in the processes of Celery's pool alone
+    if signals is not None:  # Celery sends this signal only in its pool processes
         signals.worker_process_shutdown.connect(
             lambda **signal: _close_in_celery_child(close), weak=False, dispatch_uid="tauraft"
         )
-    if "uwsgi" in sys.modules:  # only uWSGI itself has this module
+    if "uwsgi" in sys.modules:  # this module exists only inside uWSGI
         _before_openssl_ends(close)
 
 
@@ -58,11 +63,11 @@ def _before_openssl_ends(close: Callable[[], object]) -> None:
     import ctypes
     import hashlib
 
-    hashlib.sha256(b"").digest()  # now OpenSSL has registered its own
+    hashlib.sha256(b"").digest()  # makes OpenSSL register its own exit handler first
     process = os.getpid()
     call = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: close() if os.getpid() == process else None)
     try:
         ctypes.CDLL(None).__cxa_atexit(call, None, None)
     except AttributeError:
-        return  # another C library than Linux's
+        return  # this C library has no __cxa_atexit
     _kept.append(call)

@@ -1,26 +1,27 @@
-"""What the engine's loop does without a task: sockets that are busy, callers' posts, the end of a turn.
+"""A fast path that handles busy sockets, callers' posts and the end of a turn with callbacks instead of trio tasks.
 
-To wake a task for a message takes a pass of trio's loop, which costs as much as most messages. So while the loop has nothing to run, the
-*lane* waits in its place, for its own descriptors and for those that trio waits for. What comes for its own is a plain call, here and now.
-As soon as trio has something to do, it goes on as ever.
+Waking a task for a message takes one iteration of trio's loop, which costs as much as handling most messages. So while
+trio has nothing to run, the *lane* polls in its place, both its own file descriptors and trio's. An event on one of its
+own descriptors is handled by a direct call. As soon as trio has something to do, trio continues as usual.
 
-- A call is short, and never waits. What takes longer is left to a task, which the call wakes.
-- Calls run in the loop's thread, between tasks: ``trio.lowlevel.current_task`` does not work there.
-- Each look takes a limited number of calls, and then looks for trio's own events, tasks and deadlines.
+- A callback is short and never waits. It leaves longer work to a task, which it wakes.
+- Callbacks run on the loop's thread between tasks, so ``trio.lowlevel.current_task`` does not work in them.
+- Each poll runs a limited number of callbacks, and then checks trio's own events, tasks and deadlines.
 
-trio has a public hook for it (``Instrument.before_io_wait``), but does not tell which descriptor it waits for, what is ready to run, and what is
-due next. ``begin`` looks for these where they are now; where they are not to be found, or on a system without epoll, there is no lane, and
-tasks do the same. The simulator has none either: tests/engine/test_lane.py has the lane's faults.
+trio has a public hook for this (``Instrument.before_io_wait``), but does not expose its epoll descriptor, its run queue
+or its next deadline. ``begin`` reads these from trio's internals. If they are missing, or the system has no epoll,
+there is no lane and tasks do the same work. The simulator has no lane either, so the lane's failure cases are tested in
+tests/engine/test_lane.py.
 """
 
 from __future__ import annotations
 
 import select
-import threading  # noqa: TID251 - whose loop runs here
+import threading  # noqa: TID251 - the lane is stored per thread
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
-from time import monotonic  # noqa: TID251 - only a loop with the machine's clock has a lane
+from time import monotonic  # noqa: TID251 - only a loop that uses the real clock has a lane
 from typing import Any, Final
 
 import trio
@@ -34,12 +35,15 @@ _here = threading.local()
 
 
 def lane_here() -> Lane | None:
-    """That of the loop which runs in this thread."""
+    """Return the ``Lane`` of the trio loop that runs in this thread, or None if it has none."""
     return getattr(_here, "lane", None)
 
 
 def begin() -> Lane | None:
-    """Called in trio's loop, which has no lane yet. ``end`` belongs to it."""
+    """Install a ``Lane`` in the running trio loop and return it, or return None if that is not supported.
+
+    The loop must not have a lane yet. Call ``Lane.end`` to remove it.
+    """
     try:
         from trio._core._run import GLOBAL_RUN_CONTEXT
 
@@ -55,7 +59,11 @@ def begin() -> Lane | None:
 
 
 class Lane(trio.abc.Instrument):
-    """``trio_descriptor``: what trio waits for; ``wake_trio``: its next wait ends at once; ``ready``: its tasks that can run."""
+    """Polls file descriptors and runs their callbacks while trio's loop is idle, which avoids waking a task.
+
+    ``trio_descriptor`` is trio's epoll descriptor, ``wake_trio`` makes trio's next wait return immediately, and
+    ``ready`` is trio's queue of runnable tasks.
+    """
 
     def __init__(
         self, trio_descriptor: int, wake_trio: Callable[[], object], ready: Any, next_deadline: Callable[[], float]
@@ -64,7 +72,7 @@ class Lane(trio.abc.Instrument):
         self._epoll = select.epoll()
         self._epoll.register(trio_descriptor, select.EPOLLIN)
         self._calls: dict[int, Callable[[], object]] = {}
-        self._closed: dict[int, trio.Event] = {}  # for those who wait in ``watch``
+        self._closed: dict[int, trio.Event] = {}  # wakes the tasks that wait in ``watch``
         self._soon: list[Callable[[], object]] = []
         self._has_passed = False
         self._timers: list[tuple[float, int, Callable[[], object]]] = []  # a heap
@@ -77,20 +85,23 @@ class Lane(trio.abc.Instrument):
         self._epoll.close()
 
     def soon(self, call: Callable[[], object]) -> None:
-        """When all tasks that are ready now have run."""
+        """Run ``call`` after all tasks that are ready now have run."""
         self._soon.append(call)
 
     def after(self, seconds: float, call: Callable[[], object]) -> None:
-        """It cannot be taken back, so this is for short times."""
+        """Run ``call`` after ``seconds``. The timer cannot be cancelled, so use this only for short delays."""
         heappush(self._timers, (monotonic() + seconds, next(self._numbers), call))
 
     def add(self, descriptor: int, call: Callable[[], object]) -> None:
-        """``call`` runs whenever ``descriptor`` is readable."""
+        """Run ``call`` whenever ``descriptor`` is readable."""
         self._epoll.register(descriptor, select.EPOLLIN)
         self._calls[descriptor] = call
 
     async def watch(self, descriptor: int, call: Callable[[], bool]) -> None:
-        """``call`` runs whenever ``descriptor`` is readable, until it returns True or raises, which comes out here; or until ``closing``."""
+        """Run ``call`` whenever ``descriptor`` is readable, and wait until it returns True or ``closing`` is called.
+
+        An exception from ``call`` also ends the wait, and is re-raised here.
+        """
         errors: list[Exception] = []
         ended = trio.Event()
 
@@ -114,7 +125,10 @@ class Lane(trio.abc.Instrument):
             raise errors[0]
 
     def closing(self, descriptor: int) -> None:
-        """It is about to be closed: the kernel would go on telling of it where a forked process has it too."""
+        """Stop watching ``descriptor``. Call this before closing it.
+
+        Otherwise epoll would keep reporting it for as long as a forked process has a copy.
+        """
         if self._calls.pop(descriptor, None) is not None:
             self._epoll.unregister(descriptor)
             if (ended := self._closed.pop(descriptor, None)) is not None:
@@ -125,7 +139,7 @@ class Lane(trio.abc.Instrument):
         while True:
             if self._soon and not (has_looked and self._ready):
                 if self._ready and not self._has_passed:
-                    self._has_passed = True  # tasks that are ready run first, once
+                    self._has_passed = True  # let the ready tasks run first, but only once
                 else:
                     self._run_soon()
             now = monotonic()
@@ -144,12 +158,12 @@ class Lane(trio.abc.Instrument):
             for descriptor, _ in self._epoll.poll(timeout, EVENTS_AT_ONCE):
                 if descriptor == self._trio:
                     has_trio = True
-                elif call := self._calls.get(descriptor):  # else one of the calls before has closed it
+                elif call := self._calls.get(descriptor):  # missing if an earlier callback has closed it
                     self._run(call)
             if timers and timers[0][0] <= now:
                 self._run(heappop(timers)[2])
             if has_trio or not may_wait:
-                return  # trio's own look ends at once, too
+                return  # trio's own poll will return immediately too
 
     def _run_soon(self) -> None:
         calls, self._soon, self._has_passed = self._soon, [], False
@@ -159,5 +173,5 @@ class Lane(trio.abc.Instrument):
     def _run(self, call: Callable[[], object]) -> None:
         try:
             call()
-        except Exception:  # trio would take the whole lane away
+        except Exception:  # trio would disable the whole instrument
             _log.exception("a call in the engine's loop failed")

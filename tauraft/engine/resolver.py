@@ -1,7 +1,8 @@
-"""What the system knows of names and networks: the addresses behind a name, and those of this host's interfaces.
+"""Resolves host names, and lists the IP addresses of this host's network interfaces.
 
-Names go through the system's resolver (the hosts file, search domains), in threads. A name server that does not answer keeps a thread for
-as long as the system waits for it. So there is a small number of threads for this alone, and other work that needs one never waits.
+Names are resolved in threads by the system resolver, so the hosts file and search domains apply. An unresponsive name
+server occupies a thread until the system gives up. Lookups therefore have their own small thread limit, so that they
+never delay other work that needs a thread.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _threads: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("tau
 
 
 async def look_up(ask: Callable[[], R]) -> R:
-    """Call ``ask``, which may block for long, in a thread. If this is cancelled, the thread goes on, and its result is lost."""
+    """Run the blocking lookup ``ask`` in a thread. On cancellation the thread continues and its result is discarded."""
     try:
         limiter = _threads.get()
     except LookupError:
@@ -34,7 +35,10 @@ async def look_up(ask: Callable[[], R]) -> R:
 
 
 async def resolve(address: str) -> tuple[str, ...]:
-    """Every place behind ``address``, with its peer id where it has one; an IP address is its own. Raises ``OSError``."""
+    """Resolve a multiaddr to all its IP multiaddrs, keeping any peer id. Raises ``OSError`` if the lookup fails.
+
+    An address that already has an IP address is returned as it is.
+    """
     if not is_name(address):
         return (address,)
     place, peer_id = split_address(address)
@@ -45,7 +49,7 @@ async def resolve(address: str) -> tuple[str, ...]:
 
 
 def interface_ips() -> list[str]:
-    """The addresses of this host, but those that mean something on one link only."""
+    """Return the IP addresses of this host, except link-local ones."""
     found = []
     for adapter in ifaddr.get_adapters():
         for one in adapter.ips:

@@ -1,7 +1,8 @@
-"""Worker threads for what would block the engine's loop: files, names of hosts, plugins' hooks.
+"""Runs work that would block the engine's loop in worker threads: file I/O, name lookups and plugin hooks.
 
-The program around us may use up the threads that the system gives it; in containers there are often few hundred. Then the work waits until
-there is one again. An error instead would end the replica, and with it all that this process holds.
+The application may exhaust the process's thread limit, which in a container is often a few hundred. The work then waits
+until a thread is available. Raising an error instead would stop the replica, and the process would lose everything that
+it holds.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ _log: Final = get_logger("tauraft.engine")
 async def run_in_thread(
     work: Callable[[], R], *, abandon_on_cancel: bool = False, limiter: Any = None, library: Any = trio
 ) -> R:
-    """As ``trio.to_thread.run_sync``, but if the system gives this process no thread, it waits for one.
+    """Run ``work`` like ``trio.to_thread.run_sync``, but wait and retry if no thread can be started.
 
-    ``library``: anyio, in a caller's loop, which may be asyncio's; ``limiter`` is one of the same.
+    In a caller's loop, which may be asyncio, pass anyio as ``library``. ``limiter`` must come from the same library.
     """
     has_begun = has_complained = False
 
