@@ -1,1 +1,1 @@
-"""How bytes get to another process: over libp2p, through the socket of this host, or in memory."""
+"""Transports that move bytes between processes: over libp2p, over a Unix socket, or in memory."""

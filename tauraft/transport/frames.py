@@ -1,10 +1,11 @@
-"""How frames lie in the local socket's stream of bytes: four bytes of header, then the frame.
+"""The framing on the local socket: a four-byte header followed by the payload.
 
-The header's first byte is the kind, the other three the length.  Data frames are the user's; the greetings are the
-transport's own, in band, so that they keep their place between data frames.  The length is checked before
-anything is allocated.  A frame may be cut by reads and writes anywhere: ``FrameSplitter`` puts it together again.
+The first byte of the header is the frame's kind, and the other three are its length, which is checked before anything
+is allocated. Data frames belong to the transport's user. Greeting frames belong to the transport, and are sent in band
+so that they keep their order relative to data frames.
 
-``gather`` joins what waits into writes of at most ``WRITE_BYTES``, and cuts a larger frame over several.
+Reads and writes may split a frame anywhere, and ``FrameSplitter`` reassembles it. ``gather`` joins queued frames into
+writes of at most ``WRITE_BYTES``, and splits a larger frame over several writes.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class Kind(IntEnum):
 
 
 class MalformedStream(Exception):
-    """These bytes are no frames of ours; the stream is not to be used any more."""
+    """Raised when received bytes are not valid frames. The stream must not be used afterwards."""
 
 
 def packed(frame: bytes, kind: Kind = Kind.DATA) -> bytes:
@@ -34,7 +35,7 @@ def packed(frame: bytes, kind: Kind = Kind.DATA) -> bytes:
 
 
 def gather(waiting: deque[bytes]) -> bytes:
-    """Take at most ``WRITE_BYTES`` from the front of what waits."""
+    """Remove at most ``WRITE_BYTES`` from the front of the queue, and return them joined for a single write."""
     taken: list[bytes] = []
     room = WRITE_BYTES
     while waiting:
@@ -43,7 +44,7 @@ def gather(waiting: deque[bytes]) -> bytes:
             taken.append(waiting.popleft())
             room -= len(piece)
             continue
-        # Only a frame too large for any write is cut; cutting others would cost a copy and gain nothing.
+        # Split only a frame that is too large for any write. Splitting others would cost a copy and gain nothing.
         if len(piece) > WRITE_BYTES and room:
             taken.append(piece[:room])
             waiting[0] = piece[room:]
@@ -52,7 +53,7 @@ def gather(waiting: deque[bytes]) -> bytes:
 
 
 class FrameSplitter:
-    """Bytes in, whole frames out. Frames of other kinds than DATA are put aside in ``control``, in order."""
+    """Reassembles frames from a byte stream. Frames of any kind but DATA are collected in ``control``, in order."""
 
     def __init__(self, max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
         self.control: list[tuple[int, bytes]] = []
@@ -60,7 +61,7 @@ class FrameSplitter:
         self._rest = bytearray()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Raises ``MalformedStream``."""
+        """Add received bytes, and return the data frames that are now complete. Raises ``MalformedStream``."""
         if not self._rest:
             frames, end = self._split(data)
             if end < len(data):

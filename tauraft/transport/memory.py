@@ -1,16 +1,17 @@
-"""A network in memory whose links fail as told: what stands in for the libp2p transport in tests and the simulator.
+"""An in-memory network with fault injection, which replaces the libp2p transport in tests and in the simulator.
 
-``MemoryNetwork`` holds who is up and the state of every directed link; ``network.transport(peer_id)`` is a node on
-it.  Time is trio's clock and chance is the given ``random``, so under trio's ``MockClock`` and deterministic
-scheduling equal seeds give equal runs; nothing here iterates over a set.
+``MemoryNetwork`` tracks the running nodes and the state of every directed link, and ``network.transport(peer_id)``
+creates a node. Time comes from trio's clock and randomness from the given ``random``, and nothing here iterates over a
+set. With trio's ``MockClock`` and deterministic scheduling, the same seed therefore gives the same run.
 
-How a link behaves: it delays each frame by a draw from ``delay_s`` and keeps order, as TCP does.  ``loss`` and
-``duplication`` concern one-way frames only (a late duplicate is what a reconnection can bring).  A cut link loses
-one-way frames and holds stream frames back; a cut that lasts ``SILENCE_S`` ends streams across it, and tells
-channels, as pings that are not answered would.  A node that stops (``network.stop``, or leaving its ``async with``)
-ends them at once, as a killed process's sockets do.
+A link delays each frame by a random time from ``delay_s`` and preserves order, as TCP does. ``loss`` and
+``duplication`` apply only to the one-way frames of channels, where a late duplicate models a reconnection. A cut link
+drops one-way frames and holds back stream frames. A cut that lasts ``SILENCE_S`` ends the streams across it and
+notifies the channels, as unanswered pings would. A node that stops (through ``network.stop`` or by leaving its ``async
+with``) ends its streams immediately, like a killed process.
 
-Each node has one task, which delivers what is due from a heap; a frame costs no task and, without delay, no timer.
+Each node has one task, which delivers due frames from a heap. A frame needs no task of its own, and no timer unless it
+is delayed.
 """
 
 from __future__ import annotations
@@ -54,9 +55,10 @@ _PREFIX: Final = "/memory/"
 
 
 class FrameInbox:
-    """The frames that have arrived on a stream and wait to be taken, in order; ``size_bytes`` is what waits.
+    """The ordered queue of frames that a stream has received and its reader has not taken yet.
 
-    The task that reads the network puts frames here and is never cancelled, so a ``receive`` that is cancelled leaves everything where it was.
+    ``size_bytes`` is their total size. The task that delivers frames is never cancelled, so cancelling ``receive``
+    loses nothing.
     """
 
     def __init__(self) -> None:
@@ -73,7 +75,7 @@ class FrameInbox:
         self._changed.set()
 
     def end(self, reason: str) -> None:
-        """What has arrived may still be taken; then ``receive`` raises ``StreamClosed(reason)``."""
+        """Mark the stream as ended. ``receive`` returns the queued frames and then raises ``StreamClosed(reason)``."""
         if self._end is None:
             self._end = reason
             self._changed.set()
@@ -95,13 +97,16 @@ class FrameInbox:
 
 @dataclass(slots=True)
 class Link:
-    """One direction between two nodes. Change its fields at any time; ``MemoryNetwork.cut`` cuts it."""
+    """One direction of the simulated link between two nodes.
+
+    Its delay and fault fields may be changed at any time. Use ``MemoryNetwork.cut`` to cut it.
+    """
 
     delay_s: tuple[float, float] = (0.0, 0.0)
     loss: float = 0.0
     duplication: float = 0.0
     is_cut: bool = False
-    cuts: int = 0  # tells a cut that was healed and made again from one that lasted
+    cuts: int = 0  # distinguishes one long cut from a cut that was healed and then repeated
     is_silent: bool = False  # the cut lasted long enough to be noticed
     last_due_s: float = 0.0
 
@@ -114,18 +119,18 @@ class Link:
 
 
 class Alarm:
-    """Wakes the task that waits for it. Its time can be brought forward meanwhile."""
+    """A timer that wakes one waiting task, and whose deadline can be moved earlier during the wait."""
 
     def __init__(self) -> None:
         self._sleep = trio.CancelScope()
 
     async def wait_until(self, time_s: float) -> None:
-        """``time_s``: on trio's clock."""
+        """Sleep until ``time_s`` on trio's clock, or until an earlier time that ``bring_forward`` sets."""
         with trio.CancelScope(deadline=time_s) as self._sleep:
             await trio.sleep_forever()
 
     def bring_forward(self, time_s: float) -> None:
-        """It rings at ``time_s`` at the latest."""
+        """Make the current wait end at ``time_s`` at the latest."""
         if time_s < self._sleep.deadline:
             self._sleep.deadline = time_s
 
@@ -137,11 +142,14 @@ class _Delivery(NamedTuple):
     channel: MemoryChannel | None = None
     sender: str = ""
     frame: bytes = b""
-    counted: tuple[dict[str, int], str] | None = None  # the sender's queue that this frame leaves
+    counted: tuple[dict[str, int], str] | None = None  # the sender's queue whose byte count includes this frame
 
 
 class MemoryNetwork:
-    """Who is up, and how each link behaves. Links not touched have the delay given here."""
+    """A simulated network that tracks the running nodes and the faults of each link.
+
+    ``delay_s`` is the default range of delays for every link.
+    """
 
     def __init__(
         self, random: Random, *, delay_s: tuple[float, float] = (0.0, 0.0), make_alarm: Callable[[], Alarm] = Alarm
@@ -152,8 +160,8 @@ class MemoryNetwork:
         self._links: dict[tuple[str, str], Link] = {}
         self._running: dict[str, MemoryTransport] = {}
         self._streams: list[MemoryStream] = []
-        self.names: dict[str, tuple[str, ...]] = {}  # the addresses behind an address that is a name
-        self.with_other_key: set[str] = set()  # peers that have another shared key than the others
+        self.names: dict[str, tuple[str, ...]] = {}  # simulated DNS, which maps a name to its addresses
+        self.with_other_key: set[str] = set()  # peers whose shared key differs from that of the other peers
 
     def transport(
         self,
@@ -162,9 +170,10 @@ class MemoryNetwork:
         address: str | None = None,
         admit: Admission = lambda peer_id, namespace, action, rank: True,
     ) -> MemoryTransport:
-        """A node; enter it to start. At most one of a peer id runs at a time.
+        """Create a node on this network. Enter it with ``async with`` to start it.
 
-        ``address``: a name of the place it listens at; by default its peer id, so that it comes back where it was.
+        Only one node with a given peer id may run at a time. ``address`` names the location at which it listens. The
+        default is the peer id, so a restarted node has the same address.
         """
         return MemoryTransport(self, peer_id, _PREFIX + (address or peer_id), admit)
 
@@ -183,7 +192,7 @@ class MemoryNetwork:
         loss: float | None = None,
         duplication: float | None = None,
     ) -> None:
-        """Both directions; for one, change ``link(source, target)``."""
+        """Set the faults of the link in both directions. For one direction, modify ``link(source, target)`` instead."""
         for link in (self.link(source, target), self.link(target, source)):
             link.delay_s = link.delay_s if delay_s is None else delay_s
             link.loss = link.loss if loss is None else loss
@@ -210,7 +219,10 @@ class MemoryNetwork:
                         self.cut(left, right)
 
     def heal(self, source: str | None = None, target: str | None = None) -> None:
-        """Both directions between the two, or every cut link. What streams held back is delivered."""
+        """Restore the link between two nodes in both directions, or all links if no nodes are given.
+
+        Stream frames that the cut held back are then delivered.
+        """
         for (sender, receiver), link in list(self._links.items()):
             if source is None or (sender, receiver) in ((source, target), (target, source)):
                 link.is_cut = link.is_silent = False
@@ -223,7 +235,7 @@ class MemoryNetwork:
         return link is not None and link.is_cut
 
     def stop(self, peer_id: str) -> None:
-        """The process dies now: it hears and says nothing more, its handlers are cancelled, its streams end."""
+        """Simulate the death of a node's process: stop its traffic, cancel its handlers and end its streams."""
         node = self._running.pop(peer_id, None)
         if node is None:
             return
@@ -283,7 +295,7 @@ class MemoryNetwork:
             for stream in list(self._streams):
                 if (stream.own_id, stream.peer_id) in ((sender, receiver), (receiver, sender)):
                     self.end_stream(stream, f"{stream.peer_id} was not heard for {SILENCE_S:g} s")
-            # Pings are answered over the way back, so both sides notice a cut of one direction.
+            # A ping needs both directions, so both sides notice when one direction is cut.
             for own, other in ((receiver, sender), (sender, receiver)):
                 node = self._running.get(own)
                 if node is not None:
@@ -293,7 +305,7 @@ class MemoryNetwork:
 
 
 class MemoryTransport:
-    """One node of a ``MemoryNetwork``."""
+    """The ``Transport`` of one node on a ``MemoryNetwork``."""
 
     def __init__(self, network: MemoryNetwork, peer_id: str, place: str, admit: Admission) -> None:
         self.peer_id = peer_id
@@ -376,7 +388,7 @@ class MemoryTransport:
         return sorted(other for other in others if self.can_exchange(other))
 
     def use_keys(self, keys: Sequence[bytes]) -> None:
-        pass  # here nobody is outside
+        pass  # the memory network has no encryption
 
     def on_problem(self, listener: ProblemListener) -> None:
         self._listeners.append(listener)
@@ -392,7 +404,7 @@ class MemoryTransport:
         return not self._halted and self._tasks is not None
 
     def can_exchange(self, other: str) -> bool:
-        """Both are up, no link is cut, and they have a channel in common."""
+        """Return whether this node and ``other`` are running, are linked in both directions, and share a channel."""
         node = self._network.node(other)
         return (
             node is not None
@@ -473,7 +485,7 @@ class MemoryTransport:
             if delivery.run is not None:
                 delivery.run()
                 continue
-            # Frames that arrive together are handed over together, as one read of a socket would.
+            # Deliver frames that arrive together in one call, as one socket read would.
             frames = [_leave_queue(delivery)]
             while (
                 position < len(due)
@@ -525,15 +537,15 @@ class MemoryTransport:
         try:
             await handler(stream)
         except StreamClosed:
-            pass  # an ordinary end
-        except Exception:  # the task's edge: one bad stream must not end the node
+            pass  # a normal close
+        except Exception:  # one failing stream must not stop the node
             log.exception("the handler of a stream from %s failed", stream.peer_id)
         finally:
             stream.end("the other end closed the stream")
 
 
 class MemoryChannel:
-    """One namespace's frames on a ``MemoryTransport``."""
+    """The ``Channel`` that carries one namespace's Raft frames on a ``MemoryTransport``."""
 
     def __init__(self, node: MemoryTransport, namespace: str, sink: FrameSink) -> None:
         self.namespace = namespace
@@ -594,7 +606,7 @@ class MemoryChannel:
         await trio.lowlevel.checkpoint()
 
     def deliver(self, sender: str, frames: list[bytes]) -> None:
-        # What was on its way when a link was cut is lost with it.
+        # Frames that were in flight when the link was cut are lost.
         if self._is_open and not self._node.network.is_cut(sender, self._node.peer_id):
             self._heard[sender] = None
             self._sink.frames_received(sender, frames)
@@ -609,7 +621,7 @@ class MemoryChannel:
 
 
 class MemoryStream:
-    """One end of a stream."""
+    """One side of a ``MessageStream`` on a ``MemoryNetwork``."""
 
     is_local, rank, protocol = False, Rank.MEMBER, PROTOCOLS[0]
     other: MemoryStream
@@ -649,10 +661,10 @@ class MemoryStream:
         self.end("the other end closed the stream")
         await trio.lowlevel.checkpoint()
 
-    # Called by the network and the other end.
+    # Called by the network and by the other side of the stream.
 
     def end(self, reason: str) -> None:
-        """Closed here; the other end learns it after the frames sent before."""
+        """Close this side. The peer receives ``reason`` after the frames that were sent before."""
         if self.inbox.has_ended:
             return
         self._node.network.end_stream(self, "the stream was closed here")
@@ -660,7 +672,7 @@ class MemoryStream:
         self._schedule(lambda: other.arrive(reason))
 
     def arrive(self, what: bytes | str) -> None:
-        """A frame, or the reason of the end."""
+        """Receive a frame (bytes) from the peer, or the reason (str) why the peer ended the stream."""
         network = self._node.network
         if self._held or network.is_cut(self.peer_id, self.own_id):
             self._held.append(what)
@@ -671,7 +683,7 @@ class MemoryStream:
             self.inbox.put((what,))
 
     def release(self) -> None:
-        """The cut has healed: what was held back comes now, in its order."""
+        """Deliver, in order, the frames that were held back while the link was cut."""
         held, self._held = self._held, []
         for what in held:
             self.arrive(what)

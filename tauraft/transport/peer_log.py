@@ -1,6 +1,7 @@
-"""Warnings that peers cause: whoever can make a node write a line could else fill its disk, and hide what matters among them.
+"""Rate-limits the warnings that peers can trigger.
 
-Not here: what a node says of itself, which is logged as it is.
+Without a limit, a peer could fill the node's disk with log lines and bury the important ones. Messages about the node
+itself are not rate-limited.
 """
 
 from __future__ import annotations
@@ -10,18 +11,21 @@ from typing import Final
 
 import trio
 
-LINES_A_MINUTE: Final = 10  # of each kind
+LINES_A_MINUTE: Final = 10  # per message template
 
 
 class PeerLog:
-    """Of one node, or of one port of it."""
+    """A rate limiter for the peer-triggered warnings of one node or one listening port."""
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
-        self._lines: dict[str, tuple[float, int]] = {}  # by kind: since when, and how many
+        self._lines: dict[str, tuple[float, int]] = {}  # maps each template to its window's start and its count
 
     def warning(self, text: str, *values: object) -> bool:
-        """``text`` is the kind, ``values`` are what peers choose. False: there were too many like it."""
+        """Log a warning and return True, or return False if this template has been logged too often this minute.
+
+        ``text`` is a fixed template. Anything that a peer controls must be passed in ``values``.
+        """
         now = trio.current_time()
         since, count = self._lines.get(text, (now, 0))
         if now - since >= 60:

@@ -1,24 +1,28 @@
-"""``encryption_key``: a shared key on top of what libp2p proves, for transport and commands alike (SAFETY 36, 43).
+"""Authenticates and encrypts traffic with the shared key (``encryption_key``), on top of libp2p's peer identities.
 
-Before anything else travels on a stream its ends agree on keys.  The opener is the *initiator*:
+This applies to both Raft traffic and commands (SAFETY 36, 43). Before any data is sent, the two sides agree on keys.
+The side that opened the connection is the *initiator*::
 
-    initiator -> responder   the rank of its key, nonce; what its join token says, if it has one
-    responder -> initiator   whether it has a key, nonce, one proof for each of its keys
-    initiator -> responder   which of these it holds too, and its own tag       (only when a key is in use)
+    initiator -> responder   its key's rank, a nonce, and its join token's invitation if it has one
+    responder -> initiator   whether it has a key, a nonce, and one proof for each of its keys
+    initiator -> responder   which of those keys it also holds, and its own tag (only if a key is in use)
 
-The responder has members' keys, and makes from them those of the initiator's rank (``keys.py``).  A proof is a tag: an HMAC
-under that key, over everything said so far, both peer ids, protocol and namespace.  A peer that makes a right tag holds the key, so
-a wrong key is found, and named on both sides, before any data; and no peer gets a rank whose key it lacks.  All clients have the
-same key, so to them, and to operators, the proof has a signature too, which only members can make.
-Of several common keys the initiator's first is taken, so that a keyring can be walked through a cluster.  A side with
-a key never talks to one without (no downgrade), and says so.
+The responder has member keys, and derives from them the keys of the initiator's rank (``keys.py``). A proof is a *tag*:
+an HMAC under that key over the transcript so far, both peer ids, the protocol and the namespace. Only a holder of the
+key can compute a valid tag. A wrong key is therefore detected and reported on both sides before any data is sent, and
+no peer obtains a rank without its key. All clients share one key, so a proof sent to a client or an operator also
+carries a signature that only members can create.
 
-Then each direction has its own AES-256-GCM key, from HKDF-SHA256 over (shared key, both nonces, direction, both peer
-ids, protocol, namespace).  A record's nonce is its number, which its additional data repeats with the direction bound
-in the key: a record that is replayed, reflected, reordered, cut off or changed does not open.  After ``rekey_after``
-records both ends derive the next key from the last one (AES-GCM must not seal more than 2^32 under one key).
+If several keys are common to both sides, the initiator's first one is used, which allows a rolling key rotation. A side
+that has a key never talks to one that has none, so there is no downgrade, and it reports the mismatch.
 
-Pure: bytes in, bytes out; ``nonce`` is given.  Not here: sending, and what is inside a record.
+Each direction then has its own AES-256-GCM key, derived with HKDF-SHA256 from the shared key, both nonces, the
+direction, both peer ids, the protocol and the namespace. A record's sequence number is both its nonce and its
+associated data, and the key binds the direction. A record that is replayed, reflected, reordered, truncated or modified
+therefore fails to decrypt. After ``rekey_after`` records, both sides derive the next key from the current one, because
+AES-GCM must not encrypt more than 2^32 records under one key.
+
+This module only transforms bytes. Callers supply the nonces, do the I/O, and define the contents of records.
 """
 
 from __future__ import annotations
@@ -42,30 +46,40 @@ SIGNATURE_BYTES: Final = 64
 REKEY_AFTER: Final = 1 << 31
 RECORD_HEADER_BYTES: Final = 4
 MAX_RECORD_BYTES: Final = WRITE_BYTES + 4096
-# An opener's caller may go on with other things after this many: a record may have 20 bytes, and takes microseconds.
+# Records decrypted per call, after which the caller can yield to other work. A record may be as small as 20 bytes, yet
+# takes microseconds.
 OPENED_AT_ONCE: Final = 500
 _SEAL_BYTES: Final = 16
-# The first byte of both greetings. With a key the initiator says its rank, which is 1 for a member; the responder says 1.
+# The first byte of both greetings. With a key, the initiator sends its rank (1 for a member) and the responder sends 1.
 _PLAIN: Final = 0
 _SEALED: Final = Rank.MEMBER.value
 _SIGNED: Final = b"tauraft member 1"
 
 
 class BrokenRecord(Exception):
-    """A record was changed, replayed, left out or put in another's place: nothing after it can be trusted."""
+    """Raised when a peer's data is malformed, modified, replayed, missing or reordered.
+
+    Nothing that follows on the same connection can be trusted.
+    """
 
 
 class KeyRing:
-    """Shared keys of one rank, as ``parse_keys`` reads each: the first seals, all open. Raises ``ValueError`` for anything else."""
+    """A list of shared keys of the same rank. The first key is used to encrypt, and all of them to decrypt.
+
+    Raises ``ValueError`` if ``parse_keys`` rejects the keys.
+    """
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self.keys = parse_keys(*keys)
         self.rank, self.names = self.keys[0].rank, frozenset(key.name for key in self.keys)
         self._made = {self.rank: self.keys}
-        self._signers: list[Ed25519PrivateKey] = []  # made for the first client, not at the start
+        self._signers: list[Ed25519PrivateKey] = []  # created for the first client, to keep the start fast
 
     def of_rank(self, rank: Rank, invitation: bytes = b"") -> tuple[Key, ...]:
-        """Those that can be made from these; none for a higher rank. ``invitation``: what a join token says."""
+        """Derive a key of ``rank`` from each key of this ring. Return no keys if ``rank`` is higher than the ring's.
+
+        For the rank ``GUEST``, ``invitation`` is the encoded invitation of the join token.
+        """
         if rank is Rank.GUEST:
             return tuple(key.invite(invitation) for key in self.keys) if self.rank is Rank.MEMBER else ()
         if rank not in self._made and self.rank.includes(rank):
@@ -73,7 +87,10 @@ class KeyRing:
         return self._made.get(rank, ())
 
     def proofs(self, keys: Sequence[Key], transcript: bytes) -> list[bytes]:
-        """One for each of ``keys``, which are ``of_rank``. A node that is no member has none for lower ranks."""
+        """Compute the responder's proof for each of ``keys``, which must come from ``of_rank``.
+
+        Proofs for ranks below member need a member's signature, so a ring without member keys returns none of them.
+        """
         tags = [_tag(key.secret, b"responder", transcript) for key in keys]
         if not keys or keys[0].rank is Rank.MEMBER:
             return tags
@@ -87,7 +104,7 @@ class KeyRing:
 
 @dataclass(frozen=True, slots=True)
 class StreamContext:
-    """What keys are bound to: a record of one stream opens on no other."""
+    """The protocol, namespace and peers that derived keys are bound to, so that records are valid nowhere else."""
 
     protocol: str
     namespace: str
@@ -103,7 +120,10 @@ class StreamContext:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class DirectionKeys:
-    """Both empty where no shared key is in use. ``name``: that of the shared key (``keys.Key.name``)."""
+    """The encryption keys for sending and receiving. Both are empty if no shared key is in use.
+
+    ``name`` identifies the shared key that they were derived from (``keys.Key.name``).
+    """
 
     send: bytes = b""
     receive: bytes = b""
@@ -111,7 +131,7 @@ class DirectionKeys:
 
 
 class Initiator:
-    """The side that opened the stream: ``hello()``, then ``confirm(answer)``."""
+    """The side of the key handshake that opened the connection. Call ``hello()`` and then ``confirm(answer)``."""
 
     def __init__(self, ring: KeyRing | None, context: StreamContext, nonce: bytes) -> None:
         self._ring = ring
@@ -124,11 +144,15 @@ class Initiator:
         return self._hello
 
     def refuse(self) -> bytes:
-        """What to send instead of a confirmation when ``confirm`` raised ``WrongKey``."""
+        """Return the message to send instead of a confirmation after ``confirm`` has raised ``WrongKey``."""
         return b""
 
     def confirm(self, answer: bytes) -> tuple[bytes, DirectionKeys]:
-        """The third message (empty without a key) and the keys. Raises ``WrongKey``."""
+        """Verify the responder's answer, and return the confirmation to send together with the agreed keys.
+
+        The confirmation is empty if no shared key is in use. Raises ``WrongKey`` if the two sides have no key in
+        common.
+        """
         peer = self._context.responder
         if len(answer) < 1 + NONCE_BYTES:
             raise BrokenRecord("the answer to the greeting is malformed")
@@ -151,7 +175,11 @@ class Initiator:
 
 
 class Responder:
-    """The side that accepted: ``answer(hello)``, then ``finish(confirmation)``; ``rank`` is what the initiator has proven then."""
+    """The side of the key handshake that accepted the connection.
+
+    Call ``answer(hello)`` and then ``finish(confirmation)``. After that, ``rank`` is the rank that the initiator has
+    proven.
+    """
 
     def __init__(self, ring: KeyRing | None, context: StreamContext, nonce: bytes) -> None:
         self._ring = ring
@@ -160,8 +188,8 @@ class Responder:
         self._transcript = b""
         self._hello = b""
         self._proofs = b""
-        self._keys: tuple[Key, ...] = ()  # of the initiator's rank
-        self.rank = Rank.MEMBER  # where no key is in use, whoever is admitted may be a member
+        self._keys: tuple[Key, ...] = ()  # the keys of the initiator's rank
+        self.rank = Rank.MEMBER  # without a shared key, any admitted peer may be a member
 
     def answer(self, hello: bytes) -> bytes:
         nonce, invitation = hello[1 : 1 + NONCE_BYTES], hello[1 + NONCE_BYTES :]
@@ -178,12 +206,12 @@ class Responder:
         return head + self._proofs
 
     def check_mode(self) -> None:
-        """After the answer was sent. Raises ``WrongKey`` when only one side has a key."""
+        """Raise ``WrongKey`` if only one side has a shared key. Call this after sending the answer."""
         if (self._hello[0] == _PLAIN) != (self._ring is None):
             raise _one_side_only(self._context.initiator, peer_has_key=self._ring is None)
 
     def finish(self, confirmation: bytes) -> DirectionKeys:
-        """Raises ``WrongKey``."""
+        """Verify the initiator's confirmation and return the agreed keys. Raises ``WrongKey`` if it is invalid."""
         if self._ring is None:
             return DirectionKeys()
         peer = self._context.initiator
@@ -197,7 +225,7 @@ class Responder:
 
 
 class RecordSealer:
-    """One direction's outgoing records, in order."""
+    """Encrypts the outgoing records of one connection, which must be sent in the order of encryption."""
 
     def __init__(self, key: bytes, rekey_after: int = REKEY_AFTER) -> None:
         self._key = key
@@ -206,7 +234,7 @@ class RecordSealer:
         self._rekey_after = rekey_after
 
     def seal(self, plaintext: bytes) -> bytes:
-        """Header and record. At most ``WRITE_BYTES`` a record."""
+        """Encrypt at most ``WRITE_BYTES`` of plaintext, and return the record with its length header."""
         if self._number == self._rekey_after:
             self._key, self._number = _next_key(self._key), 0
             self._cipher = AESGCM(self._key)
@@ -217,9 +245,9 @@ class RecordSealer:
 
 
 class RecordOpener:
-    """One direction's incoming records: any pieces of bytes in, the plaintext of whole records out.
+    """Decrypts the incoming records of one connection from a byte stream that may be split anywhere.
 
-    ``has_more``: there may be further whole ones, for which ``feed(b"")`` asks.
+    If ``has_more`` is True, further complete records may be buffered. Call ``feed(b"")`` to get them.
     """
 
     def __init__(self, key: bytes, rekey_after: int = REKEY_AFTER) -> None:
@@ -235,12 +263,16 @@ class RecordOpener:
         return not self._rest
 
     def feed(self, data: bytes) -> bytes:
-        """Raises ``BrokenRecord``."""
+        """Add received bytes, and return the plaintext of the records that are now complete.
+
+        Raises ``BrokenRecord``.
+        """
         if self._rest:
             data = self._rest + data
         position, size = 0, len(data)
         length = int.from_bytes(data[:RECORD_HEADER_BYTES])
-        if _SEAL_BYTES <= length == size - RECORD_HEADER_BYTES <= MAX_RECORD_BYTES:  # nearly always
+        # The common case of exactly one record.
+        if _SEAL_BYTES <= length == size - RECORD_HEADER_BYTES <= MAX_RECORD_BYTES:
             self._rest, self.has_more = b"", False
             return self._open(data[RECORD_HEADER_BYTES:])
         opened: list[bytes] = []
@@ -271,7 +303,7 @@ class RecordOpener:
 
 
 def mix(given: bytes, shared: bytes) -> bytes:
-    """A direction's key depends on what its sender gave inside the Noise session and, where one is set, on the shared key."""
+    """Derive one direction's key from the sender's secret, sent inside the Noise session, and the shared key if any."""
     return hkdf(given + shared, b"tauraft carrier key 1")
 
 
@@ -282,7 +314,7 @@ def _split(proofs: bytes, size: int) -> list[bytes]:
 
 
 def _check_member(peer: str, key: Key, signature: bytes, transcript: bytes) -> None:
-    """Raises ``WrongKey``."""
+    """Verify the signature that proves that ``peer`` has a member key. Raises ``WrongKey`` if it is invalid."""
     try:
         Ed25519PublicKey.from_public_bytes(key.members).verify(signature, _SIGNED + transcript)
     except InvalidSignature:

@@ -1,6 +1,7 @@
-"""The socket in a data directory, without a loop: who is at the other end, and paths that are too long for the kernel.
+"""Helpers for the Unix socket in a data directory that need no event loop: peer credentials and long paths.
 
-A path over its limit (107 bytes) is reached through a descriptor of its directory on Linux, elsewhere through a link in a private directory.
+A path that exceeds the kernel's limit (107 bytes on Linux) is reached through a descriptor of its directory on Linux,
+and through a symbolic link in a private directory elsewhere.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-SERVED: Final = 0  # what the answer to a client's greeting begins with, if the node serves it
+SERVED: Final = 0  # the first field of the answer to a client's greeting, if the node serves the client
 _MAX_PATH_BYTES: Final = 107 if sys.platform == "linux" else 103
 
 
 def peer_credentials(sock: socket.socket) -> tuple[int, int]:
-    """(user id, process id) of the other end, as the kernel knows them."""
+    """Ask the kernel for the (user id, process id) of the process on the other side of a Unix socket."""
     if sys.platform == "linux":
         pid, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
         return uid, pid
@@ -31,7 +32,7 @@ def peer_credentials(sock: socket.socket) -> tuple[int, int]:
 
 @contextmanager
 def short_path(path: str) -> Iterator[str]:
-    """A name of ``path`` that the kernel takes for a socket."""
+    """Yield an equivalent of ``path`` that is short enough to be a Unix socket address."""
     if len(os.fsencode(path)) <= _MAX_PATH_BYTES:
         yield path
         return

@@ -1,13 +1,14 @@
-"""What every socket shares that others can connect to: waiting for it, taking connections, and the limits of unauthenticated ones.
+"""Code shared by all listening sockets: waiting for readiness, accepting, and limiting unauthenticated connections.
 
-A connection is *unauthenticated* until its peer has proven a key, or a place on the allow-list. It costs next to nothing (SAFETY 42):
-``Unauthenticated`` gives all of them a few places for a short time. Where these are taken, the oldest of the host that has most is evicted
-for the newest, so that a peer which can prove a key at once always gets in.
+A connection is *unauthenticated* until its peer has proven that it has a key or is on the allow-list. Such connections
+must cost almost nothing (SAFETY 42), so ``Unauthenticated`` gives them only a few slots for a short time. When the
+slots are full, the oldest connection from the host that has the most is evicted. A peer that authenticates promptly
+therefore always gets in.
 
-The last descriptors of the process are never given to a connection: the log needs them for its next file.  The kernel gives the
-lowest free number, so the number of a new socket says how many are taken.
+Connections never get the last file descriptors of the process, because the log needs them for its next segment. The
+kernel assigns the lowest free number, so a new socket's number shows how many descriptors are in use.
 
-``accept_each`` never ends by what a peer or the machine does, only with its listener.
+``accept_each`` survives any error that a peer or the system causes, and ends only with its listener.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _TRY_AGAIN_S: Final = 0.1
 
 
 class Unauthenticated:
-    """Those of one listener, by their sockets, the longest there first."""
+    """The limited set of unauthenticated connections of one listener, ordered from oldest to newest."""
 
     def __init__(self, places: int = MAX_UNAUTHENTICATED) -> None:
         self._places = places
@@ -44,7 +45,11 @@ class Unauthenticated:
         return len(self._there)
 
     def enter(self, who: object, close: Callable[[], object], origin: bytes = b"") -> None:
-        """``close`` ends the connection at once, if another one needs the place. ``origin``: from which host it comes."""
+        """Register a new connection, evicting another one if all slots are in use.
+
+        ``close`` must close the connection immediately, and is called if it is evicted. ``origin`` identifies its
+        source host.
+        """
         if len(self._there) >= self._places:
             crowd = Counter(origin for origin, _ in self._there.values()).most_common(1)[0][0]
             longest = next(one for one, (origin, _) in self._there.items() if origin == crowd)
@@ -52,12 +57,15 @@ class Unauthenticated:
         self._there[who] = origin, close
 
     def leave(self, who: object) -> None:
-        """It is authenticated, or gone. Twice is fine."""
+        """Free the slot of a connection that has authenticated or closed. This method is idempotent."""
         self._there.pop(who, None)
 
 
 def origin_of(address: str) -> bytes:
-    """Equal for all addresses that one host may have as it likes: of IPv6, those of a network."""
+    """Return a key that identifies the host behind an IP address.
+
+    For IPv6 this is the /64 prefix, because one host can freely choose addresses within it.
+    """
     ip = ip_address(address.partition("%")[0])
     if isinstance(ip, IPv6Address):
         return ip.packed[:8] if ip.ipv4_mapped is None else ip.ipv4_mapped.packed
@@ -65,12 +73,15 @@ def origin_of(address: str) -> bytes:
 
 
 class Pace:
-    """What costs much when unauthenticated peers ask for it: ``per_s`` times a second, and ``at_once`` after a rest."""
+    """A rate limiter for expensive work that unauthenticated peers request.
+
+    It admits ``per_s`` callers per second, and a burst of ``at_once`` after an idle period.
+    """
 
     def __init__(self, per_s: float, at_once: int) -> None:
         self._interval_s = 1 / per_s
         self._rest_s = (at_once - 1) / per_s
-        self._turn = trio.Lock()  # a caller that gives up while it waits takes nobody's turn
+        self._turn = trio.Lock()  # a caller that is cancelled while it waits uses up no slot
         self._next_s = -math.inf
 
     async def wait(self) -> None:
@@ -80,9 +91,9 @@ class Pace:
 
 
 async def accept_each(listener: socket.socket, take: Callable[[socket.socket], object], spare: int = 0) -> None:
-    """Give each new connection to ``take``, which must neither block nor raise, until it is cancelled: ``listener`` is closed then.
+    """Pass each new connection to ``take`` until cancelled, and then close ``listener``.
 
-    ``spare``: so many descriptors are left to other listeners.
+    ``take`` must neither block nor raise. ``spare`` is the number of file descriptors to leave for other listeners.
     """
     peer_log = PeerLog(log)
     try:
@@ -92,7 +103,8 @@ async def accept_each(listener: socket.socket, take: Callable[[socket.socket], o
             except BlockingIOError:
                 continue
             except OSError as error:
-                # Out of descriptors or memory, most likely: the connection stays in the backlog, and trying at once would spin.
+                # Descriptors or memory have probably run out. The connection stays in the backlog, so retrying
+                # immediately would be a busy loop.
                 log.info("a connection could not be taken: %s", error)
                 await trio.sleep(_TRY_AGAIN_S)
                 continue
@@ -110,7 +122,7 @@ async def accept_each(listener: socket.socket, take: Callable[[socket.socket], o
 
 
 def is_among_the_last(sock: socket.socket, spare: int = 0) -> bool:
-    """Are hardly any descriptors left, beside those for the disk and ``spare`` more?"""
+    """Return whether ``sock`` uses one of the last file descriptors: those reserved for storage, or ``spare`` more."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit == resource.RLIM_INFINITY:
         return False
@@ -118,9 +130,9 @@ def is_among_the_last(sock: socket.socket, spare: int = 0) -> bool:
 
 
 async def until_ready(wait: Callable[[int], Awaitable[None]], sock: socket.socket | trio.socket.SocketType) -> bool:
-    """False: the socket was closed here."""
-    # trio would remember us as waiting for descriptor -1, and refuse whoever makes the same mistake next. (Of trio itself,
-    # since every frame comes through here.)
+    """Wait until ``sock`` is ready and return True, or return False if this process has closed it."""
+    # trio would record this task as waiting for descriptor -1, and then reject the next task that does the same. The
+    # wait functions are trio's own, without a wrapper, because every frame passes through here.
     descriptor = sock.fileno()
     if descriptor == -1:
         return False
@@ -132,7 +144,7 @@ async def until_ready(wait: Callable[[int], Awaitable[None]], sock: socket.socke
 
 
 def close_socket(sock: socket.socket) -> None:
-    """Tasks that wait for it wake; closing twice does nothing."""
+    """Close ``sock`` and wake the tasks that wait for it. This function is idempotent."""
     if sock.fileno() != -1:
         if (lane := lane_here()) is not None:
             lane.closing(sock.fileno())

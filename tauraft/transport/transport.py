@@ -1,19 +1,20 @@
-"""What the rest of tauraft asks of a network: one-way frames between replicas, and streams of commands.
+"""Defines the network interface that the rest of tauraft uses: one-way Raft frames, and streams of commands.
 
-A ``Transport`` is a node's presence on the network under one proven *peer id*.  It carries two kinds of traffic:
+A ``Transport`` connects a node to the network under one authenticated *peer id*. It carries two kinds of traffic:
 
-- A ``Channel`` per namespace: Raft's one-way frames.  A frame may be lost, whole; it is never torn, and of two frames
-  that arrive over one connection the first sent comes first.  Sending never waits: a full queue says ``False`` and
-  drops that frame alone.  Raft asks again for what it misses, so nothing here is retried.
-- ``MessageStream``: both ways and complete, for commands, joins and peer exchange.  Every frame sent before the end
-  arrives, in order, or the stream ends with ``StreamClosed`` and the sender does not know which of the last ones did.
+- A ``Channel`` carries one namespace's one-way Raft frames. A frame may be lost, but never arrives in part, and frames
+  that arrive over the same connection are in order. Sending never waits: if the queue is full, ``send`` returns
+  ``False`` and drops only that frame. Raft retransmits what is missing, so the transport never retries.
+- A ``MessageStream`` is reliable and bidirectional, and carries commands, joins and peer exchange. Either every frame
+  arrives in order, or the stream ends with ``StreamClosed`` and the sender does not know which of the last frames
+  arrived.
 
-Everything is called in the engine's loop (anyio on trio); nothing here is thread-safe.  ``sender`` and ``peer_id`` are
-proven by the transport (libp2p's Noise), never claimed by a frame.  The transport decides neither
-who is a member nor what frames mean; it refuses whom ``Admission`` refuses.
+Everything is called in the engine's trio loop, and nothing here is thread-safe. ``sender`` and ``peer_id`` are
+authenticated by the transport (libp2p's Noise handshake), and never taken from a frame. The transport does not decide
+who is a member or what frames mean. It only rejects the peers that ``Admission`` rejects.
 
-Implementations: ``memory.MemoryNetwork`` (tests, simulator), ``libp2p.transport.Libp2pTransport``.  All pass
-``tauraft.testing.check_transport``.
+The implementations are ``memory.MemoryNetwork``, for tests and the simulator, and ``libp2p.transport.Libp2pTransport``.
+Both pass ``tauraft.testing.check_transport``.
 """
 
 from __future__ import annotations
@@ -27,182 +28,220 @@ from tauraft.limits import MAX_BULK_FRAME_BYTES, MAX_FRAME_BYTES
 from tauraft.protocol import PROTOCOLS
 
 CONNECT_TIMEOUT_S: Final = 2.0
-# A peer that was not heard for this long counts as gone; pings go every ``PING_INTERVAL_S`` where nothing else does.
+# A peer that has sent nothing for this long counts as gone. An idle connection is pinged every ``PING_INTERVAL_S``.
 SILENCE_S: Final = 3.0
 PING_INTERVAL_S: Final = 1.0
 
 
 class TransportError(Exception):
-    """What this package raises, apart from the public errors. ``args[0]`` is one sentence."""
+    """The base class of the internal errors that transports raise. ``args[0]`` describes the error in one sentence."""
 
 
 class PeerUnreachable(TransportError):
-    """No stream was opened, so nothing was sent."""
+    """Raised when a stream to a peer could not be opened, which means that nothing was sent."""
 
 
 class NotAdmitted(PeerUnreachable):
-    """The peer is there, and its ``Admission`` refuses this node."""
+    """Raised when the peer is reachable, but its admission check rejects this node."""
 
 
 class AnotherRelease(PeerUnreachable):
-    """The peer is there, and has no protocol in common with this node."""
+    """Raised when the peer is reachable, but runs a release that has no protocol version in common with this node."""
 
 
 class OwnAddress(PeerUnreachable):
-    """At that address is this node itself."""
+    """Raised when the address that was dialled leads back to this node."""
 
 
 class StreamClosed(TransportError):
-    """The stream has ended; of the frames sent last, some may not have arrived."""
+    """Raised when a stream has ended. The most recently sent frames may not have arrived."""
 
 
 class StreamOverloaded(TransportError):
-    """The peer reads slower than we write: this frame was not taken, earlier ones are under way."""
+    """Raised when the send queue is full because the peer reads too slowly.
+
+    The frame was not queued, but earlier frames are still being delivered.
+    """
 
 
 class FrameSink(Protocol):
-    """A replica. Called in the engine's loop; must neither block nor raise."""
+    """The receiver of a channel's frames, normally a replica.
+
+    Its methods are called in the engine's loop, and must neither block nor raise.
+    """
 
     def frames_received(self, sender: str, frames: Sequence[bytes]) -> None: ...
 
     def peer_closed(self, peer_id: str) -> None:
-        """Its stream to us ended, or fell silent: a hint that the process died, nothing more."""
+        """Handle the end or timeout of a peer's stream to this node. This is only a hint that its process has died."""
 
     def peer_at_work(self, peer_id: str) -> None:
-        """A part of a large frame has come from it, or it has taken one of ours. Until that frame is through, all later ones wait: on a slow
-        connection, longer than an election time-out.
+        """Note that a peer is alive, because part of a large frame has arrived from it or was accepted by it.
+
+        All later frames wait behind a large frame, which on a slow connection can take longer than an election timeout.
         """
 
 
 class Channel(Protocol):
-    """The Raft traffic of one namespace."""
+    """Sends and receives the Raft frames of one namespace. Delivery is one-way and best-effort."""
 
     def send(self, peer_id: str, frame: bytes, *, bulk: bool = False) -> bool:
-        """Queue one frame; never waits. False: the queue is full or the peer unknown, and the frame dropped.
+        """Queue one frame without waiting. Return False and drop the frame if the queue is full or the peer is unknown.
 
-        Known are members, peers whose addresses were learned, and peers that have sent us frames.
-        ``bulk``: pieces of snapshots, at most ``MAX_BULK_FRAME_BYTES``; they travel apart, paced, in their own
-        order.  Raises ``ValueError`` for a frame over the limit.
+        The known peers are the members, peers whose addresses were learned, and peers that have sent frames to this
+        node.
+
+        Set ``bulk`` for snapshot chunks, which may have at most ``MAX_BULK_FRAME_BYTES``. Bulk frames are paced, and
+        are ordered only among themselves. Raises ``ValueError`` if the frame exceeds the size limit.
         """
 
     def cork(self) -> None:
-        """What is sent from here on waits for ``flush``, which is to follow before the caller awaits."""
+        """Buffer all further frames until ``flush``, which the caller must call before its next ``await``."""
 
     def flush(self) -> None:
-        """Hand over now what ``send`` gathered; without it, and not corked, that happens at the end of the loop's turn."""
+        """Write out the frames that ``send`` has buffered.
+
+        Unless the channel is corked, this also happens automatically at the end of the loop's iteration.
+        """
 
     def set_members(self, members: Mapping[str, Sequence[str]]) -> None:
-        """Peer id -> known multiaddrs: who is dialled, and kept connected."""
+        """Set the peers to dial and stay connected to, as a mapping from peer id to known multiaddrs."""
 
     def is_connected(self, peer_id: str) -> bool:
-        """Frames sent now have a connection to leave by."""
+        """Return whether there is a connection over which frames to ``peer_id`` can be sent now."""
 
     async def aclose(self) -> None: ...
 
 
 def protocol_of(stream: MessageStream) -> int:
-    """The newest that both ends speak, of ``tauraft.protocol.PROTOCOLS``: ``stream.protocol``, if its transport says that."""
+    """Return the newest version in ``tauraft.protocol.PROTOCOLS`` that both sides of ``stream`` support.
+
+    If the stream has no ``protocol`` attribute, assume the oldest version.
+    """
     return getattr(stream, "protocol", PROTOCOLS[-1])
 
 
 class MessageStream(Protocol):
-    """A stream of frames both ways with one peer. One task receives at a time; any task sends."""
+    """A reliable, bidirectional stream of frames with one peer.
+
+    Any task may send, but only one may receive at a time.
+    """
 
     @property
     def peer_id(self) -> str:
-        """Proven; of a stream over the local socket: our own node's."""
+        """The authenticated id of the peer. For a stream over the local socket, this is the id of the local node."""
 
     @property
     def rank(self) -> Rank:
-        """Of the key that the peer has proven. ``Rank.MEMBER`` where no keys are in use, and for processes of this node's user."""
+        """The rank of the key that the peer has proven.
+
+        It is ``Rank.MEMBER`` if no keys are in use, and for local processes that run as this node's user.
+        """
 
     @property
     def is_local(self) -> bool:
-        """The other end is a process of this host, of the same user, over the local socket."""
+        """Whether the peer is a process of the same host and user that is connected through the local socket."""
 
     @property
     def has_room(self) -> bool:
-        """More may be made ready for the peer. False: it has to read first, and so ``send`` would refuse most frames."""
+        """Whether the send queue has capacity. If not, ``send`` rejects most frames until the peer has read more."""
 
     @property
     def waiting_bytes(self) -> int:
-        """What is still to be sent to the peer. Where nothing is added, this falls as long as the peer reads."""
+        """The number of bytes queued for the peer. Unless more is sent, it decreases for as long as the peer reads."""
 
     def send(self, frame: bytes) -> None:
-        """Never waits. Raises ``StreamClosed``, ``StreamOverloaded``, or ``ValueError`` for a frame over the limit."""
+        """Send a frame without waiting.
+
+        Raises ``StreamClosed``, ``StreamOverloaded``, or ``ValueError`` if the frame exceeds the size limit.
+        """
 
     def send_later(self, frame: bytes) -> None:
-        """As ``send``, for a frame that others follow. It leaves with the next one, or when the loop has run all tasks that are ready now."""
+        """Queue a frame like ``send``, but delay the write so that it is batched with the frames that follow.
+
+        The frame is written with the next ``send``, or after the loop has run all tasks that are ready now.
+        """
 
     async def receive(self) -> list[bytes]:
-        """The frames that have arrived, at least one; cancelling loses nothing. Raises ``StreamClosed`` at the end."""
+        """Wait for at least one frame, and return all that have arrived. Cancelling this call loses nothing.
+
+        Raises ``StreamClosed`` when the stream has ended.
+        """
 
     async def aclose(self) -> None:
-        """Frames already sent are given ``CONNECT_TIMEOUT_S`` to leave. Closing twice does nothing."""
+        """Close the stream, allowing ``CONNECT_TIMEOUT_S`` for queued frames to be written. This is idempotent."""
 
 
 def offer_to(stream: MessageStream, take: Callable[[list[bytes]], bool]) -> None:
-    """What arrives while ``stream.receive`` waits is offered to ``take``, at once, which saves a pass of the loop. ``receive`` returns what it
-    refuses. Streams that have no such method, as others' may, return everything.
+    """Pass frames directly to ``take`` while ``stream.receive`` is waiting, which saves one loop iteration.
+
+    If ``take`` returns False, ``receive`` returns those frames. A stream without an ``offer_to`` method, such as one
+    from a third-party transport, returns all frames from ``receive``.
     """
     if (offer := getattr(stream, "offer_to", None)) is not None:
         offer(take)
 
 
 StreamHandler: TypeAlias = Callable[[MessageStream], Awaitable[None]]
-# (peer id, namespace, action, the rank that it has proven) -> may it? Actions: "raft", "commands".
+# Called with (peer id, namespace, action, proven rank), and returns whether the action is allowed. The actions are
+# "raft" and "commands".
 Admission: TypeAlias = Callable[[str, str, str, Rank], bool]
-# (peer id, what is wrong): a wrong key, a refused peer. For status, doctor and ``start()``, which raises WrongKey.
+# Called with (peer id, error) for problems such as a wrong key or a refused peer. The status and doctor report them,
+# and ``start()`` raises WrongKey.
 ProblemListener: TypeAlias = Callable[[str, Exception], object]
 
 
 class Transport(Protocol):
-    """A node on the network, from ``__aenter__`` to ``__aexit__``; no task of it lives outside these."""
+    """Connects one node to the network. It runs inside its ``async with`` block, and no task outlives that block."""
 
     @property
     def peer_id(self) -> str: ...
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Where others reach us: concrete multiaddrs ending in ``/p2p/<peer id>``. Known once entered."""
+        """The concrete multiaddrs, ending in ``/p2p/<peer id>``, at which others can reach this node once it runs."""
 
     def open_channel(self, namespace: str, sink: FrameSink) -> Channel:
-        """Raises ``ValueError`` when the namespace has one already."""
+        """Open the Raft channel of ``namespace``, which delivers to ``sink``. Raises ``ValueError`` if one is open."""
 
     def serve(self, namespace: str, handler: StreamHandler) -> None:
-        """Run ``handler`` for every stream that others open; the stream is closed when it returns or raises.
+        """Run ``handler`` for every stream that a peer opens to ``namespace``, and close the stream afterwards.
 
-        A second call replaces the handler for streams to come.
+        Calling this again replaces the handler for future streams.
         """
 
     def stop_serving(self, namespace: str) -> None:
-        """New streams are refused; open ones go on."""
+        """Refuse new streams to ``namespace``. Streams that are already open are not affected."""
 
     async def connect(
         self, namespace: str, *, peer_id: str | None = None, addresses: Sequence[str] = ()
     ) -> MessageStream:
-        """Open a stream to ``peer_id``, or to whoever of ``addresses`` answers first; the stream says who that is.
+        """Open a stream to ``peer_id``, or to whichever peer answers first at one of ``addresses``.
 
-        ``addresses`` are tried before known ones. Raises ``PeerUnreachable`` within about ``CONNECT_TIMEOUT_S``
-        (``OwnAddress`` where only this node itself is found), and ``WrongKey`` when the peer's shared key is another one.
+        ``addresses`` are tried before the known addresses, and the stream's ``peer_id`` identifies the peer that
+        answered. Raises ``PeerUnreachable`` within about ``CONNECT_TIMEOUT_S``, ``OwnAddress`` if only this node itself
+        is found, and ``WrongKey`` if the peer has a different shared key.
         """
 
     async def resolve(self, address: str) -> tuple[str, ...]:
-        """Every address behind one that holds a name, as the system's resolver knows them now. Raises ``PeerUnreachable``."""
+        """Resolve an address with a host name to all its current IP addresses.
+
+        Raises ``PeerUnreachable`` on failure.
+        """
 
     def learn(self, peer_id: str, addresses: Sequence[str]) -> None:
-        """These are where the peer is now; they are tried before older ones."""
+        """Record the current addresses of a peer. They are tried before its older addresses."""
 
     def known_addresses(self, peer_id: str) -> tuple[str, ...]: ...
 
     def connected_peers(self) -> list[str]:
-        """In the order of their peer ids."""
+        """Return the ids of the connected peers, sorted."""
 
     def use_keys(self, keys: Sequence[bytes]) -> None:
-        """The shared keys from now on; until then, those it was made with. A peer that has none of them is cut off."""
+        """Replace the shared keys. Peers that have none of the new keys are disconnected."""
 
     def on_problem(self, listener: ProblemListener) -> None:
-        """Call ``listener`` at every problem from now on. It must neither block nor raise."""
+        """Register ``listener`` for connection problems, such as a wrong key. It must neither block nor raise."""
 
     async def __aenter__(self) -> Self: ...
 

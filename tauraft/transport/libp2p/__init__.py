@@ -1,1 +1,1 @@
-"""Connections over libp2p: the library proves who is there, and one carrier for each connection does the rest."""
+"""The libp2p transport. py-libp2p authenticates the peers, and a ``Carrier`` then runs each connection."""

@@ -1,7 +1,8 @@
-"""Remembers where peers may be reached, in which order to try, and how long to wait between tries.
+"""Remembers the addresses of peers, the order in which to try them, and how long to wait between attempts.
 
-Addresses are kept newest first and one that failed goes to the end, so a peer that came back on another port is found
-at the first try once anyone told us.  Pure, but for the ``random`` given to ``Backoff``.
+Addresses are kept newest first, and one that fails moves to the end. A peer that restarted on another port is therefore
+found on the first attempt once its new address is known. This module does no I/O, and ``Backoff`` takes its source of
+randomness as a parameter.
 """
 
 from __future__ import annotations
@@ -14,17 +15,20 @@ from tauraft.limits import MAX_KNOWN_PEERS, MAX_TOLD_ADDRESSES
 
 
 class AddressBook:
-    """Places (multiaddrs without ``/p2p/...``) by peer id. Of more than ``MAX_KNOWN_PEERS`` those are forgotten that nobody needs."""
+    """Maps peer ids to their addresses, stored as multiaddrs without ``/p2p/...``.
+
+    Beyond ``MAX_KNOWN_PEERS``, the oldest peer for which ``is_needed`` returns False is forgotten.
+    """
 
     def __init__(self, is_needed: Callable[[str], bool] = lambda peer_id: False) -> None:
         self._is_needed = is_needed
-        self._places: dict[str, tuple[str, ...]] = {}  # who was told of last stands last
+        self._places: dict[str, tuple[str, ...]] = {}  # the most recently updated peer is last
         self._owners: dict[str, str] = {}
 
     def learn(self, peer_id: str, addresses: Sequence[str]) -> bool:
-        """Put these first. True when one of them is new."""
+        """Move ``addresses`` to the front of the peer's list, and return whether any of them is new."""
         known = self._places.get(peer_id, ())
-        # An address that names somebody else is of no use for reaching this peer.
+        # An address that contains a different peer id cannot reach this peer.
         named = [split_address(address) for address in addresses]
         places = [place for place, owner in named if owner in (None, peer_id)]
         if not places:
@@ -36,7 +40,7 @@ class AddressBook:
         return any(place not in known for place in places)
 
     def met(self, place: str, peer_id: str) -> None:
-        """Nobody had said who is at ``place``: it was ``peer_id``."""
+        """Record that ``peer_id`` answered at ``place``, an address that was dialled without a peer id."""
         self._owners[place] = peer_id
 
     def owner(self, place: str) -> str | None:
@@ -58,7 +62,10 @@ class AddressBook:
 
 
 class Backoff:
-    """Waits that double up to ``most_s``, each drawn from its upper half so that peers do not try in step."""
+    """Exponential backoff up to ``most_s``, with jitter so that peers do not retry in lockstep.
+
+    Each delay is drawn from the upper half of the current interval.
+    """
 
     def __init__(self, random: Random, first_s: float = 0.1, most_s: float = 3.0) -> None:
         self._random = random

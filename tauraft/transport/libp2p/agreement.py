@@ -1,14 +1,16 @@
-"""How the two ends of a new connection agree on its keys, inside the Noise session that has just proven who they are.
+"""Agrees on the keys of a new connection, inside the Noise session that has just authenticated both peers.
 
-    dialler  -> listener   whether it can hand its socket over, the key of what it sends, greeting of ``secure_frames``
-    listener -> dialler    the same of its own, answer to the greeting
-    dialler  -> listener   confirmation; empty where no shared key is in use
+The exchange has three messages::
 
-From then on each direction has a key of its own, mixed from what its sender gave and, where there is one, the shared key
-(``encryption_key``).  A peer that lacks it learns nothing and is told so, as is the other end.  Nothing of this is reused: each
-connection has new keys, so what was recorded on one opens on no other.
+    dialler  -> listener   whether it can take over its socket, its sending key, the ``secure_frames`` greeting
+    listener -> dialler    the same two fields for its own side, the answer to the greeting
+    dialler  -> listener   the confirmation, which is empty if no shared key is in use
 
-Not here: what the records carry (``carrier.py``).
+Afterwards each direction has its own key, derived from its sender's key and from the shared key (``encryption_key``) if
+there is one. A peer without the shared key learns nothing, and both sides report the mismatch. Every connection has
+fresh keys, so traffic recorded on one connection is invalid on any other.
+
+``carrier.py`` defines the contents of the encrypted records.
 """
 
 from __future__ import annotations
@@ -40,28 +42,31 @@ _HEAD_BYTES: Final = 1 + KEY_BYTES
 
 
 def muxer_of(protocol: int) -> str:
-    """Its name between nodes, to which the keys are bound."""
+    """Return the libp2p muxer name of a protocol version. A connection's keys are bound to this name."""
     return f"/tauraft/mux/{protocol}"
 
 
 @dataclass(frozen=True, slots=True)
 class Agreed:
-    protocol: int  # the newest that both ends speak
+    protocol: int  # the newest version that both sides support
     sealer: RecordSealer
     opener: RecordOpener
-    by_socket: bool  # both ends can take their socket over; else the records go through the session
-    round_trip_s: float  # as it was here, with the other end's work
-    peer_rank: Rank  # that the other end has proven
-    key_name: str  # of the shared key that both have; empty where none is in use
+    by_socket: bool  # both sides can use their sockets directly; otherwise records go through the Noise session
+    round_trip_s: float  # measured during the agreement, including the peer's processing time
+    peer_rank: Rank  # the rank that the peer has proven
+    key_name: str  # the name of the common shared key, or empty if none is in use
 
 
 async def agree(session: Any, protocol: int, ring: KeyRing | None, *, has_socket: bool) -> Agreed:
-    """``session``: the library's, after its handshake. Raises ``WrongKey`` or ``BrokenRecord``, or what the session does."""
+    """Agree on a connection's keys over ``session``, a py-libp2p Noise session that has completed its handshake.
+
+    Raises ``WrongKey``, ``BrokenRecord``, or any error of the session.
+    """
     ours, theirs = str(session.get_local_peer()), str(session.get_remote_peer())
     key = os.urandom(KEY_BYTES)
     head = bytes([has_socket]) + key
     if session.is_initiator:
-        peer_rank = Rank.MEMBER  # only members are dialled, and they prove it
+        peer_rank = Rank.MEMBER  # only members are dialled, and the handshake proves their rank
         initiator = Initiator(ring, StreamContext(muxer_of(protocol), "", ours, theirs), os.urandom(NONCE_BYTES))
         began_s = trio.current_time()
         await _write_part(session, head + initiator.hello())
@@ -70,7 +75,7 @@ async def agree(session: Any, protocol: int, ring: KeyRing | None, *, has_socket
         try:
             confirmation, keys = initiator.confirm(answer[_HEAD_BYTES:])
         except WrongKey:
-            with suppress(TransportError):  # the other end may have found the same, and left
+            with suppress(TransportError):  # the peer may have noticed the mismatch too, and disconnected
                 await _write_part(session, initiator.refuse())
             raise
         await _write_part(session, confirmation)

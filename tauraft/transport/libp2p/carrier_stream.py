@@ -1,16 +1,18 @@
-"""One stream of a carrier: messages both ways, whole and in their order, with credit.
+"""One stream of a multiplexed connection (``Carrier``): whole, ordered messages in both directions, with flow control.
 
-**Sending** never waits.  A small message goes with the carrier's next flush, before all that is large.  Any other waits for its turn
-among the streams, and is cut into parts where it is larger than one.
+**Sending** never waits. A small message is sent with the carrier's next flush, ahead of large ones. Any other message
+waits for its stream's turn, and is split into fragments (*parts*) if it is larger than ``PART_BYTES``.
 
-**Credit.**  A reader that stops reading must not fill the memory of either end.  So a sender may send ``WINDOW_BYTES``, and gets credit for
-more as the reader takes what came.  Parts of a message count as taken when they arrive, unless an earlier message waits to be read: else a message
-larger than the window would never be whole.  So one stream keeps at most its window and one message here, and whatever its peer sends beyond
-its credit ends the connection.  The window grows with the round trip (``Carrier.window_bytes``), as does what must be under way to fill it.
+**Flow control.** A reader that stops reading must not fill the memory of either side. A sender therefore starts with
+``WINDOW_BYTES`` of credit, and gets more as the reader consumes messages. Fragments count as consumed on arrival,
+unless an earlier message is still unread. Otherwise a message larger than the window could never be completed. A stream
+thus buffers at most its window plus one message, and a peer that exceeds its credit is disconnected. The window grows
+with the round trip time (``Carrier.window_bytes``), to keep the connection full.
 
-**The end** ends both ways: what was sent before it arrives, what comes after it is dropped.
+**Closing** ends both directions. Messages sent before the close are delivered, and later ones are dropped.
 
-``read`` and ``write`` are for the negotiation of a stream's protocol, and for what sees bytes and no messages, as another connection within it.
+``read`` and ``write`` present the stream as plain bytes, for protocol negotiation and for tunnelling another
+connection.
 """
 
 from __future__ import annotations
@@ -34,72 +36,85 @@ log = get_logger("tauraft.transport.libp2p")
 
 FRAME: Final = struct.Struct("!II")  # the stream's number; kind << 24 | length
 HEAD_BYTES: Final = FRAME.size
-SMALL_BYTES: Final = 16 << 10  # goes before all that is larger
+SMALL_BYTES: Final = 16 << 10  # messages up to this size are sent ahead of larger ones
 PART_BYTES: Final = MAX_BULK_FRAME_BYTES
-MIN_PART_BYTES: Final = 16 << 10  # of any but the last of a message, so that a message comes in few
-KEPT_WITH_EACH_BYTES: Final = 64  # of memory, beside the bytes of a message
+MIN_PART_BYTES: Final = 16 << 10  # the minimum for all but the last fragment, which bounds their number
+KEPT_WITH_EACH_BYTES: Final = 64  # the memory overhead of each buffered message
 WINDOW_BYTES: Final = 2 << 20
-# Of it a stream for bulk uses this much, so that little is ever ahead of a small message of another stream.
+# A bulk stream uses only this much of the window, so that little data is ever ahead of another stream's small message.
 BULK_AHEAD_BYTES: Final = 256 << 10
-# The reader gives credit in steps of this. It is smaller than the window by more than a part, or both ends could wait for each other.
+# The reader grants credit in steps of this size. The window must exceed it by more than one fragment, or the two sides
+# could deadlock.
 CREDIT_STEP_BYTES: Final = 128 << 10
 
-# A peer that is there and gives no credit for so long does not read.
+# A live peer that grants no credit for this long is considered to have stopped reading.
 UNREAD_S: Final = 30.0
 
 
 class Kind:
-    """Of a frame. Not an enum: to look up a member of one costs as much as a call, several times for each message."""
+    """The kinds of frames on a connection.
 
-    MESSAGE = 0  # a whole one, or the last part of one
+    This is not an enum, because looking up an enum member costs as much as a call, and each message needs several
+    lookups.
+    """
+
+    MESSAGE = 0  # a whole message, or its last fragment
     PART = 1
     CREDIT = 2
     END = 3
-    PING = 4  # these two belong to no stream
+    PING = 4  # PING and PONG belong to no stream
     PONG = 5
 
 
 class CarrierStream:
-    """For any number of senders and one reader, which is ``run``, ``receive`` or ``read``."""
+    """One bidirectional message stream on a multiplexed connection.
+
+    Any number of tasks may send. There must be only one reader, which uses ``run``, ``receive`` or ``read``.
+    """
 
     def __init__(self, carrier: Carrier, number: int) -> None:
         self.carrier = carrier
-        self.peer_id = carrier.peer_id  # proven
+        self.peer_id = carrier.peer_id  # authenticated by the handshake
         self.number = number
         self.end_reason: str | None = None
-        self.queued_bytes = 0  # of messages that wait for their turn
-        self.small_until_bytes = 0  # of the carrier's small frames, up to its own last one: its parts go after that
-        self.has_turn = False  # the carrier has it among those that want one
-        self.is_touched = False  # ``deliver`` is due
-        self.takes_place = False  # of those that the muxer has for others than members
-        self.is_of_channel = False  # set before anything is sent
-        self.on_part: Callable[[], object] = _nothing  # called for each part of a message that comes, and for credit
-        self._is_closing = False  # what waits goes, and then the end
+        self.queued_bytes = 0  # bytes of messages that wait for this stream's turn
+        # The carrier's small-frame total just after this stream's last small frame. Fragments wait until that much is
+        # sent, which preserves order.
+        self.small_until_bytes = 0
+        self.has_turn = False  # the stream is in the carrier's round-robin queue
+        self.is_touched = False  # the carrier still has to call ``deliver``
+        self.takes_place = False  # counts towards the muxer's limit on streams of non-members
+        self.is_of_channel = False  # carries Raft traffic; set before anything is sent
+        self.on_part: Callable[[], object] = _nothing  # called whenever a fragment or credit arrives
+        self._is_closing = False  # the stream ends once the queued messages are sent
         self._waiting: deque[bytes] = deque()
         self._sent_of_first = 0
         self._credit_bytes = WINDOW_BYTES
         self._beats_without_credit = 0
-        self._window_bytes = WINDOW_BYTES  # of what comes
-        self._allowed_bytes = WINDOW_BYTES  # of it, what the peer has not used
-        self._owed_bytes = 0  # of it, what was taken and not yet given back
+        self._window_bytes = WINDOW_BYTES  # the receive window
+        self._allowed_bytes = WINDOW_BYTES  # the part of the window that the peer has not used
+        self._owed_bytes = 0  # the part of the window that was received but not yet returned as credit
         self._parts: list[bytes] = []
         self._parts_bytes = 0
         self._arrived: list[bytes] = []
         self._unread_bytes = 0
-        self._kept_bytes = 0  # as the carrier knows it
+        self._kept_bytes = 0  # the unread bytes last reported to the carrier
         self._on_messages: Callable[[list[bytes]], object] | None = None
         self._offered_to: Callable[[list[bytes]], bool] | None = None
-        self._is_awaited = False  # ``receive`` waits, and nothing has come for it
+        self._is_awaited = False  # ``receive`` is waiting, and no message has arrived for it
         self._changed = trio.Event()
 
     # Sending.
 
     def use_for_bulk(self) -> None:
-        """Before anything is sent."""
+        """Limit the data in flight to ``BULK_AHEAD_BYTES``. Call this before sending anything."""
         self._credit_bytes -= WINDOW_BYTES - BULK_AHEAD_BYTES
 
     def send(self, message: bytes) -> None:
-        """For the carrier's next flush. The caller watches ``queued_bytes``; after the end it is dropped."""
+        """Queue a message for the carrier's next flush, or drop it if the stream has ended.
+
+        The queue is unbounded, so the caller must check ``queued_bytes``.
+        """
         if self.end_reason is not None or self._is_closing:
             return
         size = len(message) + HEAD_BYTES
@@ -113,7 +128,7 @@ class CarrierStream:
 
     @property
     def wants_turn(self) -> bool:
-        """Something waits, and there is credit for the next part of it."""
+        """Whether a message is queued and there is enough credit to send its next fragment."""
         if not self._waiting:
             return False
         return min(len(self._waiting[0]) - self._sent_of_first, PART_BYTES) + HEAD_BYTES <= self._credit_bytes
@@ -124,11 +139,11 @@ class CarrierStream:
 
     @property
     def begins_large(self) -> bool:
-        """The next part is the first of several."""
+        """Whether the next fragment is the first of a message that needs several."""
         return not self._sent_of_first and len(self._waiting[0]) > PART_BYTES
 
     def next_part(self) -> bytes:
-        """The carrier sends it now."""
+        """Remove the next fragment from the queue, and return it as a frame for the carrier to send."""
         message, start = self._waiting[0], self._sent_of_first
         end = start + PART_BYTES
         if end < len(message):
@@ -139,20 +154,23 @@ class CarrierStream:
         payload = message[start:end]
         self._credit_bytes -= len(payload) + HEAD_BYTES
         self._queue(-len(payload))
-        self._changed.set()  # for ``write``
+        self._changed.set()  # wakes a waiting ``write``
         if self._is_closing and not self._waiting:
             self._say_end()
         return FRAME.pack(self.number, kind << 24 | len(payload)) + payload
 
     def _queue(self, size_bytes: int) -> None:
-        """So much more, or less, waits for its turn."""
+        """Adjust the stream's and the carrier's counts of queued bytes by ``size_bytes``, which may be negative."""
         self.queued_bytes += size_bytes
         self.carrier.queued_bytes += size_bytes
         if self.is_of_channel:
             self.carrier.channel_bytes += size_bytes
 
     def beat(self) -> None:
-        """``PING_INTERVAL_S`` have passed. What waits for credit that never comes would take others' room for ever."""
+        """End the stream if the peer has granted no credit for ``UNREAD_S``. Called every ``PING_INTERVAL_S``.
+
+        Messages that wait for credit forever would otherwise use up the quota that all streams share.
+        """
         if not self._waiting or self.wants_turn:
             self._beats_without_credit = 0
             return
@@ -168,7 +186,7 @@ class CarrierStream:
     # Reading.
 
     def take(self, kind: int, payload: bytes) -> None:
-        """A frame that the carrier has read. Raises ``BrokenRecord``."""
+        """Process one frame that the carrier has received. Raises ``BrokenRecord`` if it violates the protocol."""
         if kind <= Kind.PART:
             size = len(payload) + HEAD_BYTES
             self._allowed_bytes -= size
@@ -202,7 +220,7 @@ class CarrierStream:
             raise BrokenRecord(f"a frame of kind {kind} is not known here")
 
     def deliver(self) -> None:
-        """All that came together was taken."""
+        """Pass the received messages to the reader. The carrier calls this after each batch of frames."""
         self.is_touched = False
         if self._on_messages is None:
             if not (self._is_awaited and self._arrived and self._is_taken_at_once()):
@@ -212,10 +230,10 @@ class CarrierStream:
             messages, self._arrived, self._unread_bytes = self._arrived, [], 0
             try:
                 self._on_messages(messages)
-            except Exception:  # the edge that owns the stream: the others of its connection go on
+            except Exception:  # a failing reader must not affect the connection's other streams
                 log.exception("the reader of a stream from %s failed", self.peer_id)
                 self.end_now("its reader has failed")
-        # Nearly always, nothing is kept here, before and after this message, and no credit is due.
+        # In the common case nothing is buffered before or after this message, and no credit is due.
         if self._arrived or self._parts_bytes != self._kept_bytes or self._owed_bytes >= CREDIT_STEP_BYTES:
             self._settle()
 
@@ -229,7 +247,10 @@ class CarrierStream:
         return True
 
     async def run(self, on_messages: Callable[[list[bytes]], object]) -> str:
-        """Give what arrives to ``on_messages``, in the carrier's task, until the stream ends; returns why."""
+        """Pass incoming messages to ``on_messages`` until the stream ends, and return the reason why it ended.
+
+        The callback runs in the carrier's task.
+        """
         self._on_messages = on_messages
         self.deliver()
         while self.end_reason is None:
@@ -237,7 +258,10 @@ class CarrierStream:
         return self.end_reason
 
     async def receive(self) -> list[bytes]:
-        """What has arrived, at least one message; cancelling loses nothing. Raises ``StreamClosed`` at the end."""
+        """Wait for at least one message, and return all that have arrived. Cancelling this call loses nothing.
+
+        Raises ``StreamClosed`` when the stream has ended.
+        """
         await self._until_arrived()
         messages = self._take_arrived()
         self._settle_and_tell()
@@ -261,7 +285,7 @@ class CarrierStream:
                 self._is_awaited = False
 
     async def _until_changed(self) -> None:
-        if self._changed.is_set():  # else somebody else waits for it too
+        if self._changed.is_set():  # otherwise another task is waiting on the same event
             self._changed = trio.Event()
         await self._changed.wait()
 
@@ -270,12 +294,18 @@ class CarrierStream:
         return messages
 
     def _settle_and_tell(self) -> None:
-        """Outside the carrier's task, which tells all of them at once."""
+        """Update the flow control state, and flush any new credit to the peer.
+
+        This is for use outside the carrier's task, which flushes once for all streams.
+        """
         if self._settle():
             self.carrier.flush()
 
     def _settle(self) -> bool:
-        """Let the carrier know what is kept here, and the peer what it may send again. True: there is something to tell it."""
+        """Report the buffered bytes to the carrier, and queue credit for the peer if any is due.
+
+        Return True if credit was queued, which the caller must then flush.
+        """
         kept_bytes = self._parts_bytes + self._unread_bytes + KEPT_WITH_EACH_BYTES * len(self._arrived)
         if kept_bytes != self._kept_bytes:
             grown, self._kept_bytes = kept_bytes - self._kept_bytes, kept_bytes
@@ -289,10 +319,10 @@ class CarrierStream:
         self.carrier.answer(self.number, Kind.CREDIT, credit.to_bytes(4, "big"))
         return True
 
-    # The end.
+    # Closing.
 
     def close_soon(self) -> None:
-        """Nothing more is said or heard here, but what was sent before arrives."""
+        """Close the stream gracefully: stop sending and receiving new messages, but deliver those already queued."""
         if self.end_reason is None and not self._is_closing:
             self._is_closing = True
             if not self._waiting:
@@ -300,7 +330,7 @@ class CarrierStream:
             self.carrier.flush()
 
     def end_now(self, reason: str = "it was closed here") -> None:
-        """Also for what waits and was not read."""
+        """Close the stream immediately, discarding both unsent and unread messages."""
         if self.end_reason is None:
             self._say_end(reason)
             self.carrier.flush()
@@ -308,19 +338,22 @@ class CarrierStream:
         self._settle()
 
     async def finish(self) -> None:
-        """As ``close_soon``, and wait until the kernel has it all."""
+        """Close the stream gracefully, and wait until all queued messages have been written to the socket."""
         self.close_soon()
         while self.end_reason is None:
             await self._until_changed()
         await self.carrier.written()
 
     def ended(self, reason: str) -> None:
-        """Here or there. What has arrived may still be read."""
+        """Mark the stream as closed by either side, and wake its waiters. Received messages can still be read."""
         self.lose(reason)
         self.wake()
 
     def lose(self, reason: str) -> None:
-        """With the connection, which then wakes those who wait for this stream."""
+        """Mark the stream as ended and discard its unsent messages, without waking its waiters.
+
+        The carrier calls this when the connection ends, and wakes the waiters later.
+        """
         if self.end_reason is None:
             self.end_reason = reason
             self.carrier.forget(self)
@@ -336,10 +369,10 @@ class CarrierStream:
         self.carrier.add(self.number, Kind.END, b"")
         self.ended(reason)
 
-    # As a way for bytes.
+    # The byte stream interface.
 
     async def read(self, n: int | None = None) -> bytes:
-        """Of one message, at most ``n`` bytes."""
+        """Read at most ``n`` bytes from the next message."""
         message = await self.receive_one()
         if n is not None and len(message) > n:
             self._arrived.insert(0, message[n:])
@@ -348,7 +381,7 @@ class CarrierStream:
         return message[:n]
 
     async def write(self, data: bytes) -> None:
-        """Waits only where much is queued, so what is written in one go leaves together."""
+        """Send ``data`` as one message. This waits only if the queue is full, so consecutive writes are batched."""
         self.send(bytes(data))
         self.carrier.flush_later()
         while self.queued_bytes > WINDOW_BYTES:
@@ -365,4 +398,4 @@ class CarrierStream:
 
 
 def _nothing() -> None:
-    """Nobody wants to know."""
+    """Do nothing. This is the default for ``CarrierStream.on_part``."""

@@ -1,12 +1,15 @@
-"""The first words on a connection: who holds a shared key shows it before the handshake that costs both ends milliseconds.
+"""The *knock*: a cheap proof of the shared key that precedes the Noise handshake, which costs milliseconds.
 
-    dialler  -> listener   KNOCK, greeting of ``secure_frames``
-    listener -> dialler    size, its answer
-    dialler  -> listener   confirmation, or as many zeros
+It is the first exchange on a connection::
 
-So peers without a key are told from members and clients by one HMAC, and need not be served at the others' cost (SAFETY 42).  It gives nothing else: who
-is who, and whether keys agree, is found out by Noise and on each stream, as where nobody knocked.  A peer that begins with libp2p's
-own words (its first byte is no zero) is let in unauthenticated.
+    dialler  -> listener   KNOCK, the ``secure_frames`` greeting
+    listener -> dialler    a length, and the answer to the greeting
+    dialler  -> listener   the confirmation, or the same number of zero bytes
+
+One HMAC thus distinguishes members and clients from peers without a key, which then cannot take resources from them
+(SAFETY 42). The knock grants nothing else. The Noise handshake and the key agreement still establish identities and
+keys, just as they do without a knock. A peer that begins directly with libp2p's negotiation, whose first byte is not
+zero, proceeds as unauthenticated.
 """
 
 from __future__ import annotations
@@ -27,26 +30,29 @@ from tauraft.transport.secure_frames import (
 )
 
 KNOCK: Final = b"\0tauraft knock 1\n"
-# Not bound to peers, whom nobody knows yet.
+# The context has no peer ids, because they are not known yet.
 _CONTEXT: Final = StreamContext("/tauraft/knock/1", "", "", "")
 _CONFIRMATION_BYTES: Final = 1 + TAG_BYTES
 
 
 async def knock(stream: GuardedStream, ring: KeyRing) -> bool:
-    """As the dialler. True: the other end holds one of these keys too."""
+    """Prove the shared key as the dialler, and return whether the listener also has one of the keys in ``ring``."""
     initiator = Initiator(ring, _CONTEXT, os.urandom(NONCE_BYTES))
     await stream.write(KNOCK + initiator.hello())
     size = int.from_bytes(await stream.read_exactly(2), "big")
     try:
         confirmation, _ = initiator.confirm(await stream.read_exactly(size))
     except (WrongKey, BrokenRecord):
-        confirmation = b""  # the first stream's greeting says what is wrong, to both
+        confirmation = b""  # the later key agreement reports the problem to both sides
     await stream.write(confirmation.ljust(_CONFIRMATION_BYTES, b"\0"))
     return bool(confirmation)
 
 
 async def has_key(stream: GuardedStream, ring: KeyRing | None) -> bool:
-    """As the listener. What a peer without a knock began with is still to be read."""
+    """Answer a dialler's knock, and return whether it has proven one of the keys in ``ring``.
+
+    If the peer does not knock, its first bytes remain unread.
+    """
     if not await stream.begins_with(KNOCK):
         return False
     responder = Responder(ring, _CONTEXT, os.urandom(NONCE_BYTES))

@@ -1,15 +1,16 @@
-"""The parts of py-libp2p that are used here, without the rest of it: ``Noise``, the handshake that proves who is at each end.
+"""Imports only the parts of py-libp2p that tauraft needs, and provides the ``Noise`` handshake built on them.
 
-``import libp2p`` imports all that the library can do: a thousand modules, 55 MB and most of a second.  Used are identities and the Noise
-handshake.  So the packages on the way to these are put in place without running their own code, which would import the others.  It runs as soon as
-somebody asks one of them for a name: whoever else uses the library in this process finds all of it.
+``import libp2p`` loads a thousand modules, which takes 55 MB and most of a second, but tauraft uses only identities and
+the Noise handshake. This module therefore registers the parent packages of those parts without running their code,
+which would import the rest. A package's code runs as soon as one of its attributes is needed, so other users of
+py-libp2p in the same process still get the whole library.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
-import threading  # noqa: TID251 - a lock of it: the library may be asked for by any thread
+import threading  # noqa: TID251 - for a lock, because any thread may import the library
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.machinery import PathFinder
@@ -21,7 +22,7 @@ _running = threading.RLock()
 
 
 class _Postponed(ModuleType):
-    """A module whose code runs when a name of it is first missed."""
+    """A lazy module, whose code runs the first time that a missing attribute is requested."""
 
     def __getattr__(self, name: str) -> Any:
         with _running:
@@ -36,7 +37,10 @@ class _Postponed(ModuleType):
 
 
 def _postpone(name: str, **names: object) -> ModuleType | None:
-    """``names``: what its importers are given of it meanwhile. None: it is there already."""
+    """Register ``name`` as a lazy module and return it, or return None if it is already imported.
+
+    ``names`` are placeholder attributes that importers receive until the module's code has run.
+    """
     if name in sys.modules:
         return None
     parent, _, child = name.rpartition(".")
@@ -52,14 +56,17 @@ def _postpone(name: str, **names: object) -> ModuleType | None:
     return module
 
 
-# Its warnings would go to standard error where the application has set up no logging.
+# Without a handler, py-libp2p's warnings would go to stderr if the application has not configured logging.
 logging.getLogger("libp2p").addHandler(logging.NullHandler())  # noqa: TID251
 for _package in ("", ".transport", ".transport.quic", ".security", ".tools.anyio_service", ".utils"):
     _postpone(f"libp2p{_package}")
 
 
 class _KeyOfOthers:
-    """Stands for a kind of keys that no node here has, and that takes a fifth of a second to import, until a peer comes with one."""
+    """A lazy placeholder for a key type that tauraft nodes never use and that takes 0.2 s to import.
+
+    The real class is imported only if a peer presents such a key.
+    """
 
     def __init__(self, module: str, name: str) -> None:
         self._place = module, name
@@ -73,7 +80,7 @@ def _keys_of_others(module: str, *names: str) -> dict[str, object]:
     return {name: _KeyOfOthers(module, name) for name in names}
 
 
-# What the library's modules take of others while they are imported.
+# The names that py-libp2p's modules import from these modules at import time.
 _STAND_INS: dict[str, dict[str, object]] = {
     "libp2p.transport.quic.stream": {"QUICStream": object},
     "libp2p.crypto.rsa": _keys_of_others("libp2p.crypto.rsa", "RSAPrivateKey", "RSAPublicKey"),
@@ -81,7 +88,7 @@ _STAND_INS: dict[str, dict[str, object]] = {
 }
 _standing_in = {module: names for module, names in _STAND_INS.items() if _postpone(module, **names) is not None}
 
-# The handshake takes two functions of ``libp2p.utils``, whose other modules would bring psutil.
+# The handshake needs two functions from ``libp2p.utils``, whose other modules would import psutil.
 _varint = import_module("libp2p.utils.varint")
 for _name in ("decode_uvarint_from_stream", "encode_varint_prefixed"):
     setattr(sys.modules["libp2p.utils"], _name, getattr(_varint, _name))
@@ -98,10 +105,11 @@ for _module, _names in _standing_in.items():
 
 
 class Noise:
-    """The handshake of the node whose identity is ``private_key``, an Ed25519 seed of 32 bytes.
+    """Performs Noise handshakes for the node whose identity is ``private_key``, a 32-byte Ed25519 seed.
 
-    Each end says in it which stream muxers it speaks, the best first, as libp2p's specification provides (``stream_muxers``). So the dialler
-    knows that before it proposes one, and nobody in between can change it.
+    Each side lists its stream muxers in the handshake in order of preference, as libp2p's specification allows
+    (``stream_muxers``). The dialler thus knows the listener's muxers before it proposes one, and a man in the middle
+    cannot alter the list.
     """
 
     def __init__(self, private_key: bytes, muxers: Sequence[str]) -> None:
@@ -111,11 +119,14 @@ class Noise:
         self.local_peer = ID.from_pubkey(self._identity.public_key)
 
     async def secure_inbound(self, way: Any) -> Any:
-        """The library's session."""
+        """Perform the listener's side of the Noise handshake, and return py-libp2p's session."""
         return await self._handshake().handshake_inbound(way)
 
     async def secure_outbound(self, way: Any) -> tuple[Any, Sequence[str]]:
-        """The library's session, with whoever is there, and what that one speaks; nothing where it does not say so."""
+        """Perform the dialler's side of the Noise handshake with whichever peer answers.
+
+        Return py-libp2p's session and the peer's list of muxers, which is empty if the peer sent none.
+        """
         handshake = self._handshake()
         session = await handshake.handshake_outbound(way, None)
         extensions = NoiseHandshakePayload.deserialize(handshake.last_read).extensions
@@ -128,7 +139,10 @@ class Noise:
 
 
 class _Handshake(PatternXX):  # type: ignore[misc]
-    """The library's own says nothing beside the identity, and keeps nothing else that it reads."""
+    """A Noise handshake that also sends a list of muxers and keeps the last payload that it received.
+
+    py-libp2p's own class sends only the identity, and discards the rest of the peer's payload.
+    """
 
     muxers: Sequence[str] = ()
     last_read = b""

@@ -1,12 +1,13 @@
-"""How a connection becomes a carrier once both ends are proven, and what all carriers of a node share: its keys, a beat, and their bounds.
+"""Upgrades authenticated connections to carriers, and manages the keys, heartbeat and limits that all carriers share.
 
-A node speaks ``MUXERS`` and nothing else: any other muxer would be a second way of doing the same, which any peer could choose.  There is one
-for each of ``PROTOCOLS``, and the dialler proposes the newest that both ends speak.  What the listener speaks it has heard in the Noise
-handshake (``library.Noise``), so nobody in between can choose an older one, and nothing of it need be remembered: a peer that comes back
-with another release says so.  The first release says nothing there, and speaks the first one.
+A node supports only ``MUXERS``, because any other muxer would be a second code path that any peer could select. There
+is one muxer for each of ``PROTOCOLS``, and the dialler proposes the newest that both sides support. It learns the
+listener's list in the Noise handshake (``library.Noise``), so a man in the middle cannot force a downgrade. Nothing
+needs to be cached either, because a peer that returns with another release sends its new list. The first release sends
+no list and supports only the first muxer.
 
-A peer that has none of them is refused with a sentence that both ends log.  It is also sent in the place of the refusal, so that a
-release that does not know it yet has it in the traceback.
+A peer with no muxer in common is refused with an explanation that both sides log. The explanation is also sent in place
+of the usual refusal, so that it appears in the traceback of a release that does not expect it.
 """
 
 from __future__ import annotations
@@ -44,16 +45,16 @@ from tauraft.transport.transport import PING_INTERVAL_S, AnotherRelease, PeerUnr
 
 log = get_logger("tauraft.transport.libp2p")
 
-MUXERS: Final = {muxer_of(protocol): protocol for protocol in PROTOCOLS}  # the newest first
+MUXERS: Final = {muxer_of(protocol): protocol for protocol in PROTOCOLS}  # newest first
 _TOLD_PEERS: Final = 1_000
-SPREAD_S: Final = 10.0  # to be connected again takes a few round trips
+SPREAD_S: Final = 10.0  # reconnections are spread over this time, since each takes a few round trips
 
 
 class Muxer:
-    """Of one node.
+    """Creates and tracks the multiplexed connections (carriers) of one node, and enforces their shared limits.
 
-    ``take_stream`` is called for each stream that a peer opens.  ``on_wrong_key(peer id, error)``: somebody, here or there, has
-    dialled one who has another shared key.
+    ``take_stream`` is called for each stream that a peer opens. ``on_wrong_key(peer_id, error)`` is called when an
+    incoming or outgoing connection fails because the peer has a different shared key.
     """
 
     def __init__(
@@ -63,21 +64,22 @@ class Muxer:
         on_wrong_key: Callable[[str, WrongKey], object],
         is_member: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
-        self._carriers: dict[str, list[Carrier]] = {}  # by peer, the oldest first
-        self._unread_bytes = 0  # of all of them
-        self._taken = 0  # streams that others than members have opened, and that are still being seen to
+        self._carriers: dict[str, list[Carrier]] = {}  # keyed by peer id, oldest first
+        self._unread_bytes = 0  # the total of all carriers
+        self._taken = 0  # streams opened by non-members whose handlers have not finished
         self._ring = ring
         self._take_stream = take_stream
         self._on_wrong_key = on_wrong_key
         self._is_member = is_member
-        self._told: dict[str, None] = {}  # of whom it was logged that they run another release, the first one first
+        self._told: dict[str, None] = {}  # peers whose incompatible release has been logged, oldest first
         self.peer_log = PeerLog(log)
         self.turns = Turns()
 
     async def upgrade(self, session: Any, raw: object, theirs: Sequence[str] = ()) -> Carrier:
-        """``session``: the library's, after its handshake on ``raw``. ``theirs``: what the listener speaks, as it said there.
+        """Negotiate the muxer and the keys on a Noise ``session`` that runs over ``raw``, and return a ``Carrier``.
 
-        Raises ``AnotherRelease`` or ``WrongKey``.
+        ``theirs`` lists the muxers that the listener announced in the handshake. Raises ``AnotherRelease`` or
+        ``WrongKey``.
         """
         peer_id = str(session.get_remote_peer())
         try:
@@ -99,9 +101,11 @@ class Muxer:
         return carrier
 
     async def use_keys(self, ring: KeyRing, random: Random) -> None:
-        """From now on. Connections that were agreed on with another key end; who is there has one of these, or is to stay out.
+        """Switch to the keys in ``ring``, and close the connections that use any other key.
 
-        Members' end at different moments: if all followers lost their leader's connection at once, they would elect another one.
+        A peer that has one of the new keys reconnects, and any other peer stays locked out. Connections to members are
+        closed at random times, because followers that all lost their leader's connection at once would start an
+        election.
         """
         self._ring = ring
         old = [carrier for carrier in self.carriers() if carrier.key_name not in ring.names]
@@ -115,14 +119,14 @@ class Muxer:
             carrier.end("its shared key is not used any more")
 
     async def beat(self) -> None:
-        """For all carriers, so that an idle node wakes once for them."""
+        """Run the periodic liveness check of all carriers together, so that an idle node wakes only once for them."""
         while True:
             await next_beat(PING_INTERVAL_S)
             for carrier in self.carriers():
                 carrier.beat()
 
     def to(self, peer_id: str) -> list[Carrier]:
-        """The oldest first."""
+        """Return the connections to ``peer_id``, oldest first."""
         return list(self._carriers.get(peer_id, ()))
 
     def peers(self) -> list[str]:
@@ -143,9 +147,10 @@ class Muxer:
             del self._carriers[carrier.peer_id]
 
     def make_room(self, newcomer: Carrier) -> None:
-        """``newcomer`` is authenticated now. Where there are too many connections, one is evicted: the newest of the peer that has most.
+        """Evict a connection if there are too many, now that ``newcomer`` has authenticated.
 
-        So an application that never closes its clients is refused further ones, and keeps nobody else out.
+        The newest connection of the non-member peer that has the most is evicted. An application that never closes its
+        clients is thus refused further connections, and cannot lock out anyone else.
         """
         count, raw = len(self.carriers()), newcomer.raw
         if count <= MAX_CONNECTIONS and (raw is None or not is_among_the_last(raw.socket, spare=MAX_UNAUTHENTICATED)):
@@ -170,7 +175,7 @@ class Muxer:
         greedy.end("there are too many connections")
 
     def has_place(self, carrier: Carrier) -> bool:
-        """For another stream that its peer opens."""
+        """Return whether the peer of ``carrier`` may open another stream. Members always may."""
         return self._taken < MAX_STREAMS or self._is_member(carrier.peer_id)
 
     def take_stream(self, stream: CarrierStream) -> None:
@@ -181,18 +186,21 @@ class Muxer:
     def _see_to(self, stream: CarrierStream) -> None:
         if stream.carrier.end_reason is None:
             self._take_stream(stream)
-        else:  # it came and went before its turn
+        else:  # the connection ended before the stream's handler started
             stream.carrier.seen_to(stream)
 
     def seen_to(self, stream: CarrierStream) -> None:
         self._taken -= stream.takes_place
 
     def room_bytes(self) -> int:
-        """How much more answers may wait to be sent, to all clients together."""
+        """Return how many more bytes of answers may be queued, across all clients."""
         return MAX_UNSENT_BYTES - sum(carrier.unsent_bytes for carrier in self.carriers())
 
     def limit_unread(self, carrier: Carrier, size_bytes: int) -> None:
-        """So much more, or less, of ``carrier`` waits to be read. Each stream has its credit, but many could each keep a little."""
+        """Account for a change in a carrier's unread bytes, and close a connection if a limit is exceeded.
+
+        Flow control bounds each stream, but many streams together could still buffer too much.
+        """
         self._unread_bytes += size_bytes
         if carrier.kept_bytes > MAX_UNREAD_OF_ONE_BYTES:
             self._close_greedy(carrier)
@@ -228,7 +236,7 @@ def _another_release(what: str) -> AnotherRelease:
 
 async def _propose(session: Any, theirs: Sequence[str]) -> str:
     spoken = theirs or [muxer_of(1)]
-    # Where nothing is in common, one is proposed all the same: its refusal tells both ends.
+    # Propose a muxer even if none is in common, because the refusal informs both sides.
     muxer = next((one for one in MUXERS if one in spoken), next(iter(MUXERS)))
     await propose(session, muxer)
     if not await is_accepted(session, muxer):

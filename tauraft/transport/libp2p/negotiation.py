@@ -1,7 +1,8 @@
-"""How the ends of a connection or stream agree on a protocol: multistream-select, as all of libp2p speaks it.
+"""Negotiates the protocol of a connection or stream with multistream-select, libp2p's standard mechanism.
 
-The one that opened it says what it wants, and may go on before it is answered; the other one repeats that, or says ``na``.
-Lines end in a newline and begin with their length, of at most two bytes here.
+The side that opened the connection or stream proposes a protocol, and may continue without waiting for the answer. The
+other side echoes the protocol to accept it, or answers ``na``. Each line begins with its length, which takes at most
+two bytes here, and ends with a newline.
 """
 
 from __future__ import annotations
@@ -11,21 +12,23 @@ from typing import Final, Protocol
 
 _GREETING: Final = "/multistream/1.0.0"
 _REFUSED: Final = "na"
-# Nobody has more to choose from. Each costs two bytes to say, and far more to answer.
+# No legitimate peer has more protocols to propose. A proposal costs the peer two bytes, and this node far more.
 _MAX_PROPOSALS: Final = 8
 
 
 class Bytes(Protocol):
-    """A connection, a Noise session or a stream."""
+    """A byte stream on which a protocol can be negotiated: a TCP connection, a Noise session or a multiplexed
+    stream.
+    """
 
     async def read(self, n: int) -> bytes:
-        """1 to ``n`` bytes; b"": it has ended."""
+        """Read between 1 and ``n`` bytes, or return b"" if the stream has ended."""
 
     async def write(self, data: bytes) -> None: ...
 
 
 class NoAgreement(Exception):
-    """The other end does not speak as libp2p does, or has ended."""
+    """Raised when protocol negotiation fails, because the peer sent invalid data, disconnected, or has no match."""
 
 
 async def propose(way: Bytes, protocol: str) -> None:
@@ -33,13 +36,13 @@ async def propose(way: Bytes, protocol: str) -> None:
 
 
 async def is_accepted(way: Bytes, protocol: str) -> bool:
-    """The answer to ``propose``."""
+    """Read the peer's answer to ``propose``, and return whether it accepted ``protocol``."""
     await _read_greeting(way)
     return await _read_line(way) == protocol
 
 
 async def read_proposal(way: Bytes) -> str:
-    """As the other end, which owes an ``answer``."""
+    """Exchange greetings and return the protocol that the peer proposes. The caller must then call ``answer``."""
     await way.write(_line(_GREETING))
     await _read_greeting(way)
     return await _read_line(way)
@@ -50,7 +53,7 @@ async def answer(way: Bytes, text: str) -> None:
 
 
 async def accept(way: Bytes, is_spoken: Callable[[str], bool]) -> str:
-    """The first proposal that is spoken here."""
+    """Accept and return the first proposed protocol for which ``is_spoken`` returns True."""
     proposed = await read_proposal(way)
     refused = 0
     while not is_spoken(proposed):

@@ -1,7 +1,7 @@
-"""Starts and wakes the tasks of streams, a few in each pass of the loop, one connection after another.
+"""Starts and wakes stream tasks in small batches per loop iteration, taking connections in round-robin order.
 
-With one packet a peer opens thousands of streams, and with another, or by leaving, it ends them.  Each has a task here, and if all of
-them ran in one pass, nothing else would for seconds.
+A peer can open thousands of streams with one packet, and end them with another or by disconnecting. Each stream has a
+task, and running all of them in one iteration would block everything else for seconds.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from typing import Final, NoReturn
 
 import trio
 
-# Of all connections together: some milliseconds.
+# Tasks per loop iteration, across all connections. This many take a few milliseconds.
 TASKS_AT_ONCE: Final = 32
 
 
 class Turns:
-    """Of one node. ``run`` must be running."""
+    """Spreads the wakeups of a node's stream tasks over several loop iterations. It works only while ``run`` runs."""
 
     def __init__(self) -> None:
-        self._due: dict[object, deque[Callable[[], object]]] = {}  # by connection, the next one first
+        self._due: dict[object, deque[Callable[[], object]]] = {}  # keyed by connection, in round-robin order
         self._has_some = trio.Event()
 
     def add(self, connection: object, wake: Callable[[], object]) -> None:
