@@ -161,6 +161,7 @@ def test_a_command_line_can_be_read(snippet: Snippet, line: str) -> None:
 def test_a_file_of_options_is_accepted(snippet: Snippet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("tauraft.toml").write_text(snippet.text, encoding="utf-8")
+    Path("app.key").write_text("5a" * 32, encoding="utf-8")  # the key file that the pages name
     config.cluster_options("/raft/x", {})
 
 
