@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
-from tests.docs.pages import DOCS, PAGES, ROOT, named
+from tests.docs.pages import DOCS, PAGES, ROOT, named, section, table
 
 
 def fenced(page: Path, language: str) -> list[str]:
@@ -61,6 +63,26 @@ def test_every_file_of_the_tests_named_exists(page: Path) -> None:
 def test_a_page_has_one_title_and_no_line_that_is_too_wide(page: Path) -> None:
     text = re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
     assert len(re.findall(r"^# ", text, flags=re.MULTILINE)) == 1
+
+
+def test_pages_for_users_name_releases_by_their_version_numbers() -> None:
+    contributing = ROOT / "CONTRIBUTING.md"
+    commits = [commit.strip("`") for _, commit, _ in table(section(contributing, "Releases"))]
+    for_users = [page for page in PAGES if page != contributing and DOCS / "internals" not in page.parents]
+    assert commits
+    assert [(named(page), one) for page in for_users for one in commits if one in page.read_text("utf-8")] == []
+
+
+def test_the_releases_are_the_same_in_the_changelog_the_fixtures_and_the_package_version() -> None:
+    releases = table(section(ROOT / "CONTRIBUTING.md", "Releases"))
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    assert re.findall(r"^## (\d\S+)", changelog, flags=re.MULTILINE) == [version for version, _, _ in releases]
+
+    recorded = {path.parent.name for path in (ROOT / "tests" / "released").glob("*/surface.txt")}
+    assert recorded <= {commit.strip("`") for _, commit, _ in releases}
+
+    package = Version(tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"])
+    assert package > Version(releases[0][0])  # a release enters the table in the commit after it
 
 
 def test_the_readme_begins_with_how_to_install_it_and_a_short_start() -> None:
