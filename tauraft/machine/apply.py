@@ -94,7 +94,7 @@ class Machine(SessionRunner):
         # Called after each entry that changed rows.
         self.on_changes: list[Callable[[Sequence[RevisionChanges]], object]] = []
         self.on_trial: Callable[[TryVersion], object] = lambda command: None  # called when its entry is applied
-        self._is_reshaped = False  # a plugin was upgraded in this entry: older rows have another shape
+        self._reshaped: list[str] = []  # the plugins upgraded or retired in this entry, whose older rows no longer fit
         self.applied_bytes = 0  # of all entries so far: a measure of how much their changes hold
         for message in MESSAGES:
             registry.add_message(message)
@@ -186,9 +186,9 @@ class Machine(SessionRunner):
         self.applied_bytes += len(entry.data)
         change_log = self.change_log
         change_log.revision, change_log.now_ns = self.revision, self.now_ns
-        if self._is_reshaped:
-            self._is_reshaped = False
-            change_log.restart(self.revision, self.now_ns)
+        if self._reshaped:
+            change_log.record_reshaping(self._changes, self._reshaped)
+            self._reshaped = []
         elif self._changes:
             change_log.record(self._changes)
         if self.checkpoints.is_due(self.now_ns, sum(map(len, map(_changes_of, self._changes)))):
@@ -484,7 +484,7 @@ class Machine(SessionRunner):
         self.system.retired.pop(name, None)
         self._finish_scope(first)
         if old is not None:
-            self._is_reshaped = True
+            self._reshaped.append(name)
             self._end_waits(name, self._fsms[name].tags, f"version {command.version} has none any more")
             if active is not None and active.suspended:
                 self._tell_missed(self._fsms[name])
@@ -527,7 +527,7 @@ class Machine(SessionRunner):
         self.tables.consist_of([table for table in self.tables if table.owner != name])
         self.forget_plugin(name)
         self._in_own_scope(lambda: self.system.retired.__setitem__(name, fsm.version))
-        self._is_reshaped = True
+        self._reshaped.append(name)
         self._end_waits(name, (), "the plugin was retired")
         self._deliver_effects()
 

@@ -5,7 +5,8 @@ frames of plugins' tables are kept, the newest last, as long as they take at mos
 which frames were dropped: a cursor or ``at`` below it is ``Compacted``. The system's own tables are left out.
 
 Applying entries fills it, so after a restart it has the changes since the snapshot. ``restart`` empties it when its frames no longer lead
-to the present state: a snapshot was installed, or a plugin was upgraded and its rows have another shape.
+to the present state because a snapshot was installed. When a plugin is upgraded, its older rows no longer fit its
+tables, so ``base_of`` rises for that plugin's tables alone.
 
 *The past* (``at``): the row of a key at revision r is the one that the first change after r replaced, or the present row if there was none.
 These replaced rows are collected once for each (table, revision) that is asked for, and the last few collections are kept for further
@@ -79,6 +80,7 @@ class ChangeLog:
         self._bytes = 0
         self._weighers: dict[str, tuple[Weigh | None, Weigh | None] | None] = {}
         self._pasts: dict[tuple[str, int], _Past] = {}
+        self._reshaped_at: dict[str, int] = {}  # by plugin: the revision of its last upgrade
 
     # ---- writing ----
 
@@ -117,6 +119,20 @@ class ChangeLog:
         if self._bytes > self._max_bytes:
             self._evict()
 
+    def record_reshaping(self, frames: Sequence[RevisionChanges], plugins: Sequence[str]) -> None:
+        """Like ``record``, for an entry that upgraded or retired ``plugins``. Their changes up to now become unreadable."""
+        self._reshaped_at |= dict.fromkeys(plugins, self.revision)
+        self._pasts.clear()
+        self._weighers.clear()
+        self.restarts += 1
+        theirs = tuple(f"{plugin}/" for plugin in plugins)
+        self.record(
+            [
+                frame._replace(changes=[one for one in frame.changes if not one[0].startswith(theirs)])
+                for frame in frames
+            ]
+        )
+
     def restart(self, revision: int, now_ns: int) -> None:
         """The state was replaced: drop all frames, which do not lead to it."""
         self._cut = self.first = self.end
@@ -124,6 +140,7 @@ class ChangeLog:
         self._entries.clear()
         self._pasts.clear()
         self._weighers.clear()
+        self._reshaped_at.clear()
         self.base = self.revision = revision
         self.now_ns = now_ns
         self.restarts += 1
@@ -155,6 +172,10 @@ class ChangeLog:
         """The plugin's table of that name, if there is one now."""
         return None if name.startswith(f"{SYSTEM}/") else self._tables.find(name)
 
+    def base_of(self, table: str) -> int:
+        """Return the oldest revision at which the table of this name can be read."""
+        return max(self.base, self._reshaped_at.get(table.partition("/")[0], 0))
+
     def number_after(self, revision: int) -> int:
         """The number of the first frame that ends after ``revision``, which is not below ``base``."""
         return self._cut + bisect_right(self._frames, revision, lo=self._gone, key=_last_revision)
@@ -166,9 +187,9 @@ class ChangeLog:
 
     def at(self, table: Table[Any, Any], revision: int) -> Past:
         """The rows of ``table`` at ``revision``. Valid until the next change. Raises ``Compacted``, ``InvalidCommand``."""
-        if revision < self.base:
+        if revision < (oldest := self.base_of(table.name)):
             raise Compacted(
-                f"revision {revision} is not remembered any more; the oldest one is {self.base}", oldest=self.base
+                f"revision {revision} is not remembered any more; the oldest one is {oldest}", oldest=oldest
             )
         if revision > self.revision:
             raise InvalidCommand(f"revision {revision} is not reached yet: the newest one is {self.revision}")

@@ -24,6 +24,7 @@ ENDS_IN_PORTIONS: Final = 2  # what a plugin's handler of ``@session_ended`` ret
 KEEPS_SCHEMAS: Final = 3  # the cluster stores the schema of each active plugin version
 FENCES_ANY_PLUGIN: Final = 3  # ``Context.is_held`` also asks third-party plugins, and no suspended ones
 DETAILED_ERRORS: Final = 3  # a stored refusal carries its class and all of its attributes
+KEEPS_OTHERS_HISTORY: Final = 3  # history files mark the upgrade of a plugin with a line instead of a gap
 NEWEST: Final = 3
 
 DIGEST: Final = b""  # of a level, where a plugin's version has the digest of its form

@@ -269,12 +269,12 @@ class WatchService:
         start, self._next_frame = self._next_frame, log.end
         seen, self._seen = self._seen, log.revision
         if log.restarts != self._restarts or start < log.first:
-            # The state was replaced, or one entry changed more than the log can hold: the walk finds the gap.
+            # The state was replaced, a plugin was upgraded, or one entry changed more than the log can hold: the walk finds the gap.
             was_replaced, self._restarts = log.restarts != self._restarts, log.restarts
             for watcher in self._all():
                 if watcher.is_live:
                     self._fall_behind(watcher, max(watcher.position, seen))
-                if was_replaced and watcher.position == log.base:
+                if was_replaced and watcher.position == log.base_of(watcher.message.table):
                     # The new state may have other rows at the same revision: some were wrong here, and are taken from the majority.
                     watcher.position -= 1
             return
@@ -366,7 +366,7 @@ class WatchService:
         log, keys = self._log, watcher.range
         if keys is None:
             return False
-        if watcher.state_revision is None and watcher.position < log.base:
+        if watcher.state_revision is None and watcher.position < log.base_of(watcher.message.table):
             watcher.state_revision, watcher.state_next = log.revision, ABSENT
         if watcher.state_revision is not None:
             return self._send_state(watcher, keys)
@@ -388,7 +388,7 @@ class WatchService:
         log, table = self._log, self._log.table(watcher.message.table)
         revision = watcher.state_revision
         assert revision is not None
-        if table is None or revision < log.base:
+        if table is None or revision < log.base_of(watcher.message.table):
             # Too much changed while the state was being sent: begin again with the present one.
             watcher.state_revision, watcher.state_next = log.revision, ABSENT
             return table is not None

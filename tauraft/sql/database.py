@@ -20,6 +20,7 @@ threads wait 2 ms at most). Queries run concurrently, each with its own cursor; 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -29,7 +30,7 @@ from tauraft.errors import Compacted, Refused, TooLarge, Unavailable
 from tauraft.limits import MAX_RESULT_BYTES, SQL_MEMORY_BYTES
 from tauraft.records import dataclass
 from tauraft.sql.columns import identifier, literal
-from tauraft.sql.history import HEAD
+from tauraft.sql.history import HEAD, RESHAPED
 from tauraft.sql.values import pack_rows
 
 if TYPE_CHECKING:
@@ -62,11 +63,12 @@ _UPDATE = """
     DELETE FROM latest;
     DELETE FROM incoming;
 """
-_HISTORY = """
+_HISTORY = f"""
     SELECT revision, make_timestamptz("at") AS "at", view,
         CASE WHEN key[1] = '"' THEN CAST(key AS JSON) ->> '$' ELSE key END AS key, CAST(new AS JSON) AS value
-    FROM internal.changes
+    FROM internal.changes WHERE view <> '{RESHAPED}'
 """
+_RESHAPED_ERROR = re.compile(r"the plugin \S+ was upgraded or retired at revision (\d+).*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,7 @@ class Database:
         self._writer = duckdb.connect(":memory:", config=config)
         self._views: Mapping[str, str] = {}
         self._short: Mapping[str, str] = {}
+        self._owners: Mapping[str, str] = {}
         # GLOBAL, for all cursors: otherwise each has the zone of the host.
         self._writer.execute("SET GLOBAL TimeZone = 'UTC'")
         self._writer.execute(_TABLES)
@@ -174,16 +177,18 @@ class Database:
         self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [up_to])
         self.set_oldest(up_to, None)
 
-    def set_views(self, views: Mapping[str, str], short_names: Mapping[str, str]) -> list[str]:
+    def set_views(
+        self, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
+    ) -> list[str]:
         """Set the views: each table's SELECT from ``{source}``, and the plugins' short names.
 
-        Returns what is wrong with short names that cannot be made.
+        ``owners`` maps each table's view to the name of its plugin. Returns what is wrong with short names that cannot be made.
         """
         import duckdb
 
         for view in [*self._views, *self._short]:
             self._writer.execute(f"DROP VIEW IF EXISTS {identifier(view)}")
-        self._views, self._short = dict(views), {}
+        self._views, self._short, self._owners = dict(views), {}, dict(owners)
         for view, select in views.items():
             self._writer.execute(_view(view, select.format(source="internal.state")))
         problems = []
@@ -230,11 +235,18 @@ class Database:
             "(FROM undone WHERE undone.view = now.view AND undone.key = now.key) "
             "UNION ALL SELECT view, key, value FROM undone WHERE value IS NOT NULL"
         )
+        reshaped = dict(
+            cursor.execute(
+                f"SELECT key, max(revision) FROM internal.changes WHERE view = '{RESHAPED}' AND revision > {at} GROUP BY key"
+            ).fetchall()
+        )
         for view, select in self._views.items():
-            cursor.execute(_view(view, select.format(source="past"), temporary=True))
+            plugin = self._owners[view]
+            source = _unreadable(plugin, reshaped[plugin]) if plugin in reshaped else "past"
+            cursor.execute(_view(view, select.format(source=source), temporary=True))
         for name, select in self._short.items():
             cursor.execute(_view(name, select, temporary=True))
-        cursor.execute(_view("history", f"{_HISTORY} WHERE revision <= {at}", temporary=True))
+        cursor.execute(_view("history", f"{_HISTORY} AND revision <= {at}", temporary=True))
 
 
 class Cursor:
@@ -264,6 +276,8 @@ class Cursor:
         except duckdb.OutOfMemoryException as error:
             raise out_of_memory() from error
         except duckdb.Error as error:
+            if reshaped := _RESHAPED_ERROR.search(str(error)):
+                raise Compacted(reshaped[0], oldest=int(reshaped[1])) from error
             raise Refused("sql", _in_a_line(error)) from error
 
     def interrupt(self) -> None:
@@ -395,6 +409,12 @@ def _one(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
     assert found is not None
     row: tuple[Any, ...] = found
     return row
+
+
+def _unreadable(plugin: str, revision: int) -> str:
+    """Return a source of rows that fails when it is read, so that only the queries which need this plugin's past fail."""
+    why = f"the plugin {plugin} was upgraded or retired at revision {revision}; its tables cannot be read as of an earlier one"
+    return f"(SELECT text AS view, text AS key, text AS value FROM (SELECT CAST(error({literal(why)}) AS VARCHAR) AS text))"
 
 
 def _compacted(oldest: int) -> Compacted:

@@ -31,6 +31,8 @@ from tauraft.storage.parquet import Column, Kind, ParquetWriter
 
 FORMAT = 1
 HEAD = "#"
+# The view of a line which says that a plugin was upgraded or retired at its revision. Its key is the plugin's name.
+RESHAPED = "#reshaped"
 _FORMAT_FILE = "format"
 _NAME = re.compile(r"history-(\d{8})-(\d{20})-([cg])\.(tsv|parquet)")
 _MAX_FILE_BYTES = 16 << 20

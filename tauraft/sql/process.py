@@ -215,8 +215,10 @@ class DatabaseProcess:
     def forget_recent(self, up_to: int) -> None:
         self._write("forget_recent", up_to)
 
-    def set_views(self, views: Mapping[str, str], short_names: Mapping[str, str]) -> list[str]:
-        problems: list[str] = self._write("set_views", dict(views), dict(short_names))
+    def set_views(
+        self, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
+    ) -> list[str]:
+        problems: list[str] = self._write("set_views", dict(views), dict(short_names), dict(owners))
         return problems
 
     def cursor(self) -> _RemoteCursor:

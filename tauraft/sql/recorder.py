@@ -8,8 +8,11 @@ The first query starts DuckDB, in a process of its own (``sql.process``). It is 
 later changes. When that process ends, for whatever reason, the next query starts another one.
 
 The engine's loop never waits for any of this. If a worker is so slow that ``MAX_CHANGES`` wait, they are dropped, and history has a *gap*.
-So it has when a snapshot from the leader replaces the state, or an upgrade changes the shape of rows. Older changes are still in
-``history``, but ``as_of`` reaches back only to the gap, and the next query fills DuckDB again.
+So it has when a snapshot from the leader replaces the state. Older changes are still in ``history``, but ``as_of`` reaches
+back only to the gap, and the next query fills DuckDB again.
+
+When a plugin is upgraded or retired, its older rows no longer fit its tables. A ``RESHAPED`` line records that, and limits
+``as_of`` for that plugin alone. Earlier releases cannot read such a line, so below level 3 this is a gap for all plugins.
 
 If the disk fails, only history is lost: the node goes on without it and logs a warning.
 
@@ -29,13 +32,13 @@ import trio
 
 from tauraft.errors import Refused, Unavailable
 from tauraft.fsm.shapes import view_name
-from tauraft.fsm.tables import ABSENT
+from tauraft.fsm.tables import ABSENT, Change
 from tauraft.logs import get_logger
-from tauraft.machine import Machine, RevisionChanges, weigh_value
+from tauraft.machine import Machine, RevisionChanges, levels, weigh_value
 from tauraft.names import SYSTEM
 from tauraft.records import dataclass
 from tauraft.sql.columns import TableShape, any_to_json, describe_table
-from tauraft.sql.history import HistoryEnd, HistoryFiles
+from tauraft.sql.history import RESHAPED, HistoryEnd, HistoryFiles
 from tauraft.sql.values import from_wire
 
 if TYPE_CHECKING:
@@ -65,6 +68,7 @@ class _Segment:
 
     start: HistoryEnd | None = None
     frames: list[RevisionChanges] = field(default_factory=list)
+    is_reshaped: bool = False  # a plugin's rows changed in a way that the frames do not show
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,10 +154,13 @@ class Recorder:
             self._gap(HistoryEnd(frames[0].revision - 1, machine.applied_index - 1, frames[0].wall_ns // 1_000))
         pending = self._segments[-1].frames
         for frame in frames:
-            if _upgrades(frame):
-                self._gap(HistoryEnd(frame.revision, machine.applied_index, frame.wall_ns // 1_000))
-                pending = self._segments[-1].frames
-                continue
+            if plugin := _reshaped_by(frame.changes):
+                if machine.level < levels.KEEPS_OTHERS_HISTORY:
+                    self._gap(HistoryEnd(frame.revision, machine.applied_index, frame.wall_ns // 1_000))
+                    pending = self._segments[-1].frames
+                    continue
+                self._segments[-1].is_reshaped = True
+                frame = frame._replace(changes=[one for one in frame.changes if not one[0].startswith(f"{plugin}/")])
             pending.append(frame)
             self._changes += len(frame.changes)
         size = machine.applied_bytes - self._bytes_before
@@ -184,7 +191,7 @@ class Recorder:
         self._changes, self._bytes_before = 0, machine.applied_bytes
         before, self._weight_before = self._weight_before, machine.change_log.total_bytes
         # What comes with a gap may not be in the change log.
-        is_light = len(segments) == 1 and self._weight_before - before < BLOCK_BYTES
+        is_light = len(segments) == 1 and not segments[0].is_reshaped and self._weight_before - before < BLOCK_BYTES
         return _Batch(segments, stand, self.shapes(), self._short_names(), is_light)
 
     def shapes(self) -> dict[str, TableShape]:
@@ -319,7 +326,8 @@ class Recorder:
                 for name, select in batch.short_names
                 if names.setdefault(name, select) != select
             ]
-            for problem in [*problems, *database.set_views(dict(views), names)]:
+            owners = {shape.view: table.partition("/")[0] for table, shape in batch.shapes.items()}
+            for problem in [*problems, *database.set_views(dict(views), names, owners)]:
                 _log.warning("a plugin's SQL view was left out: %s", problem)
 
     def _show_files(self, database: AnyDatabase) -> None:
@@ -330,8 +338,9 @@ class Recorder:
 
     def _write(self, batch: _Batch, durable: bool) -> None:
         for place, segment in enumerate(batch.segments):
-            if segment.start is not None:
+            if segment.start is not None or segment.is_reshaped:
                 self._drop_database()
+            if segment.start is not None:
                 with self._costs_only_history():
                     if self._files is not None:
                         self._files.begin(segment.start, continues=False)
@@ -417,12 +426,12 @@ class Recorder:
             self._drop_database()
 
 
-def _upgrades(frame: RevisionChanges) -> bool:
-    """Does this frame activate another version of a plugin, or retire it? Then its rows are in other tables, or in none."""
-    for table, name, old, new in frame.changes:
+def _reshaped_by(changes: Iterable[Change]) -> str:
+    """Return the name of the plugin that these changes upgrade or retire, or an empty string."""
+    for table, name, old, new in changes:
         if table == MANIFEST and name != SYSTEM and old is not ABSENT and (new is ABSENT or old.version != new.version):
-            return True
-    return False
+            return str(name)
+    return ""
 
 
 def _blocks(frames: Sequence[RevisionChanges], *, is_light: bool = False) -> Iterator[Sequence[RevisionChanges]]:
@@ -451,6 +460,8 @@ def change_lines(frames: Iterable[RevisionChanges], shapes: dict[str, TableShape
                 place = (frame.revision, table, key)
                 first = merged.get(place)
                 merged[place] = (frame.wall_ns // 1_000, old if first is None else first[1], new)
+            elif table == MANIFEST and _reshaped_by([(table, key, old, new)]):
+                lines.append(f"{frame.revision}\t{frame.wall_ns // 1_000}\t{RESHAPED}\t{key}\t\t\n".encode())
     # The last row of each key, with its text: that is the old one of its next change.
     written: dict[tuple[str, Any], tuple[Any, bytes]] = {}
     for (revision, table, key), (at, old, new) in merged.items():

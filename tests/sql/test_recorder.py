@@ -16,7 +16,7 @@ import trio
 from tauraft.errors import Compacted, Refused, TooLarge, Unavailable
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.machine.batch import Item
-from tauraft.protocol.system import Activate
+from tauraft.protocol.system import Activate, Resume, Retire
 from tauraft.sql import recorder as sql
 from tauraft.sql.database import Database, Question, Result
 from tauraft.sql.history import HistoryFiles, seal_lines
@@ -406,6 +406,49 @@ def test_an_upgrade_adds_its_columns(tmp_path: Path, caplog: pytest.LogCaptureFi
         assert desk.ask("SELECT value FROM history WHERE view = 'acme_store_items' AND revision <= ?", before) == [
             ("3",)
         ]
+
+
+def with_store_v1(**options: Any) -> Harness:
+    replica = Harness(KeyValue, StoreV1, StoreV2, activate=False, **options)
+    activate(replica, "tauraft.kv", 1)
+    activate(replica, "acme.store", 1)
+    return replica
+
+
+def activate(replica: Harness, *version: Any) -> None:
+    replica.system(Activate(*next(one for one in replica.registry.supported() if one[:2] == version)))
+
+
+@pytest.mark.parametrize("how", ["upgraded", "retired and resumed"])
+def test_an_upgrade_ends_the_past_of_that_plugin_alone(how: str, tmp_path: Path) -> None:
+    with desk_at(tmp_path, replica=with_store_v1()) as desk:
+        replica, session = desk.replica, desk.replica.open()
+        session.run(Put("k", b"old"))
+        session.run(Stock("bolts", 3))
+        before = replica.machine.revision
+        desk.ask("SELECT 1")
+        if how != "upgraded":
+            replica.system(Retire("acme.store"))
+            replica.system(Resume("acme.store"))
+        activate(replica, "acme.store", 2)
+        after = replica.machine.revision
+        session.run(Put("k", b"new"))
+        session.run(Stock("nuts", 5))
+        for _ in range(2):
+            assert desk.ask("SELECT value FROM kv", as_of=before) == [(b"old",)]
+            assert desk.ask("SELECT name FROM stock", as_of=after) == [("bolts",)] * (how == "upgraded")
+            assert all(not view.startswith("#") for (view,) in desk.ask("SELECT view FROM history"))
+            for query in ("FROM acme_store_items", "SELECT count(*) FROM stock", "FROM stock WHERE name = 'x' LIMIT 1"):
+                with pytest.raises(Compacted, match=r"acme\.store was upgraded") as caught:
+                    desk.ask(query, as_of=before)
+                assert before < caught.value.oldest <= after
+            desk.restart()
+
+
+def test_below_level_3_an_upgrade_is_a_gap_that_earlier_releases_understand(tmp_path: Path) -> None:
+    with desk_at(tmp_path, replica=with_store_v1(level=2)) as desk:
+        before = desk.replica.open().run(Put("k", b"old")).value
+        activate(desk.replica, "acme.store", 2)
         with pytest.raises(Compacted):
             desk.ask("SELECT 1", as_of=before)
 

@@ -6,7 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
@@ -20,11 +20,13 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.primitives import AsyncPrimitives
-from tauraft.fsm import TableName
+from tauraft.fsm import FSM, Context, Table, TableName
 from tauraft.handle import Frame, RowChange, State
 from tauraft.keys import Rank
 from tauraft.machine.apply import Machine
+from tauraft.machine.registry import Registry
 from tauraft.protocol import Events, ToClient, Watch, Watching, WatchStart, encode_records
+from tauraft.protocol.system import Activate
 from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService, _Link, _Watcher
 from tests.replica.machine_replica import MachineHost, MachineReplica
 from tests.watch.board import BOARD, NOTES, AsyncBoard, Board, Clear, Note, Pin, PinMany
@@ -57,6 +59,37 @@ def either_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
     run.__name__ = test.__name__
     return run
+
+
+class Shelf(FSM, name="acme.shelf"):
+    items: Table[str, int]
+
+
+class ShelfV2(Shelf, name="acme.shelf", version=2):
+    def upgrade(self, from_version: int, context: Context) -> None:
+        self.items["bolts"] = 3
+
+
+def test_an_upgrade_resynchronizes_the_watches_of_that_plugin_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    every = Registry.supported
+    with monkeypatch.context() as patch:
+        patch.setattr(Registry, "supported", lambda self: [one for one in every(self) if one[:2] != ("acme.shelf", 2)])
+        host = MachineHost([Board, Shelf, ShelfV2])
+        cluster = Primitives(NAMESPACE, Caller(host.open, timeout=5, session_ttl=10, label="test")).start()
+    replica = host.replica
+    upgrade = replica._system(Activate(*next(one for one in every(replica.registry) if one[:2] == ("acme.shelf", 2))))
+    with closing(cluster), cluster.watch(TableName("acme.shelf", "items", str, int)) as upgraded:
+        start = cluster.submit(Pin("a", "start"))
+        before = cluster.submit(Pin("a", "before"))
+        replica._log.append(upgrade)  # It shares an entry with the next command.
+        during = cluster.submit(Pin("a", "during"))
+        state = upgraded.next(5)
+        assert isinstance(state, State) and list(state.rows) == [("bolts", 3)]
+        with cluster.watch(NOTES, since_revision=start) as other:
+            assert [(type(one), one.revision) for one in (other.next(5), other.next(5))] == [
+                (Frame, before),
+                (Frame, during),
+            ]
 
 
 def test_a_watch_yields_each_change_once_with_old_and_new_row(cluster: Primitives) -> None:
