@@ -32,7 +32,7 @@ class Compacted(Exception):
     """The requested entry was removed from the log because a snapshot covers it."""
 
     def __init__(self, index: Index) -> None:
-        super().__init__(f"entry {index} is compacted")
+        super().__init__(f"log entry {index} has been compacted into a snapshot")
         self.index = index
 
 
@@ -51,7 +51,9 @@ class CommittedEntryConflict(Exception):
     """
 
     def __init__(self, index: Index, commit: Index) -> None:
-        super().__init__(f"a leader sent another entry {index}, though {commit} is committed here")
+        super().__init__(
+            f"a leader sent a conflicting entry at index {index}, but the log is already committed up to index {commit}"
+        )
         self.index = index
         self.commit = commit
 
@@ -63,7 +65,9 @@ class AcknowledgedEntriesLost(Exception):
     """
 
     def __init__(self, index: Index, last_index: Index) -> None:
-        super().__init__(f"entry {index} was acknowledged from here and is committed, but the log ends at {last_index}")
+        super().__init__(
+            f"this member acknowledged the committed entry {index}, but its log now ends at entry {last_index}"
+        )
         self.index = index
         self.last_index = last_index
 
@@ -75,7 +79,10 @@ class HardStateLost(Exception):
     """
 
     def __init__(self, log_term: Term, term: Term) -> None:
-        super().__init__(f"the log ends with an entry of term {log_term}, but the hard state is of term {term}")
+        super().__init__(
+            f"the log ends with an entry of term {log_term}, but the stored term is only {term}; this member may have "
+            "lost its vote, so it must be replaced"
+        )
         self.log_term = log_term
         self.term = term
 
@@ -139,9 +146,11 @@ class RaftLog:
     def __init__(self, view: LogView, commit: Index, applied: Index) -> None:
         first, last = view.first_index(), view.last_index()
         if not first - 1 <= applied <= last:
-            raise ValueError(f"applied {applied} does not fit a log of entries {first} to {last}")
+            raise ValueError(
+                f"the applied index must be between {first - 1} and the last log index {last}, got {applied}"
+            )
         if commit > last:
-            raise ValueError(f"entry {commit} is committed, but the log ends at {last}")
+            raise ValueError(f"the commit index must not exceed the last log index {last}, got {commit}")
         self._view = view
         self.last_index: Index = last
         self.last_term: Term = view.term(last)

@@ -64,7 +64,10 @@ def apply_change(membership: Membership, change: MembershipChange) -> Membership
     if change.leaves_joint:
         return _leave_joint(membership)
     if membership.is_joint:
-        raise InvalidChange("a change is under way already: the cluster is in a joint configuration")
+        raise InvalidChange(
+            "another membership change is in progress (the cluster is in a joint configuration); retry when it has "
+            "finished"
+        )
     voters, learners = set(membership.voters), set(membership.learners)
     learners_next: set[Member] = set()
     for step in change.steps:
@@ -85,7 +88,7 @@ def apply_change(membership: Membership, change: MembershipChange) -> Membership
                 learners.discard(member)
                 learners_next.discard(member)
     if not voters:
-        raise InvalidChange("this change would leave no voter")
+        raise InvalidChange("this membership change would leave no voter; a cluster needs at least one")
     is_simple = len(voters ^ membership.voters) <= 1
     if change.transition is Transition.AUTO and is_simple:
         return Membership(frozenset(voters), learners=frozenset(learners | learners_next))
@@ -100,7 +103,7 @@ def apply_change(membership: Membership, change: MembershipChange) -> Membership
 
 def _leave_joint(membership: Membership) -> Membership:
     if not membership.is_joint:
-        raise InvalidChange("there is no joint configuration to leave")
+        raise InvalidChange("cannot leave the joint configuration, because the cluster is not in one")
     return Membership(membership.voters, learners=membership.learners | membership.learners_next)
 
 
@@ -117,17 +120,17 @@ def decode_change(data: bytes) -> MembershipChange:
     try:
         form, transition, count = _HEAD.unpack_from(data)
         if form != FORMAT:
-            raise ValueError(f"a membership change of format {form}; this version reads {FORMAT}")
+            raise ValueError(f"unsupported membership change format: expected {FORMAT}, got {form}")
         at, steps = _HEAD.size, []
         for _ in range(count):
             kind, size, incarnation = _STEP.unpack_from(data, at)
             at += _STEP.size
             if at + size > len(data):
-                raise ValueError("a membership change that ends too soon")
+                raise ValueError("the encoded membership change is truncated")
             steps.append(Step(StepKind(kind), Member(data[at : at + size].decode(), incarnation)))
             at += size
     except struct.error as error:
-        raise ValueError("a membership change that ends too soon") from error
+        raise ValueError("the encoded membership change is truncated") from error
     if at != len(data):
-        raise ValueError("a membership change with something after its end")
+        raise ValueError(f"the encoded membership change has {len(data) - at} unexpected trailing bytes")
     return MembershipChange(tuple(steps), Transition(transition))

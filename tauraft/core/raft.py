@@ -73,7 +73,7 @@ class ProposalDropped(Exception):
     """The proposal was not appended to the log and has no effect. Retry it later, or on the leader."""
 
     def __init__(self, reason: Literal["not-leader", "transferring", "overloaded"]) -> None:
-        super().__init__(f"the proposal was dropped: {reason}")
+        super().__init__(f"the proposal was dropped ({reason}); retry later, or on the leader")
         self.reason = reason
 
 
@@ -122,9 +122,15 @@ class RaftConfig:
 
     def __post_init__(self) -> None:
         if self.heartbeat_ticks < 1 or self.election_ticks <= self.heartbeat_ticks:
-            raise ValueError("election_ticks must be more than heartbeat_ticks, which must be at least 1")
+            raise ValueError(
+                f"expected election_ticks > heartbeat_ticks >= 1, got election_ticks={self.election_ticks} and "
+                f"heartbeat_ticks={self.heartbeat_ticks}"
+            )
         if self.max_inflight < 1 or self.max_inflight_bytes < 1:
-            raise ValueError("at least one Append must be allowed under way")
+            raise ValueError(
+                f"max_inflight and max_inflight_bytes must be at least 1, got {self.max_inflight} and "
+                f"{self.max_inflight_bytes}"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,25 +323,34 @@ class Raft:
         """
         state = self._state
         if not isinstance(state, Leader) or not self._is_voter():
-            raise MembershipChangeRefused("not-leader", "only a leader that votes changes the membership")
+            raise MembershipChangeRefused("not-leader", "only a leader that is still a voter can change the membership")
         if state.transferee is not None:
-            raise MembershipChangeRefused("transferring", "leadership is being handed over")
+            raise MembershipChangeRefused(
+                "transferring", "a leadership transfer is in progress; retry on the new leader"
+            )
         if state.pending_config_index > self.log.applied:
             raise MembershipChangeRefused(
                 "pending",
-                f"entry {state.pending_config_index} may change it and is not applied yet ({self.log.applied} is)",
+                f"log entry {state.pending_config_index} may be an earlier membership change, and only entries up to "
+                f"{self.log.applied} are applied; retry shortly",
             )
         if not change.steps and not self.membership.is_joint:
-            raise MembershipChangeRefused("not-joint", "there is no joint membership to leave")
+            raise MembershipChangeRefused(
+                "not-joint", "a change without steps leaves the joint configuration, but the cluster is not in one"
+            )
         if change.steps and self.membership.is_joint:
-            raise MembershipChangeRefused("joint", "the joint membership must be left first")
+            raise MembershipChangeRefused(
+                "joint",
+                "another membership change is in progress (the cluster is in a joint configuration); retry when it "
+                "has finished",
+            )
         try:
             apply_change(self.membership, change)
         except InvalidChange as error:
             raise MembershipChangeRefused("invalid", str(error)) from error
         index = state.propose(EntryKind.CONFIG, (encode_change(change),))
         if index is None:
-            raise MembershipChangeRefused("pending", "too many bytes are uncommitted")
+            raise MembershipChangeRefused("pending", "too much log data is waiting to be committed; retry shortly")
         return index
 
     def apply_membership(self, change: MembershipChange) -> Membership:

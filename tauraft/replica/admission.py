@@ -35,11 +35,13 @@ class Admission:
         """
         if len(item.payload) > MAX_COMMAND_BYTES:
             raise InvalidCommand(
-                f"a command of {len(item.payload)} bytes: the limit is {MAX_COMMAND_BYTES}; nothing changed"
+                f"the command has {len(item.payload)} bytes, but the limit is {MAX_COMMAND_BYTES}; nothing changed"
             )
         message = self._registry.decode(item.payload)
         if not item.session and not isinstance(message, UNATTENDED):
-            raise InvalidCommand(f"{message.fsm}/{message.tag} needs a session; nothing changed")
+            raise InvalidCommand(
+                f"the command {message.fsm}/{message.tag} needs a session, but was sent without one; nothing changed"
+            )
         self._check_fields(item.payload)
         if message.by_operator:
             self._must_be_operators(item, message)
@@ -91,7 +93,8 @@ class Admission:
             for name in fields:
                 if (fsm, tag, name) in self._not_shared:
                     raise InvalidCommand(
-                        f"{fsm}/{tag}: not every member knows {name} yet; nothing changed: update all members first"
+                        f"the command {fsm}/{tag} uses the field {name}, which some members do not support yet; "
+                        "nothing changed. Upgrade all members first"
                     )
 
     def members_changed(self) -> None:

@@ -27,8 +27,8 @@ def refused_to(rank: Rank, what: str) -> Refused | None:
         return None
     return Refused(
         "not-authorized",
-        f"{what} needs an operator's key, and this is a {rank.word}'s; nothing changed: `tauraft key derive` makes an operator's from a "
-        "member's, for encryption_key=",
+        f"{what} needs an operator's key, but the caller has a {rank.word}'s key; nothing changed. Create an "
+        "operator's key from a member's key with `tauraft key derive`, and pass it as encryption_key=",
     )
 
 

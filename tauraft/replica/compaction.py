@@ -99,7 +99,7 @@ class Compaction:
             try:
                 await self.take()
             except StorageFull as full:
-                _log.warning("no snapshot was taken: %s", full)
+                _log.warning("could not take a snapshot, and will retry: %s", full)
                 pause_s = FULL_PAUSE_S
             # Set again by the next entry if a snapshot is still due, and by any waiting caller.
             self._wanted = trio.Event()
@@ -138,7 +138,9 @@ class Compaction:
                 self._wanted.set()
                 await tried.wait()
         if self._log.snapshot.index < index:
-            raise SnapshotNotFound(f"there is no snapshot from entry {index} on yet")
+            raise SnapshotNotFound(
+                f"no snapshot that includes log entry {index} is ready yet; one is being taken, so try again shortly"
+            )
         return self._snapshots.open(self._log.snapshot)
 
     def applied(self) -> None:
@@ -189,7 +191,9 @@ class Compaction:
         try:
             self._log.store.compact_prefix(up_to)
         except StorageFull as full:
-            _log.warning("the log was not compacted: %s", full)  # the next snapshot tries again
+            _log.warning(
+                "could not compact the log, and will retry after the next snapshot: %s", full
+            )  # the next snapshot tries again
 
     def _ends_of_followers(self) -> list[Index]:
         """Return the last log index of each reachable follower that is catching up or up to date.

@@ -33,7 +33,10 @@ from tauraft.records import dataclass
 from tauraft.replica.heartbeats import REMEMBERED_ROUNDS, MemberSays
 
 # Move only the namespace's folder. The data directory holds the peer id, by which the new member replaces the old one.
-MOVE_AWAY: Final = "Move the namespace's folder in its data directory away; it then joins as a new member that takes the place of this one"
+MOVE_AWAY: Final = (
+    "Move the namespace's folder out of the node's data directory and restart the node; it then joins as a new "
+    "member that replaces the old one"
+)
 FORGET_COPY_NS: Final = 60_000_000_000  # the warning expires this long after the last sign of a cloned leader
 SUSPICIOUS_CHANGES: Final = 3
 MAX_FORMER: Final = 64  # how many earlier processes are remembered per member
@@ -140,7 +143,7 @@ class LeaderClones:
 
 
 _WHY_EXCLUDED: Final = {
-    Finding.RESTORED: "its log holds less than it had acknowledged, as a disk restored from a backup does",
+    Finding.RESTORED: "its log lacks entries that it had acknowledged, as after a disk is restored from a backup",
     Finding.CLONED: "two processes run on copies of its disk",
 }
 
@@ -189,10 +192,11 @@ class DiskTrust:
         """
         if self._incarnations.get(peer_id, 0) not in (0, theirs):
             self.warnings[peer_id] = (
-                f"{peer_id} runs with another disk than the one that is a member; its old one is replaced when it asks to join"
+                f"{peer_id} is running with another disk than the one registered as a member; the old member is "
+                "replaced when the node asks to join"
             )
         elif known not in (0, self._me.incarnation):
-            self.warnings[peer_id] = f"{peer_id} knows another disk of this node as the member: this one was replaced"
+            self.warnings[peer_id] = f"{peer_id} reports that this node's member was replaced by one with another disk"
 
     def exclude(self, member: Member, finding: Finding) -> str:
         """Log and record that ``member`` is being taken out of service.
@@ -222,8 +226,8 @@ class DiskTrust:
             peer_id = leader.peer_id
             self._warn(
                 peer_id,
-                f"two processes speak for {peer_id}, the leader: one of them runs on a copy of its data directory. End that one at once and "
-                "delete the copy: while both run, acknowledged writes can be lost",
+                f"two processes are acting as the leader {peer_id}; one of them runs on a copy of its data directory. "
+                "Stop that process at once and delete the copy: while both run, acknowledged writes can be lost",
             )
             self._copied, self._copy_seen_ns = peer_id, now_ns
 

@@ -77,9 +77,9 @@ def decode(kind: type[S], payload: bytes) -> S:
     try:
         values: list[Any] = msgpack.unpackb(payload, max_ext_len=0)
         if [type(value) for value in values] != _TYPES_OF[kind]:
-            raise ValueError("wrong fields")
+            raise ValueError(f"the payload does not have the field types of {kind.__name__}")
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise WireError(f"not what a heartbeat carries: {error}") from error
+        raise WireError(f"malformed heartbeat payload: {error}") from error
     return kind(*values)
 
 

@@ -24,11 +24,11 @@ def unavailable_reason(replica: Replica) -> str:
         return replica.suspension.reason
     membership = replica.raft.membership
     if replica.me not in membership.all_members():
-        return "waiting: this node is no member any more, and nobody has let it in again"
+        return "waiting: this node is no member any more; it was removed from the cluster and has not been readmitted"
     voters = sorted(membership.voters)
     away = [member for member in voters if member != replica.me and not replica.is_connected(member.peer_id)]
     if not away:
-        return "waiting: all members are running, and none of them leads yet"
+        return "waiting: all members are running, but no leader has been elected yet"
     names = ", ".join(name_of(replica, member) for member in away)
     return f"waiting: {len(voters) - len(away)} of {len(voters)} members running ({names} not reachable)"
 

@@ -88,7 +88,7 @@ class Leadership:
         while suspects:
             name, why = suspects.popitem()
             if name in active and not active[name].suspended:
-                _log.error("%s is suspended: %s", name, why)
+                _log.error("plugin %s is suspended: %s", name, why)
                 self._proposer.propose_first(Suspend(name, active[name].version, why))
 
     def new_answer_from(self, member: Member) -> Callable[[], bool]:
@@ -108,7 +108,7 @@ class Leadership:
                 admitted = admission.admit_forwarded(sender, item)
                 self._proposer.queue.add([admitted])
             except (InvalidCommand, Overloaded, Refused) as refused:
-                _log.warning("a forwarded command was dropped: %s", refused)
+                _log.warning("dropped a command that another member forwarded: %s", refused)
             else:
                 # Unattended commands are sent periodically, and no caller waits for their result.
                 if not isinstance(admitted.message, UNATTENDED):

@@ -111,8 +111,9 @@ class ProposalQueue:
         )
         if free < 0 or free_bytes < 0 or has_too_much:
             error = Overloaded(
-                f"the replica's queue has {self.count:,} of {MAX_QUEUED_ITEMS:,} commands and {self._bytes >> 20} of {MAX_PROPOSED_BYTES >> 20} "
-                "MiB, and one session may have as much as it leaves free; nothing was taken: try again shortly"
+                f"the replica's command queue is too full ({self.count:,} of {MAX_QUEUED_ITEMS:,} commands, "
+                f"{self._bytes >> 20} of {MAX_PROPOSED_BYTES >> 20} MiB; one session may use at most half of the "
+                "available space). The commands were not accepted; try again shortly"
             )
             error.retry_after = 0.1
             self.lost += len(items)

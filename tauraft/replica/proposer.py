@@ -186,7 +186,7 @@ class Proposer:
         elif monotonic_ns - backlog.since_ns >= MAX_BACKLOG_NS:
             self._end_backlog()
             why = "its timers were due faster than they can run, and held the cluster's clock back"
-            _log.error("%s is suspended: %s", name, why)
+            _log.error("plugin %s is suspended: %s", name, why)
             self.propose_first(Suspend(name, self._machine.system.manifest[name].version, why))
 
     def _end_backlog(self) -> None:

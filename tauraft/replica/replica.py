@@ -273,7 +273,8 @@ class Replica:
         if leader is None:
             self.proposer.queue.lost += len(items)
             raise NoLeader(
-                "no leader is known at this moment; nothing was sent: try again, or see `tauraft status` for who is missing"
+                "no leader is known at this moment, so nothing was sent; try again, or run `tauraft status` to see "
+                "which members are down"
             )
         self.proposer.queue.add(admitted)
         if leader == self.me:
@@ -452,7 +453,7 @@ class Replica:
                 self.propose_change(due.change)
             except MembershipChangeRefused as refused:
                 # Leadership is being transferred, or too many bytes are uncommitted. A later tick tries again.
-                _log.debug("the membership is not changed yet: %s", refused)
+                _log.debug("the membership change is postponed: %s", refused)
             else:
                 self.upkeep.has_begun(due, now)
         if self.upkeep.settles():
@@ -532,7 +533,7 @@ class Replica:
                 if cluster_id == self.cluster_id and all(type(peer_id) is str for peer_id in peer_ids):
                     self.introduce(peer_ids)
         except (wire.WireError, BatchError) as error:
-            _log.warning("a frame from %s was dropped: %s", sender, error)
+            _log.warning("dropped a malformed frame from peer %s: %s", sender, error)
 
     def _take_message(self, message: RaftMessage) -> None:
         if message.cluster_id != self.cluster_id:
@@ -570,7 +571,9 @@ class Replica:
         try:
             self.raft.step(message, reply_payload)
         except AcknowledgedEntriesLost as lost:
-            self._halt(f"{lost}: this disk is an older copy of itself, or another's. {MOVE_AWAY}")
+            self._halt(
+                f"{lost}: its disk was probably restored from a backup or copied from another member. {MOVE_AWAY}"
+            )
 
     def _answer_mismatch(self, sender: Member) -> None:
         known = self.trust.mismatch_to_tell(sender, self.clock.monotonic_ns())
@@ -662,7 +665,7 @@ class Replica:
 
     def _suspend(self, ready: Ready, full: StorageFull) -> None:
         if not self._full:
-            _log.error("%s: nothing is taken until there is space", full)
+            _log.error("%s; this replica accepts no commands until it can write again", full)
         self._unwritten, self._full = ready, full.path
         self._retry_at_ns = self.clock.monotonic_ns() + SECOND_NS
         if self.is_leader:
@@ -682,7 +685,7 @@ class Replica:
             self._suspend(ready, full)
             return False
         self._unwritten, self._full = None, ""
-        _log.warning("there is space again: this replica goes on")
+        _log.warning("there is space again; this replica has resumed")
         self._written(ready)
         return True
 

@@ -65,6 +65,6 @@ class Rivals:
 
     def _text(self, other: bytes) -> str:
         return (
-            f"SplitBrain: two clusters of this name have data, this one ({self._own_id.hex()}) and {other.hex()}; both go on. "
-            "`tauraft heal --keep ID` keeps one of them, and archives the other"
+            f"SplitBrain: two clusters of this name have data, this one ({self._own_id.hex()}) and {other.hex()}, and "
+            "both keep running. Run `tauraft heal --keep ID` to keep one of them and archive the other"
         )

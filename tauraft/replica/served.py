@@ -40,12 +40,13 @@ class Suspension:
     @classmethod
     def of_split_state(cls) -> Suspension:
         return cls(
-            "the replicas hold different states, and no majority of them agrees: nothing is served until one does: start "
-            "those that are away", False,
-        )  # fmt: skip
+            "the replicas hold different states and no majority of them agrees, so no requests are served; start the "
+            "members that are down to restore a majority",
+            False,
+        )
 
     def error(self) -> Suspended:
-        return Suspended(f"{self.reason}; nothing was taken", retry_after=1.0)
+        return Suspended(f"{self.reason}; the request was not accepted", retry_after=1.0)
 
 
 class ReplicaListener(Protocol):

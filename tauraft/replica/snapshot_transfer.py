@@ -121,7 +121,7 @@ class Fetch:
             receiver = self._store.receive(data)
             if receiver.manifest.meta.id != self._identifier:
                 receiver.cancel()
-                raise wire.WireError("a manifest of another snapshot")
+                raise wire.WireError("the peer sent the manifest of a different snapshot than the one requested")
             self._receiver = receiver
         elif self._receiver is not None and offset >= 0:
             self._receiver.write(offset, data)

@@ -222,12 +222,18 @@ class SnapshotMover:
                     continue
                 since_pause = 0
                 if not still():
-                    raise SnapshotNotFound("the state was replaced while the snapshot was taken")
+                    raise SnapshotNotFound(
+                        "the snapshot was abandoned, because a snapshot from the leader replaced the state in the "
+                        "meantime"
+                    )
 
             def finish() -> Manifest:
                 add(gathered)
                 if written.digest.to_bytes(16, "big") != view.digest:
-                    raise SnapshotCorrupt("the rows that were walked are not those the digest was taken of")
+                    raise SnapshotCorrupt(
+                        "the rows written to the snapshot do not match the state's digest; the snapshot was "
+                        "discarded and the log was kept"
+                    )
                 file.finish()
                 manifest = writer.commit(view.extra)
                 self._reap()
@@ -248,7 +254,7 @@ class SnapshotMover:
         except StorageFull as full:
             # On a copy-on-write file system, even deleting files needs space. The new snapshot is durable anyway, so
             # the log may still be compacted.
-            _log.warning("older snapshots are still there: %s", full)
+            _log.warning("could not delete older snapshots: %s", full)
 
     async def _fold_digest(self, machine: Machine) -> None:
         """Hash changed rows in slices before the state is frozen, so that freezing has little left to hash.
@@ -321,7 +327,7 @@ class SnapshotMover:
     def _arrived(self, wanted: _Wanted, fetch: Fetch | None, outcome: _Ready | Exception) -> None:
         message, self._arriving = self._arriving or wanted.message, None
         if isinstance(outcome, Exception):
-            _log.warning("a snapshot from %s was dropped: %s", message.sender.peer_id, outcome)
+            _log.warning("discarded a snapshot from peer %s: %s", message.sender.peer_id, outcome)
             if fetch is not None:
                 fetch.cancel()
             return
@@ -369,7 +375,7 @@ class SnapshotMover:
                 identifier, offset, data = wire.unpack(frame)
                 self._take_piece(sender, identifier, offset, data)
         except (ValueError, TypeError) as error:
-            raise wire.WireError(f"not a piece of a snapshot: {error}") from error
+            raise wire.WireError(f"malformed snapshot chunk or chunk request: {error}") from error
 
     def _take_piece(self, peer_id: str, identifier: bytes, offset: int, data: bytes) -> None:
         if self._fetch is None:
@@ -380,7 +386,7 @@ class SnapshotMover:
         try:
             is_whole = fetch.receive(offset, data, self._clock.monotonic_ns())
         except (SnapshotCorrupt, StorageFull) as error:
-            _log.warning("a snapshot from %s was dropped: %s", peer_id, error)
+            _log.warning("discarded a snapshot from peer %s: %s", peer_id, error)
             self._drop_fetch()
             return
         if is_whole:

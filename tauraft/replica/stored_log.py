@@ -38,7 +38,7 @@ class StoredLog:
             raise Compacted(low) from gone
         except StorageFull as full:  # out of file descriptors or memory; the core will retry
             if self._is_readable:
-                log.warning("the log cannot be read now, and is read again soon: %s", full)
+                log.warning("the log is temporarily unreadable; retrying: %s", full)
             self._is_readable = False
             return ()
         self._is_readable = True

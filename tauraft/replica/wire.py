@@ -58,19 +58,19 @@ _unpack_plain: Callable[[memoryview], Any] = partial(msgpack.unpackb, strict_map
 
 def _int(value: Any) -> int:
     if type(value) is not int:
-        raise WireError("not an integer")
+        raise WireError(f"expected an integer in a Raft message, got {type(value).__name__}")
     return value
 
 
 def _bytes(value: Any) -> bytes:
     if type(value) is not bytes:
-        raise WireError("not bytes")
+        raise WireError(f"expected bytes in a Raft message, got {type(value).__name__}")
     return value
 
 
 def _bool(value: Any) -> bool:
     if type(value) is not bool:
-        raise WireError("not a boolean")
+        raise WireError(f"expected a boolean in a Raft message, got {type(value).__name__}")
     return value
 
 
@@ -89,11 +89,11 @@ def _pack_append(m: Append) -> list[Any]:
 def _unpack_append(head: _Head, body: Sequence[Any]) -> Append:
     index, prev_term, packed, commit, sequence = body
     if not type(index) is type(prev_term) is type(commit) is type(sequence) is int:
-        raise WireError("not an integer")
+        raise WireError("malformed Append message: prev_index, prev_term, commit and sequence must be integers")
     place, entries = index, []
     for term, kind, data in packed:
         if type(term) is not int or type(data) is not bytes:
-            raise WireError("not an entry")
+            raise WireError("malformed log entry in an Append message: expected an integer term and bytes data")
         place += 1
         entries.append(Entry(place, term, _ENTRY_KINDS[kind], data))
     return Append(*head, index, prev_term, tuple(entries), commit, sequence)
@@ -102,21 +102,21 @@ def _unpack_append(head: _Head, body: Sequence[Any]) -> Append:
 def _unpack_append_reply(head: _Head, body: Sequence[Any]) -> AppendReply:
     ok, match, hint_index, hint_term, sequence = body[:5]
     if type(ok) is not bool or not type(match) is type(hint_index) is type(hint_term) is type(sequence) is int:
-        raise WireError("not a boolean and four integers")
+        raise WireError("malformed AppendReply message: expected a boolean and four integers")
     return AppendReply(*head, ok, match, hint_index, hint_term, sequence)
 
 
 def _unpack_heartbeat(head: _Head, body: Sequence[Any]) -> Heartbeat:
     commit, read_context, payload = body[:3]
     if not type(commit) is type(read_context) is int or type(payload) is not bytes:
-        raise WireError("not two integers and bytes")
+        raise WireError("malformed Heartbeat message: expected two integers and a bytes payload")
     return Heartbeat(*head, commit, read_context, payload)
 
 
 def _unpack_heartbeat_reply(head: _Head, body: Sequence[Any]) -> HeartbeatReply:
     read_context, payload = body[:2]
     if type(read_context) is not int or type(payload) is not bytes:
-        raise WireError("not an integer and bytes")
+        raise WireError("malformed HeartbeatReply message: expected an integer and a bytes payload")
     return HeartbeatReply(*head, read_context, payload)
 
 
@@ -184,12 +184,15 @@ def decode_message(frame: bytes, sender_peer_id: str, own_peer_id: str) -> Messa
     try:
         number, from_incarnation, to_incarnation, term, cluster_id, body = _unpack_plain(memoryview(frame)[1:])
         if not type(from_incarnation) is type(to_incarnation) is type(term) is int or type(cluster_id) is not bytes:
-            raise WireError("the head is not three integers and bytes")
+            raise WireError(
+                "malformed Raft message header: expected two incarnations and a term as integers, and a cluster id "
+                "as bytes"
+            )
         sender = _new_tuple(Member, (sender_peer_id, from_incarnation))
         to = _new_tuple(Member, (own_peer_id, to_incarnation))
         return _UNPACKERS[number]((sender, to, term, cluster_id), body)
     except (ValueError, TypeError, KeyError, IndexError, msgpack.UnpackException) as error:
-        raise WireError(f"undecodable message: {error}") from error
+        raise WireError(f"cannot decode the Raft message: {error}") from error
 
 
 def unpack(frame: bytes) -> Any:
@@ -197,14 +200,14 @@ def unpack(frame: bytes) -> Any:
     try:
         return _unpack_plain(memoryview(frame)[1:])
     except (ValueError, msgpack.UnpackException) as error:
-        raise WireError(f"undecodable frame: {error}") from error
+        raise WireError(f"cannot decode the frame as msgpack: {error}") from error
 
 
 def items(frame: bytes) -> list[Any]:
     """Decode the list after a frame's kind byte. Raise ``WireError`` if it is malformed or not a list."""
     value = unpack(frame)
     if type(value) is not list:
-        raise WireError("not a list")
+        raise WireError(f"expected the frame to contain a list, got {type(value).__name__}")
     return value
 
 
@@ -212,7 +215,10 @@ def fields(frame: bytes, *types: type) -> list[Any]:
     """Decode the list after a frame's kind byte. Raise ``WireError`` unless its items have exactly these ``types``."""
     values = items(frame)
     if [type(value) for value in values] != list(types):
-        raise WireError("wrong fields")
+        raise WireError(
+            f"expected a frame with fields of types {[kind.__name__ for kind in types]}, got "
+            f"{[type(value).__name__ for value in values[:10]]}"
+        )
     return values
 
 

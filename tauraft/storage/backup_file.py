@@ -94,9 +94,12 @@ class BackupFile:
             about = json.loads(page)
             form = about["format"]
         except (ValueError, TypeError, KeyError, RecursionError) as error:
-            raise self._refused("is no backup of tauraft") from error
+            raise self._refused(f"is not a tauraft backup: its {_ABOUT} is invalid") from error
         if form != FORMAT:
-            raise self._refused(f"has format {form!r}, and this release reads {FORMAT}: use the one that wrote it")
+            raise self._refused(
+                f"has backup format {form!r}, but this release reads format {FORMAT}; restore it with the release "
+                "that wrote it"
+            )
         self.about: dict[str, Any] = about
 
     def copy_into(self, store: SnapshotStore) -> SnapshotMeta:
@@ -125,7 +128,7 @@ class BackupFile:
         while left:
             piece = self._checked(partial(content.read, min(left, _COPY_BYTES)))
             if not piece:
-                raise self._refused("ends too early: it was not copied completely")
+                raise self._refused("is truncated, probably because it was not copied completely")
             write(place, piece)
             place, left = place + len(piece), left - len(piece)
         return place
@@ -134,13 +137,15 @@ class BackupFile:
         content = self._member(tar, name)
         data: bytes = self._checked(lambda: content.read(at_most + 1))
         if len(data) > at_most:
-            raise self._refused(f"is no backup of tauraft: its {name} is too large")
+            raise self._refused(f"is not a tauraft backup: its {name} is larger than {at_most} bytes")
         return data
 
     def _member(self, tar: tarfile.TarFile, name: str, size: int | None = None) -> Any:
         info = self._checked(tar.next)
         if info is None or info.name != name or not info.isreg() or (size is not None and info.size != size):
-            raise self._refused(f"is no whole backup of tauraft: {name} is not where it should be")
+            raise self._refused(
+                f"is not a complete tauraft backup: {name} is missing, out of order or has the wrong size"
+            )
         return tar.extractfile(info)
 
     def _opened(self) -> tarfile.TarFile:
@@ -162,7 +167,7 @@ class BackupFile:
             raise self._refused(f"is damaged ({error})") from error
         except Exception as error:
             why = str(error).partition(":\n")[0]  # the remaining lines list the decompression methods that were tried
-            raise self._refused(f"is no backup of tauraft, or is damaged ({why})") from error
+            raise self._refused(f"is not a tauraft backup, or is damaged ({why})") from error
 
     def _refused(self, why: str) -> InvalidArgument:
         return InvalidArgument(f"{self.path} {why}; nothing was written", option="backup")

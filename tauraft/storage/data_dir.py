@@ -64,7 +64,7 @@ def encode_namespace(namespace: str) -> str:
     'raft-_43ron_5f1'
     """
     if not namespace.startswith("/raft/"):
-        raise ValueError(f"{namespace!r} is not a namespace: it must start with /raft/")
+        raise ValueError(f"a namespace must start with /raft/, got {namespace!r}")
     name = "".join(
         character if character in _PLAIN else "-" if character == "/" else _escaped(character)
         for character in namespace[1:]
@@ -102,7 +102,7 @@ def state_directory(environment: Mapping[str, str] = os.environ) -> str:
 
 def default_data_directory(namespace: str, environment: Mapping[str, str] = os.environ) -> str:
     """Return the default data directory for ``namespace``, creating its parent directories with mode 0700."""
-    return os.path.join(make_state_directory("give data_dir=", environment), encode_namespace(namespace))
+    return os.path.join(make_state_directory("pass data_dir=", environment), encode_namespace(namespace))
 
 
 def newest_archive(data_dir: str, namespace: str) -> str | None:
@@ -132,7 +132,7 @@ def make_state_directory(instead: str, environment: Mapping[str, str] = os.envir
         take_back(root)
         check_private(root, os.stat(root))
     except OSError as error:
-        raise _refused(root, f"cannot be made ({error.strerror}); set TAURAFT_STATE_DIR, or {instead}") from error
+        raise _refused(root, f"cannot be created ({error.strerror}); set TAURAFT_STATE_DIR, or {instead}") from error
     return root
 
 
@@ -156,19 +156,19 @@ def check_private(path: str, status: os.stat_result) -> None:
         can_be_inside = stat.S_ISDIR(status.st_mode) and os.access(path, os.W_OK | os.X_OK)
         raise _refused(
             path,
-            f"belongs to user {status.st_uid}, not to {os.geteuid()}; run as that user, or "
+            f"belongs to user {status.st_uid}, but this process runs as user {os.geteuid()}; run as its owner, or "
             + (
-                f"give a directory in it, which is made: {os.path.join(path, 'node')}"
+                f"use a subdirectory, which tauraft will create: {os.path.join(path, 'node')}"
                 if can_be_inside
-                else f"give it to this one with all that is in it (`chown -R {os.geteuid()} {path}`), or use another data_dir"
+                else f"change its owner (`chown -R {os.geteuid()} {path}`), or use another data_dir"
             ),
         )
     # The modes of symbolic links and sockets are meaningless.
     if status.st_mode & stat.S_IWOTH and (stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode)):
         raise _refused(
             path,
-            "can be written by every user of this host, who may have changed what is in it; look at that, then "
-            f"`chmod o-w {path}`, or give another data_dir",
+            "is writable by every user of this host, so its contents may have been tampered with; check them and run "
+            f"`chmod o-w {path}`, or use another data_dir",
         )
 
 
@@ -248,8 +248,8 @@ class NamespacePaths:
             if name != shared and (status.st_uid != os.geteuid() or stat.S_IMODE(status.st_mode) & 0o077):
                 raise _refused(
                     name,
-                    f"belongs to another user, or is open to others; close it (`chmod -R go= {name}`) if it is this node's, or give another "
-                    "snapshot_dir",
+                    "belongs to another user or is accessible to other users; if it is this node's, run "
+                    f"`chmod -R go= {name}`, otherwise use another snapshot_dir",
                 )
         return replace(self, snapshots_at=path)
 
@@ -279,7 +279,7 @@ class DataDirectory:
                 os.mkdir(absolute, 0o700)
             status = os.lstat(absolute)
         if not stat.S_ISDIR(status.st_mode):
-            raise _refused(absolute, "is not a directory (links are not followed); give another data_dir")
+            raise _refused(absolute, "is not a directory (symbolic links are not followed); use another data_dir")
         with _refusals(absolute):
             if status.st_uid == os.geteuid() and status.st_mode & stat.S_IWOTH and not os.listdir(absolute):
                 os.chmod(absolute, 0o700)  # from now on, no other user can create files in it
@@ -294,13 +294,13 @@ class DataDirectory:
         elif names:
             raise _refused(
                 absolute,
-                f"is not empty and not a tauraft data directory (it has {sorted(names)[0]!r}); give an empty or new "
-                f"one",
+                f"is not empty and not a tauraft data directory (it contains {sorted(names)[0]!r}); use an empty or "
+                "new directory",
             )
         if not os.access(absolute, os.W_OK | os.X_OK):
             if os.statvfs(absolute).f_flag & os.ST_RDONLY:
-                raise _refused(absolute, "is on a read-only file system; mount it writable, or give another data_dir")
-            raise _refused(absolute, "is not writable; give its user write permission, or give another data_dir")
+                raise _refused(absolute, "is on a read-only file system; mount it writable, or use another data_dir")
+            raise _refused(absolute, "is not writable; grant its owner write permission, or use another data_dir")
         directory = cls(absolute, read_machine_id() if machine_id is None else machine_id, status.st_dev)
         directory.read_identity()
         with _refusals(absolute):
@@ -322,8 +322,8 @@ class DataDirectory:
         if marker != _MARKER:
             raise _refused(
                 path,
-                f"has format {marker[:40]!r}, this version of tauraft knows {_MARKER!r}; use the version that wrote "
-                f"it, or another data_dir",
+                f"has format {marker[:40]!r}, but this version of tauraft expects {_MARKER!r}; use the version that "
+                "wrote it, or another data_dir",
             )
 
     @staticmethod
@@ -353,14 +353,14 @@ class DataDirectory:
                 content = first_release.read_identity(_files, path)
             number, machine_id, identity = msgpack.unpackb(content)
             if number != FORMAT or not isinstance(machine_id, str) or not isinstance(identity, bytes):
-                raise ValueError("wrong fields")
+                raise ValueError("the identity record has an unknown format or wrong field types")
         except FileNotFoundError:
             return None
         except (TypeError, ValueError) as error:
             raise _refused(
                 path,
-                f"is damaged ({error}); put a copy of it back, or move the directory away: the node then joins as a "
-                f"new member",
+                f"is damaged ({error}); restore the file from a copy, or move the data directory away so that the "
+                "node joins as a new member",
             ) from error
         self._bound_to = machine_id
         if self._has_new_machine_id() and machine.has_stayed(self.path, machine_id):
@@ -368,10 +368,10 @@ class DataDirectory:
         if machine_id and self.machine_id and machine_id != self.machine_id:
             raise _refused(
                 self.path,
-                f"was made on another machine (id {machine_id[:8]}..., this one is {self.machine_id[:8]}...): two "
-                f"machines must never run one "
-                "identity. If this is a copy (a cloned disk, a shared home), give another data_dir. If the disk was "
-                f"moved here for good, `tauraft --data-dir {self.path} adopt` lets this machine go on with its data",
+                f"was created on another machine (id {machine_id[:8]}..., this one is {self.machine_id[:8]}...), and "
+                "two machines must never share a node identity. If this is a copy (a cloned disk or a shared home "
+                "directory), use another data_dir. If the disk was moved here permanently, run `tauraft --data-dir "
+                f"{self.path} adopt` to use its data on this machine",
             )
         return identity
 
@@ -390,7 +390,9 @@ class DataDirectory:
     def write_identity(self, identity: bytes) -> None:
         """Write the node's identity atomically and durably. The caller must hold the directory's lock."""
         if self._lock is None:
-            raise ValueError("only the holder of the lock writes the identity")
+            raise ValueError(
+                "cannot write the identity without holding the data directory's lock; call try_lock() first"
+            )
         with _refusals(self.path):
             write_checked(
                 _files, os.path.join(self.path, "identity"), msgpack.packb([FORMAT, self.machine_id, identity])
@@ -419,7 +421,7 @@ class DataDirectory:
             if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
                 return False
             raise _refused(
-                self.path, f"cannot be locked ({error.strerror}); it must lie on a local file system"
+                self.path, f"cannot be locked ({error.strerror}); the data directory must be on a local file system"
             ) from error
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
@@ -464,8 +466,8 @@ def why_holder_is_away(path: str) -> str:
     if pid is None or not is_stopped(pid) or not locks(pid, os.path.join(path, "lock")):
         return ""
     return (
-        f"process {pid}, which holds {path}, is stopped (SIGSTOP, or a debugger): let it go on, or end it and another "
-        "process takes over"
+        f"process {pid}, which holds {path}, is stopped (by SIGSTOP or a debugger); resume it, or kill it so that "
+        "another process can take over"
     )
 
 
@@ -503,7 +505,9 @@ class _refusals:
             if os.path.isdir(os.path.dirname(self._path)):
                 return
             raise _refused(
-                self._path, "cannot be made: the directory above it does not exist; make it, or give another data_dir"
+                self._path,
+                "cannot be created because its parent directory does not exist; create the parent, or use another "
+                "data_dir",
             ) from error
         if isinstance(error, OSError) and is_transient(error):
             raise _refused(
@@ -511,7 +515,7 @@ class _refusals:
             ) from error
         if isinstance(error, OSError):
             raise _refused(
-                self._path, f"cannot be used ({error.strerror}); give another data_dir, or set this one right"
+                self._path, f"cannot be used ({error.strerror}); fix the cause, or use another data_dir"
             ) from error
 
 

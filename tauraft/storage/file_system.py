@@ -150,7 +150,7 @@ def read_checked(files: FileSystem, path: str) -> bytes:
     whole = read_whole(files, path)
     data = whole[:-4]
     if whole[-4:] != crc32(data).to_bytes(4, "big"):
-        raise ValueError("its check sum does not fit")
+        raise ValueError("the file's checksum does not match its content")
     return data
 
 
@@ -493,7 +493,7 @@ class MemoryFileSystem:
         directory, name = self._parent(source)
         target_directory, target_name = self._parent(target)
         if directory is not target_directory:
-            raise OSError(errno.EXDEV, "only within one directory", source)
+            raise OSError(errno.EXDEV, "cannot rename across directories", source)
         if name not in directory.children:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source)
         with self._changing(source):

@@ -49,8 +49,8 @@ def refuse(files: FileSystem, folder: str, namespace: str, data_dir: str) -> Non
     if has_written(files, folder):
         target = f"-n {shlex.quote(namespace)} --data-dir {shlex.quote(data_dir)}"
         raise DataDirectoryError(
-            f"{folder} was written by the first release of tauraft, in formats that this one does not go on with, and nothing in it was "
-            f"touched: run `tauraft {target} migrate`, and start again. If the cluster has several members, the command says with which "
-            "of them to begin",
+            f"{folder} was written by the first release of tauraft and must be converted; nothing in it was touched. "
+            f"Run `tauraft {target} migrate`, and start again. If the cluster has several members, that command says "
+            "which one to migrate first",
             path=folder,
         )

@@ -38,9 +38,9 @@ class LogCorrupt(StorageError, DataDirectoryError):
     def __init__(self, path: str, offset: int | None, what: str) -> None:
         place = "" if offset is None else f" at byte {offset}"
         super().__init__(
-            f"{path}: {what}{place}. Nothing was changed. If other members of the cluster hold the log, "
-            "move the namespace's folder away and start again: the node rejoins as a new member. If this was the last "
-            "one, keep the folder: what its snapshots hold can be read, they are Parquet files."
+            f"{path}: {what}{place}. Nothing was changed. If other members of the cluster have the log, move the "
+            "namespace's folder away and start again; the node rejoins as a new member. If this was the last member, "
+            "keep the folder: its snapshots are Parquet files from which the data can still be read."
         )
         self.path = path
         self.offset = offset
@@ -86,15 +86,15 @@ def failure(path: str, error: OSError) -> StorageFull | StorageFailed:
     if error.errno in (errno.EMFILE, errno.ENFILE):
         return StorageFull(path, f"no file can be opened ({error.strerror}; see `ulimit -n`)")
     if is_transient(error):
-        return StorageFull(path, f"the system refuses for now ({error.strerror})")
+        return StorageFull(path, f"the operating system is temporarily short of resources ({error.strerror})")
     return StorageFailed(failure_of(path, error))
 
 
 def failure_of(path: str, error: OSError) -> str:
     """Return the message of the ``StorageFailed`` error for a failed write."""
     return (
-        f"{path}: writing failed ({error}). What is on disk is unknown, so this node must stop; "
-        "restart it once the disk is sound: it goes on with what can be verified."
+        f"{path}: writing failed ({error}). The state of the disk is unknown, so this node must stop. Repair the disk "
+        "and restart the node; it continues with the data that it can verify."
     )
 
 
@@ -102,7 +102,9 @@ class Compacted(StorageError):
     """The requested entry was removed from the log because a snapshot covers it."""
 
     def __init__(self, index: Index, first_index: Index) -> None:
-        super().__init__(f"entry {index} is compacted; the first one in the log is {first_index}")
+        super().__init__(
+            f"log entry {index} has been compacted into a snapshot; the log now starts at entry {first_index}"
+        )
         self.index = index
         self.first_index = first_index
 
@@ -189,15 +191,17 @@ def check_consecutive(entries: Sequence[Entry], base: Index, last: Index) -> Non
         return
     first = entries[0].index
     if not base < first <= last + 1:
-        raise ValueError(f"an append at {first} does not fit a log with base {base} and last entry {last}")
+        raise ValueError(f"appended entries must start at an index from {base + 1} to {last + 1}, got {first}")
     if entries[-1].index - first != len(entries) - 1 or (
         len(entries) > 1 and any(entry.index != index for index, entry in enumerate(entries, first))
     ):
-        raise ValueError(f"the entries appended at {first} are not consecutive")
+        raise ValueError(f"the entries appended at index {first} must have consecutive indexes")
 
 
 def check_range(low: Index, high: Index, first: Index, last: Index) -> None:
     if low < first:
         raise Compacted(low, first)
     if not low <= high <= last + 1:
-        raise ValueError(f"entries {low} to {high} were asked of a log that ends at {last}")
+        raise ValueError(
+            f"invalid range of log entries: expected low <= high <= {last + 1}, got low={low} and high={high}"
+        )

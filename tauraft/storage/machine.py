@@ -85,7 +85,7 @@ def remember(path: str, machine_id: str) -> None:
         if _read(path) != now:
             write_atomically(_files, os.path.join(path, _FILE), now)
     except OSError as error:  # a full disk must not prevent a member from voting
-        _log.warning("%s does not remember on which machine it is: %s", path, error.strerror)
+        _log.warning("could not record the current machine in data directory %s: %s", path, error.strerror)
 
 
 def has_stayed(path: str, machine_id: str) -> bool:

@@ -40,12 +40,12 @@ class MemberRecord:
         try:
             form, peer_id, incarnation, cluster_id, founders = msgpack.unpackb(data)
             if form != FORMAT:
-                raise ValueError(f"format {form}")
+                raise ValueError(f"expected member record format {FORMAT}, got {form}")
             return cls(peer_id, incarnation, cluster_id, tuple(Member(*pair) for pair in founders))
         except (ValueError, TypeError, msgpack.UnpackException) as error:
             refused = DataDirectoryError(
-                f"{path} is not a member record this version can read ({error}); nothing was touched: "
-                "give another data directory, or the version that wrote this one"
+                f"{path} is not a member record that this version can read ({error}); nothing was touched. Use the "
+                "version that wrote it, or another data directory"
             )
             refused.path = path
             raise refused from error
@@ -57,8 +57,9 @@ def read_record(files: FileSystem, path: str) -> bytes:
         return read_checked(files, path)
     except ValueError as error:
         raise DataDirectoryError(
-            f"{path} is damaged ({error}); nothing was touched: where other members of the cluster run, move the namespace's folder "
-            "away and start again, and the node joins as a new member; else put a copy of the file back",
+            f"{path} is damaged ({error}); nothing was touched. If other members of the cluster are running, move the "
+            "namespace's folder away and start again, so that the node joins as a new member. Otherwise restore the "
+            "file from a copy",
             path=path,
         ) from error
 

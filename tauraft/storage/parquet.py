@@ -226,7 +226,7 @@ def read_tables(read: Callable[[int, int], bytes], size: int) -> Iterator[list[R
     try:
         end = read(max(0, size - 8), 8)
         if end[4:] != _MAGIC:
-            raise ValueError("it does not end as such a file does")
+            raise ValueError(f"expected the file to end with the Parquet marker {_MAGIC!r}, got {end[4:]!r}")
         length = int.from_bytes(end[:4], "little")
         footer, _ = _read_struct(read(size - 8 - length, length), 0)
         for group in footer[4]:
@@ -234,7 +234,7 @@ def read_tables(read: Callable[[int, int], bytes], size: int) -> Iterator[list[R
             known = {name: name.decode() for name in set(names)}
             yield [(known[name], key, value) for name, key, value in zip(names, keys, values, strict=True)]
     except (LookupError, TypeError, ValueError, StructError, zlib.error) as error:
-        raise SnapshotCorrupt(f"the rows cannot be read as Parquet: {error}") from error
+        raise SnapshotCorrupt(f"the snapshot's rows cannot be read as Parquet: {error}") from error
 
 
 def _read_column(read: Callable[[int, int], bytes], described: dict[int, Any], count: int) -> list[bytes]:
@@ -250,7 +250,7 @@ def _read_column(read: Callable[[int, int], bytes], described: dict[int, Any], c
         at = start + length_at(page, at)[0]
         values.append(page[start:at])
     if at != len(page):
-        raise ValueError("a page is not as long as its values")
+        raise ValueError(f"the values in a Parquet page take {at} bytes, but the page has {len(page)}")
     return values
 
 
@@ -281,7 +281,7 @@ def _read_value(kind: int, data: bytes, at: int) -> tuple[Any, int]:
         return data[at : at + number], at + number
     if kind in (_I32, _I64):
         return number >> 1, at
-    raise ValueError(f"a field of kind {kind}")
+    raise ValueError(f"unsupported Thrift field type {kind} in the Parquet metadata")
 
 
 def _read_varint(data: bytes, at: int) -> tuple[int, int]:

@@ -324,7 +324,7 @@ class SegmentLog:
         if self._failure is not None:
             raise StorageFailed(self._failure)
         if not self._is_open:
-            raise ValueError("this log is not open")
+            raise ValueError("this log is not open; call open() first")
 
     def _changed(self, **changes: Any) -> LogState:
         return replace(self._state, hard_state=self._hard_state, **changes)
@@ -638,8 +638,8 @@ class _Recovery:
             raise LogCorrupt(
                 self._path(missing),
                 0,
-                f"entries {self.state.base + 1} to {self._index.first - 1} are gone: the segment is missing or its "
-                f"beginning is damaged",
+                f"log entries {self.state.base + 1} to {self._index.first - 1} are gone: their segment file is "
+                "missing, or is damaged",
             )
 
     def _check_that_nothing_was_here(self, numbers: Sequence[int]) -> None:
@@ -666,7 +666,9 @@ class _Recovery:
                 plain: list[Any] = unpack(data[frame.payload_start : frame.payload_end])
                 if plain[0] != FORMAT:
                     raise LogCorrupt(
-                        self._path(number), frame.payload_start, f"format {plain[0]}, this program knows {FORMAT};"
+                        self._path(number),
+                        frame.payload_start,
+                        f"expected log format {FORMAT}, found format {plain[0]}",
                     )
                 return plain
             if len(data) < limit:
@@ -683,7 +685,7 @@ class _Recovery:
                 return
         reached, reached_chain = self._replay_frames(number, data, end)
         if reached != end or reached_chain != chain:
-            raise LogCorrupt(self._path(number), reached, "a record that was written and synced is damaged")
+            raise LogCorrupt(self._path(number), reached, "a log record that had been synced to disk is damaged")
 
     def _replay_last(self, number: int, later: Sequence[int]) -> None:
         data = self._read(number)
@@ -701,7 +703,7 @@ class _Recovery:
             raise LogCorrupt(
                 self._path(number),
                 start,
-                f"a record is damaged that was synced before the one at byte {claim.offset} was written,",
+                f"a later log record (at byte {claim.offset}) proves that a synced record is damaged",
             ) from None
 
     def _take_first_frame(self, number: int, data: bytes) -> int:
@@ -799,8 +801,8 @@ def _chain_of(last: int, firsts: dict[int, list[Any] | None]) -> list[int]:
 def _why_gone(names: Sequence[str]) -> str:
     others = sorted(name for name in names if not name.endswith(_SUFFIX))
     if not others:
-        return "the log that this member had is gone"
-    return f"the log of this member was written with another storage= than segment: there is {others[0]}"
+        return "this directory belongs to a cluster member, but its log is gone"
+    return f"this member's log was written with a storage= option other than 'segment' (found the file {others[0]})"
 
 
 def _numbers_in(names: Sequence[str]) -> list[int]:

@@ -102,15 +102,19 @@ def decode_manifest(encoded: bytes) -> Manifest:
     Raise ``SnapshotCorrupt`` if it is malformed or has a file name that could escape the snapshot's directory.
     """
     if len(encoded) > MAX_MANIFEST_BYTES:
-        raise SnapshotCorrupt(f"a manifest of {len(encoded)} bytes is over the limit of {MAX_MANIFEST_BYTES}")
+        raise SnapshotCorrupt(
+            f"the snapshot's manifest has {len(encoded)} bytes, which is over the limit of {MAX_MANIFEST_BYTES}"
+        )
     try:
         number, index, term, membership, plain, extra = unpack(encoded)
         if number != FORMAT:
-            raise SnapshotCorrupt(f"a snapshot of format {number}, this program knows {FORMAT}")
+            raise SnapshotCorrupt(
+                f"the snapshot has format {number}, but this version of tauraft reads format {FORMAT}"
+            )
         meta = SnapshotMeta(index, term, membership_from_plain(membership), hashlib.sha256(encoded).digest())
         files = tuple(SnapshotFile(name, size, digest) for name, size, digest in plain)
     except (TypeError, ValueError) as error:
-        raise SnapshotCorrupt(f"the manifest cannot be read: {error}") from error
+        raise SnapshotCorrupt(f"the snapshot's manifest cannot be read: {error}") from error
     names = [file.name for file in files]
     is_sound = (
         isinstance(index, int)
@@ -123,7 +127,7 @@ def decode_manifest(encoded: bytes) -> Manifest:
         and all(isinstance(file.sha256, bytes) and len(file.sha256) == 32 for file in files)
     )
     if not is_sound:
-        raise SnapshotCorrupt("the manifest has impossible values")
+        raise SnapshotCorrupt("the snapshot's manifest has an invalid index, term, file name, file size or checksum")
     return Manifest(meta, files, extra, encoded)
 
 
@@ -247,10 +251,10 @@ class SnapshotStore:
     def _read_manifest(self, name: str) -> Manifest:
         manifest = decode_manifest(read_whole(self._files, posixpath.join(self._directory, name, _MANIFEST)))
         if manifest.directory_name != name:
-            raise SnapshotCorrupt("the manifest is not the one the directory is named after")
+            raise SnapshotCorrupt("the snapshot's manifest does not match the name of its directory")
         seal = read_whole(self._files, posixpath.join(self._directory, name, _SEAL))
         if not hmac.compare_digest(seal, _seal_of(manifest, self._secret)):
-            raise SnapshotCorrupt("it was not written by this node, or has been changed since")
+            raise SnapshotCorrupt("the snapshot was not written by this node, or has been changed since")
         return manifest
 
     def _reader(self, manifest: Manifest) -> SnapshotReader | None:
@@ -287,7 +291,7 @@ class _Unfinished:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise ValueError("this snapshot is committed or cancelled")
+            raise ValueError("cannot write to a snapshot that is already committed or cancelled")
 
     def _publish(self, manifest: Manifest) -> None:
         """Write the manifest and rename the directory to its final name. The data files must already be synced."""
@@ -334,7 +338,10 @@ class SnapshotWriter(_Unfinished):
         self._check_open()
         self._finish_file()
         if not _FILE_NAME.fullmatch(name) or name in _OURS or name in self._names:
-            raise ValueError(f"{name!r} cannot be the name of another file of a snapshot")
+            raise ValueError(
+                f"invalid snapshot file name {name!r}: it must match {_FILE_NAME.pattern}, be unique, and not be one "
+                f"of {_OURS}"
+            )
         self._names.append(name)
         with final_failures(self._parent):
             self._file = self._files.open(posixpath.join(self._temporary, name), create=True, exclusive=True)
@@ -345,7 +352,7 @@ class SnapshotWriter(_Unfinished):
         """Append ``data`` to the file most recently started with ``add_file``."""
         self._check_open()
         if self._file is None:
-            raise ValueError("add_file comes first")
+            raise ValueError("call add_file() before write()")
         with final_failures(self._parent):
             self._file.write(self._size, data)
         self._hash.update(data)
@@ -391,7 +398,10 @@ class SnapshotReceiver(_Unfinished):
         """
         self._check_open()
         if offset < 0 or offset + len(data) > self.manifest.size_bytes:
-            raise ValueError(f"a piece of {len(data)} bytes at {offset} lies outside the snapshot")
+            raise ValueError(
+                f"a chunk of {len(data)} bytes at offset {offset} lies outside the snapshot, which has "
+                f"{self.manifest.size_bytes} bytes"
+            )
         with final_failures(self._parent):
             for number, start, piece_start, piece_end in _pieces(self.manifest.files, offset, len(data)):
                 self._open[number].write(start, data[piece_start:piece_end])
@@ -417,12 +427,14 @@ class SnapshotReceiver(_Unfinished):
         """
         self._check_open()
         if self.missing():
-            raise ValueError("the snapshot is not complete")
+            raise ValueError(
+                "cannot commit the snapshot: it is not complete, because some chunks have not been received"
+            )
         with final_failures(self._parent):
             for file, expected in zip(self._open, self.manifest.files, strict=True):
                 if _sha256_of(file, expected.size_bytes) != expected.sha256:
                     raise SnapshotCorrupt(
-                        f"the file {expected.name} that was received does not have the digest announced"
+                        f"the received snapshot file {expected.name} does not match the checksum in the manifest"
                     )
                 file.sync_data()
         self._close_files()
@@ -457,7 +469,10 @@ class SnapshotReader:
         """Read every file and compare it with its checksum. Raise ``SnapshotCorrupt`` on a mismatch."""
         for file, expected in zip(self._open, self.manifest.files, strict=True):
             if file.size() != expected.size_bytes or _sha256_of(file, expected.size_bytes) != expected.sha256:
-                raise SnapshotCorrupt(f"{posixpath.join(self._directory, expected.name)} is not what was written")
+                raise SnapshotCorrupt(
+                    f"the snapshot file {posixpath.join(self._directory, expected.name)} is damaged: its size or "
+                    "checksum does not match the manifest"
+                )
 
     def read(self, offset: int, size: int) -> bytes:
         """Return ``size`` bytes at ``offset`` of the snapshot's concatenated files, or fewer at the end."""

@@ -46,7 +46,7 @@ def unpack(data: bytes) -> Any:
     except ValueError:
         raise
     except msgpack.UnpackException as error:
-        raise ValueError(f"not msgpack: {error}") from error
+        raise ValueError(f"the data is not valid msgpack: {error}") from error
 
 
 _pack_plain = msgpack.Packer(use_bin_type=True).pack  # reused, because ``packb`` creates a packer for each call
@@ -85,7 +85,7 @@ def membership_from_plain(plain: Any) -> Membership:
     """
     *groups, auto_leave = plain
     if len(groups) != 4 or type(auto_leave) is not bool:
-        raise ValueError("not a membership")
+        raise ValueError("malformed membership: expected four lists of members and a bool")
     voters, outgoing, learners, learners_next = (frozenset(map(_member_from_plain, group)) for group in groups)
     return Membership(voters, outgoing, learners, learners_next, auto_leave)
 
@@ -93,7 +93,10 @@ def membership_from_plain(plain: Any) -> Membership:
 def _member_from_plain(plain: Any) -> Member:
     peer_id, incarnation = plain
     if type(peer_id) is not str or type(incarnation) is not int:
-        raise ValueError("not a member")
+        raise ValueError(
+            f"malformed member: expected a str peer id and an int incarnation, got {type(peer_id).__name__} and "
+            f"{type(incarnation).__name__}"
+        )
     return Member(peer_id, incarnation)
 
 
@@ -105,7 +108,7 @@ def snapshot_meta_from_plain(plain: Any) -> SnapshotMeta:
     """Build a ``SnapshotMeta`` from decoded msgpack data. Raise ``ValueError`` or ``TypeError`` if it is malformed."""
     index, term, membership, identifier = plain
     if type(index) is not int or type(term) is not int or type(identifier) is not bytes:
-        raise ValueError("not a snapshot's place")
+        raise ValueError("malformed snapshot metadata: expected an int index, an int term and a bytes id")
     return SnapshotMeta(index, term, membership_from_plain(membership), identifier)
 
 

@@ -25,7 +25,7 @@ def user_key(environment: Mapping[str, str] = os.environ, *, entropy: Callable[[
 
     Raise ``DataDirectoryError`` if other users can read or write the key file.
     """
-    root = make_state_directory("give this user's nodes and clients an encryption_key", environment)
+    root = make_state_directory("set encryption_key on this user's nodes and clients", environment)
     path = os.path.join(root, "key")
     with suppress(FileNotFoundError):
         return _read(path)
@@ -55,15 +55,15 @@ def _read(path: str) -> bytes:
         check_private(path, status)
         key = file.read(KEY_BYTES + 1) if stat.S_ISREG(status.st_mode) else b""
     if status.st_mode & 0o077:
-        raise _refused(path, "can be read by other users, so it is no secret any more")
+        raise _refused(path, "is accessible to other users, so the key is no longer secret")
     if len(key) != KEY_BYTES:
-        raise _refused(path, "is no key")
+        raise _refused(path, f"is not a valid key: expected a regular file of {KEY_BYTES} bytes")
     return key
 
 
 def _refused(path: str, why: str) -> DataDirectoryError:
     return DataDirectoryError(
-        f"{path} {why}; nothing was started: remove it and restart this user's nodes on this host, or give all of them an "
-        "encryption_key",
+        f"{path} {why}; nothing was started. Remove the file and restart this user's nodes on this host, or set "
+        "encryption_key on all of them",
         path=path,
     )

@@ -120,7 +120,7 @@ def test_a_data_directory_of_another_machine_is_refused_and_not_touched(processe
 def test_a_data_directory_whose_parent_is_missing_is_refused(processes: Processes) -> None:
     directory = processes.directory / "no" / "such"
     code, name, message = complaint(up(processes, "--data-dir", str(directory)))
-    assert (code, name) == (4, "data-directory-error") and "the directory above it does not exist" in message
+    assert (code, name) == (4, "data-directory-error") and "its parent directory does not exist" in message
     assert not directory.parent.exists()
 
 

@@ -219,7 +219,7 @@ def test_two_copies_that_answer_in_turns_are_both_told() -> None:
     with pytest.raises(DataDirectoryError, match="copies of its disk"):
         cluster.tick(2)
     assert "copies of its disk" in leader.trust.warnings["b"]
-    assert "Move the namespace's folder in its data directory away" in leader.trust.warnings["b"]
+    assert "Move the namespace's folder out of the node's data directory" in leader.trust.warnings["b"]
     assert cluster.nodes["b"].files.exists("/node/halted")
 
 
@@ -240,7 +240,7 @@ def test_a_copy_of_the_leader_is_named_by_those_that_hear_both_until_it_is_gone(
     assert not follower.trust.warnings, "what a leader said may be overtaken by what it says when it leads no more"
     hear_its_copy()
     cluster.tick(2)
-    assert "two processes speak for a" in follower.trust.warnings["a"]
+    assert "two processes are acting as the leader a" in follower.trust.warnings["a"]
     cluster["b"].raft.campaign()  # whoever leads next forgets it too
     cluster.pump()
     cluster.clock.now_ns += FORGET_COPY_NS  # the copy has ended

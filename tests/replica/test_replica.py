@@ -170,7 +170,7 @@ def test_a_member_on_an_older_copy_of_its_disk_stops_and_says_what_to_do() -> No
     cluster.tick(2)
     cluster.nodes["b"].files = copy
     cluster.nodes["b"].start()
-    with pytest.raises(DataDirectoryError, match="older copy of itself"):
+    with pytest.raises(DataDirectoryError, match="probably restored from a backup"):
         cluster.tick(2)
 
 

@@ -98,7 +98,7 @@ def test_something_else_is_refused(tmp_path: Path) -> None:
     page.write_text('{"format": 2}')
     with tarfile.open(newer, "w") as tar:
         tar.add(page, "about.json")
-    for path, says in ((other, "is no backup"), (page, "is no backup"), (newer, "has format 2"), (tmp_path, "cannot be read"), (tmp_path / "no", "cannot be read")):  # fmt: skip
+    for path, says in ((other, "is not a tauraft backup"), (page, "is not a tauraft backup"), (newer, "has backup format 2"), (tmp_path, "cannot be read"), (tmp_path / "no", "cannot be read")):  # fmt: skip
         with pytest.raises(InvalidArgument, match=says) as refused:
             BackupFile(path)
         assert "\n" not in str(refused.value)

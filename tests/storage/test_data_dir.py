@@ -44,7 +44,7 @@ def test_a_new_directory_is_private_and_found_again(tmp_path: Path) -> None:
 
 def test_the_identity_is_kept_whole_and_private(tmp_path: Path) -> None:
     directory = prepare(tmp_path)
-    with pytest.raises(ValueError, match="holder of the lock"):
+    with pytest.raises(ValueError, match="without holding the data directory's lock"):
         directory.write_identity(b"key")
     assert directory.try_lock()
     directory.write_identity(b"key")
@@ -107,8 +107,8 @@ def make_identity_open_to_all(path: Path) -> None:
 @pytest.mark.parametrize(
     ("make", "says"),
     [
-        (make_open_to_all, "node can be written by every user of this host"),
-        (make_identity_open_to_all, "identity can be written by every user of this host"),
+        (make_open_to_all, "node is writable by every user of this host"),
+        (make_identity_open_to_all, "identity is writable by every user of this host"),
         (make_foreign_machine, "another machine"),
         (make_damaged_identity, "identity is damaged"),
         (make_other_format, "format b'tauraft 2"),
@@ -152,12 +152,12 @@ def test_what_belongs_to_another_user_is_refused(tmp_path: Path, name: str) -> N
     locked_with_identity(path)
     (path / "raft-a").mkdir()
     os.chown(path / name, 65534, 65534)
-    with pytest.raises(DataDirectoryError, match="belongs to user 65534, not to 0"):
+    with pytest.raises(DataDirectoryError, match="belongs to user 65534, but this process runs as user 0"):
         prepare(path)
 
 
 def test_a_parent_that_is_missing_is_named(tmp_path: Path) -> None:
-    with pytest.raises(DataDirectoryError, match="directory above it does not exist"):
+    with pytest.raises(DataDirectoryError, match="parent directory does not exist"):
         prepare(tmp_path / "none" / "node")
 
 
@@ -255,7 +255,7 @@ def test_snapshots_are_not_put_where_another_user_was_first(tmp_path: Path) -> N
     taken = shared / "another-node"
     taken.mkdir()
     taken.chmod(0o777)
-    with pytest.raises(DataDirectoryError, match="open to others"):
+    with pytest.raises(DataDirectoryError, match="accessible to other users"):
         paths.with_snapshots_in(str(shared), "another-node")
 
 

@@ -128,7 +128,7 @@ def test_one_flipped_bit_anywhere_in_a_small_record_is_noticed() -> None:
         *(sound[:place] + bytes([sound[place] ^ 1]) + sound[place + 1 :] for place in range(len(sound))),
     ]:
         write_atomically(files, "/member", damaged)
-        with pytest.raises(ValueError, match="check sum"):
+        with pytest.raises(ValueError, match="checksum"):
             read_checked(files, "/member")
 
 

@@ -36,7 +36,7 @@ def test_one_wrong_bit_does_not_make_an_identity_look_like_one_without_a_check_s
         damaged = bytearray(whole)
         damaged[place // 8] ^= 1 << place % 8
         write_atomically(files, "/identity", bytes(damaged))
-        with pytest.raises(ValueError, match="check sum"):
+        with pytest.raises(ValueError, match="checksum"):
             first_release.read_identity(files, "/identity")
 
 

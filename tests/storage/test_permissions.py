@@ -86,7 +86,9 @@ def test_in_a_volume_of_another_user_a_directory_in_it_is_named(tmp_path: Path) 
     """As with the arbitrary user ids of OpenShift: the volume is root's, and open for the pod's group."""
     (tmp_path / "volume").mkdir()
     os.chown(tmp_path / "volume", 65534, 65534)
-    with pytest.raises(DataDirectoryError, match=f"give a directory in it, which is made: {tmp_path}/volume/node"):
+    with pytest.raises(
+        DataDirectoryError, match=f"use a subdirectory, which tauraft will create: {tmp_path}/volume/node"
+    ):
         prepare(tmp_path / "volume")
     prepare(tmp_path / "volume/node")
 
@@ -118,7 +120,7 @@ def test_nobody_is_told_to_remove_what_cannot_be_opened_now(tmp_path: Path, monk
         patched.setattr(os, "open", refuse)
         with pytest.raises(DataDirectoryError, match="cannot be read now") as told:
             user_key(environment)
-        assert "remove it" not in str(told.value)
+        assert "Remove the file" not in str(told.value)
         with pytest.raises(DataDirectoryError, match="raise `ulimit -n`"):
             prepare(tmp_path / "node")
         patched.setattr(data_dir, "_MACHINE_ID_FILES", (str(tmp_path / "state/key"),))

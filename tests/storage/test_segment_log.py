@@ -241,7 +241,8 @@ def test_a_log_of_another_kind_is_named_and_not_taken_for_a_lost_one() -> None:
     files.make_directory("/log")
     files.open("/log/0000000001.duckdb", create=True).close()
     with pytest.raises(
-        LogCorrupt, match=r"another storage= than segment: there is 0000000001\.duckdb\. Nothing was changed"
+        LogCorrupt,
+        match=r"storage= option other than 'segment' \(found the file 0000000001\.duckdb\)\. Nothing was changed",
     ):
         open_log(files, must_exist=True)
 

@@ -68,11 +68,11 @@ def test_what_was_committed_is_the_newest(tmp_path: Path) -> None:
 def test_a_finished_or_cancelled_snapshot_takes_no_more(tmp_path: Path) -> None:
     store = open_store(RealFileSystem(), str(tmp_path))
     writer = store.begin(make_meta(1, 1))
-    with pytest.raises(ValueError, match="add_file comes first"):
+    with pytest.raises(ValueError, match=r"call add_file\(\) before write"):
         writer.write(b"x")
     writer.add_file("a")
     for name in ("a", "../a", "manifest", "", "A", "a/b"):
-        with pytest.raises(ValueError, match="cannot be the name"):
+        with pytest.raises(ValueError, match="invalid snapshot file name"):
             writer.add_file(name)
     writer.cancel()
     writer.cancel()
@@ -257,7 +257,7 @@ def test_a_chunk_that_was_changed_on_the_way_is_noticed() -> None:
     data = bytearray(reader.read(0, 1 << 20))
     data[100] ^= 1
     receiver.write(0, bytes(data))
-    with pytest.raises(SnapshotCorrupt, match="digest"):
+    with pytest.raises(SnapshotCorrupt, match="does not match the checksum in the manifest"):
         receiver.commit()
     receiver.cancel()
     assert target.list() == []

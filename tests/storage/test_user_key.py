@@ -24,7 +24,7 @@ def test_all_who_ask_at_once_get_the_key_of_the_first(tmp_path: Path) -> None:
 
 def test_a_user_without_a_home_is_told_what_to_give_instead(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(DataDirectoryError, match="nodes and clients an encryption_key"):
+    with pytest.raises(DataDirectoryError, match="set encryption_key on this user's nodes and clients"):
         user_key({"TAURAFT_STATE_DIR": str(tmp_path / "file" / "state")})
 
 
@@ -48,8 +48,8 @@ def make_open(path: Path) -> None:
 @pytest.mark.parametrize(
     ("spoil", "says"),
     [
-        (make_readable, "no secret any more"),
-        (make_short, "is no key"),
+        (make_readable, "no longer secret"),
+        (make_short, "is not a valid key"),
         (make_link, "cannot be read"),
         (make_open, "chmod o-w"),
     ],
