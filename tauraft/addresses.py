@@ -39,7 +39,9 @@ def normal(text: str) -> str:
     text = clean(text)
     scheme, found, rest = text.partition("://")
     if found:
-        raise ValueError(f"it is a URL; leave out {scheme}://, and write {rest.strip('/') or 'HOST:PORT'}")
+        raise ValueError(
+            f"the address must not be a URL; leave out {scheme}://, and write {rest.strip('/') or 'HOST:PORT'}"
+        )
     if text.startswith("/"):
         parts = text.split("/")
         if (
@@ -49,30 +51,31 @@ def normal(text: str) -> str:
             or (parts[5:6] or ["p2p"]) != ["p2p"]
         ):
             raise ValueError(
-                "it is not of the form /ip4/10.0.0.5/tcp/4001 or /dns4/db1.internal/tcp/4001, with or without /p2p/ID"
+                "a multiaddr must have the form /ip4/10.0.0.5/tcp/4001 or /dns4/db1.internal/tcp/4001, with or "
+                "without /p2p/ID"
             )
         kind, host, port, peer_id = parts[1], parts[2], parts[4], parts[6] if len(parts) == 7 else None
     else:
         host, colon, port = text.rpartition(":")
         if not colon:
-            raise ValueError("it names no port; write HOST:PORT")
+            raise ValueError("the address has no port; write HOST:PORT")
         if host.startswith("[") and host.endswith("]"):
             host = host[1:-1]
         elif ":" in host:
-            raise ValueError("an IPv6 address stands in brackets, like [fd00::5]:4001")
+            raise ValueError("an IPv6 address must be in brackets, like [fd00::5]:4001")
         kind, peer_id = _kind_of(host), None
     if not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise ValueError(f"{port!r} is no port")
+        raise ValueError(f"the port must be a number from 0 to 65535, got {port!r}")
     if kind.startswith("dns"):
         if re.fullmatch(r"\d+(\.\d+){3}", host) and any(int(part) > 255 for part in host.split(".")):
             # Do not accept it as a host name either, because the lookup would be retried forever.
-            raise ValueError(f"{host!r} is no IPv4 address: its numbers go up to 255")
+            raise ValueError(f"{host!r} is not a valid IPv4 address: each of its numbers must be at most 255")
         if not _HOST.fullmatch(host):
-            raise ValueError(f"{host!r} is no host name")
+            raise ValueError(f"{host!r} is not a valid host name")
     elif _kind_of(host) != kind:
-        raise ValueError(f"{host!r} is no {'IPv4' if kind == 'ip4' else 'IPv6'} address")
+        raise ValueError(f"{host!r} is not a valid {'IPv4' if kind == 'ip4' else 'IPv6'} address")
     if peer_id is not None and not _PEER_ID.fullmatch(peer_id):
-        raise ValueError(f"{peer_id!r} is no peer id")
+        raise ValueError(f"{peer_id!r} is not a valid peer id: it may contain only letters and digits")
     return f"/{kind}/{host}/tcp/{int(port)}" + ("" if peer_id is None else f"/p2p/{peer_id}")
 
 
@@ -126,14 +129,17 @@ def meant_address(text: str) -> str:
     try:
         return normal(text)
     except ValueError as error:
-        raise ValueError(f"{text!r} is no address like 10.0.0.5:4001 or /ip4/10.0.0.5/tcp/4001: {error}") from None
+        raise ValueError(f"{text!r} is not an address like 10.0.0.5:4001 or /ip4/10.0.0.5/tcp/4001: {error}") from None
 
 
 def meant_peer(text: str) -> str:
     """Convert user input to the multiaddr of a peer. Raises ``ValueError`` also for a wildcard host or port 0."""
     address = meant_address(text)
     if is_wildcard(address) or address.split("/")[4] == "0":
-        raise ValueError(f"{plain(address)!r} is to listen at; nobody can be reached there")
+        raise ValueError(
+            f"{plain(address)!r} can only be used for listening, not for connecting; use the peer's real address and "
+            "port"
+        )
     return address
 
 
@@ -158,7 +164,7 @@ def end_point(address: str) -> tuple[str, int]:
     match split_address(address)[0].split("/"):
         case ["", "ip4" | "ip6", host, "tcp", port]:
             return host, int(port)
-    raise ValueError(f"{address} is no address for TCP")
+    raise ValueError(f"expected a TCP address with an IP address, like /ip4/10.0.0.5/tcp/4001, got {address}")
 
 
 def _host(address: str) -> str | None:

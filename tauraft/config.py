@@ -170,7 +170,9 @@ def cluster_options(namespace: object, given: Mapping[str, Any]) -> ClusterOptio
     checked = _gather(ClusterOptions, given)
     options = ClusterOptions(meant_namespace(namespace), **checked)
     if options.expect is not None and options.force_bootstrap:
-        raise InvalidOption("expect= and force_bootstrap= exclude each other", option="force_bootstrap")
+        raise InvalidOption(
+            "expect= and force_bootstrap= cannot be used together; set only one of them", option="force_bootstrap"
+        )
     _check_keys(options.encryption_key)
     _check_network(options)
     return options
@@ -183,7 +185,7 @@ def node_options(given: Mapping[str, Any]) -> NodeOptions:
     """
     options = NodeOptions(**_gather(NodeOptions, given))
     if not options.data_dir:
-        raise InvalidOption("a node needs a data_dir", option="data_dir")
+        raise InvalidOption("a node needs a data_dir; pass data_dir= or set TAURAFT_DATA_DIR", option="data_dir")
     _check_keys(options.encryption_key)
     _check_network(options)
     return options
@@ -201,8 +203,8 @@ def _check_keys(keys: Sequence[Key]) -> None:
     for key in keys:
         if key.rank is not Rank.MEMBER:
             raise InvalidOption(
-                f"this encryption key is of rank {key.rank.word}, with which nobody can be a member of a cluster: use it with "
-                "tauraft.Client(namespace, addresses, encryption_key=...), or give this node the members' key",
+                f"a cluster member needs a member key, but this encryption key is of rank {key.rank.word}; use it "
+                "with tauraft.Client(namespace, addresses, encryption_key=...), or pass the member key to this node",
                 option="encryption_key",
             )
 
@@ -217,15 +219,16 @@ def _check_network(options: ClusterOptions | NodeOptions) -> None:
         for address in options.listen:
             if not is_loopback(address):
                 raise InvalidOption(
-                    f"listen={address!r} can be reached from other machines, and anyone there could join: set "
-                    "encryption_key=, allow=, or insecure=True if that is meant",
+                    f"listen={address!r} can be reached from other machines, so anyone there could join the cluster; "
+                    "set encryption_key= or allow=, or set insecure=True to accept that risk",
                     option="listen",
                 )
     if all(map(is_loopback, options.listen)):
         remedy = 'set listen=["0.0.0.0:4001"], or another address and port of this host'
         for way in filter(leads_elsewhere, options.discovery):
             raise InvalidOption(
-                f"discovery= has {way!r}, from where this node could not be reached: it listens on loopback alone; {remedy}",
+                f"discovery={way!r} finds nodes on other hosts, but they cannot reach this node because it listens "
+                f"only on loopback; {remedy}",
                 option="listen",
             )
         elsewhere = [plain(address) for address in options.peers if not is_loopback(address)]
@@ -233,15 +236,15 @@ def _check_network(options: ClusterOptions | NodeOptions) -> None:
         # addresses.
         if elsewhere:
             _log.warning(
-                "peers= names %s, but this node listens on loopback alone, so other hosts cannot reach it: %s",
+                "peers= includes %s, but this node listens only on loopback, so other hosts cannot reach it; %s",
                 elsewhere[0],
                 remedy,
             )
     if not options.encryption_key:
         for way in filter(needs_key, options.discovery):
             raise InvalidOption(
-                f"discovery={way!r} needs an encryption_key=, the same on all hosts: by it nodes know each other among all that is on "
-                "the network. `tauraft key new tauraft.key` makes one",
+                f"discovery={way!r} needs an encryption_key= that is the same on all hosts, because nodes use it to "
+                "recognize each other on the network; create one with `tauraft key new tauraft.key`",
                 option="discovery",
             )
 
@@ -266,7 +269,8 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
             raise InvalidOption(f"tauraft.toml: there is no option {name!r}{meant(name, every)}", option=name)
         if name == "encryption_key":
             raise InvalidOption(
-                "tauraft.toml: encryption_key: a key is a secret, and has a file of its own that only its user can read: name it with key_file",
+                "tauraft.toml: encryption_key is a secret and must not be stored in this file; save it in a file "
+                "that only its owner can read, and set key_file to that path",
                 option=name,
             )
         if name in names:
@@ -278,7 +282,9 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
         name = variable.removeprefix("TAURAFT_").lower()
         if name not in every or name == "plugins":
             near = meant(variable, [f"TAURAFT_{option.upper()}" for option in every - {"plugins"}] + [*OTHER_VARIABLES])
-            raise InvalidOption(f"{variable} is set in the environment, and is no option of tauraft{near}", option=name)
+            raise InvalidOption(
+                f"the environment variable {variable} is set, but tauraft has no such option{near}", option=name
+            )
         if name in names and (clean(text) or name in _MAY_BE_EMPTY):
             of_environment[name] = (variable, _Text(text))
     found: dict[str, tuple[str, Any]] = {}
@@ -290,7 +296,9 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
     checked = {name: _CHECKS[name](where, value) for name, (where, value) in found.items()}
     if checked.get("key_file") is not None:
         if checked.get("encryption_key") is not None:
-            raise InvalidOption("encryption_key= and key_file= exclude each other", option="key_file")
+            raise InvalidOption(
+                "encryption_key= and key_file= cannot be used together; set only one of them", option="key_file"
+            )
         checked["encryption_key"] = _keys_in(found["key_file"][0], checked["key_file"])
     if checked.get("encryption_key", ()) is None:
         checked["encryption_key"] = ()
@@ -302,7 +310,7 @@ def _keys_in(where: str, file: str) -> tuple[Key, ...]:
         return read_key_file(file)
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) else error
-        raise _refuse(where, f"{file} gives no keys: {why}") from None
+        raise _refuse(where, f"cannot read keys from {file}: {why}") from None
 
 
 class _Text(str):
@@ -343,14 +351,16 @@ def _of_file() -> dict[str, Any]:
     except OSError as error:
         raise InvalidOption(f"tauraft.toml cannot be read: {error.strerror}", option="tauraft.toml") from error
     except ValueError as error:
-        raise InvalidOption(f"tauraft.toml is no text: {error}; save it as UTF-8", option="tauraft.toml") from error
+        raise InvalidOption(
+            f"tauraft.toml is not a text file: {error}; save it as UTF-8", option="tauraft.toml"
+        ) from error
     import tomllib  # imported lazily, because few users have a tauraft.toml
 
     try:
         found = tomllib.loads(_as_toml(text))
     except tomllib.TOMLDecodeError as error:
-        hint = '; quotes are straight in it, like "local"' if set(text) & set("“”„‘’") else ""
-        hint = hint or "; texts stand in quotes, and booleans are true or false"
+        hint = '; use straight quotes, as in "local"' if set(text) & set("“”„‘’") else ""
+        hint = hint or "; strings must be quoted, and booleans are written true or false"
         raise InvalidOption(f"tauraft.toml is not valid TOML: {error}{hint}", option="tauraft.toml") from error
     table = found.pop("tauraft", {})  # the [tauraft] header is optional, but many users write one
     return found | table if isinstance(table, dict) else found | {"tauraft": table}
@@ -362,7 +372,7 @@ def _refuse(where: str, what: str) -> InvalidOption:
 
 def _text(where: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise TypeError(f"{where} is a str, not {type(value).__name__}")
+        raise TypeError(f"{where} must be a str, got {type(value).__name__}")
     return str.__str__(value)  # for a member of ``class Place(str, Enum)``, str() would return its name
 
 
@@ -377,23 +387,25 @@ def _label(where: str, value: Any) -> str:
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
-        raise _refuse(where, "it cannot be encoded as UTF-8") from None
+        raise _refuse(where, "the value cannot be encoded as UTF-8") from None
     if size > 256:
-        raise _refuse(where, "at most 256 bytes")
+        raise _refuse(where, f"the value must be at most 256 bytes, got {size}")
     return text
 
 
 def _path(where: str, value: Any) -> str:
     if not isinstance(value, (str, os.PathLike)):
-        raise TypeError(f"{where} is a path, not {type(value).__name__}")
+        raise TypeError(f"{where} must be a path, got {type(value).__name__}")
     text = os.fspath(value)
     if not isinstance(text, str) or not text or "\0" in text:
-        raise _refuse(where, "not a usable path")
+        raise _refuse(where, "expected a non-empty path of type str without NUL characters")
     meant_path = clean(text)
     if isinstance(value, _Text) and meant_path.startswith("~"):  # no shell has expanded it
         meant_path = os.path.expanduser(meant_path)
         if meant_path.startswith("~"):
-            raise _refuse(where, f"{meant_path!r}: this user has no such home directory; give the whole path")
+            raise _refuse(
+                where, f"cannot expand {meant_path!r} because the home directory is unknown; use an absolute path"
+            )
     # An earlier release used the path exactly as it was typed. Keep using that path if only it exists.
     return text if meant_path != text and os.path.exists(text) and not os.path.exists(meant_path) else meant_path
 
@@ -402,7 +414,7 @@ def _boolean(where: str, value: Any) -> bool:
     if isinstance(value, _Text):
         return _converted(where, value, boolean)
     if type(value) is not bool:
-        raise TypeError(f"{where} is a bool, not {type(value).__name__}")
+        raise TypeError(f"{where} must be a bool, got {type(value).__name__}")
     return value
 
 
@@ -413,14 +425,16 @@ def _join_token(where: str, value: Any) -> Key:
     except ValueError:
         token = None
     if token is None or token.rank is not Rank.GUEST:
-        raise _refuse(where, "this is no join token; `tauraft key invite` makes one")
+        raise _refuse(where, "this is not a valid join token; create one with `tauraft key invite`")
     return token
 
 
 def _lease_reads(where: str, value: Any) -> bool:
     if _boolean(where, value):
         raise _refuse(
-            where, "reads by lease are not built yet; leave it out: reads are linearizable by a round to a majority"
+            where,
+            "lease reads are not implemented; remove this option (reads are linearizable without it, because the "
+            "leader checks with a majority)",
         )
     return False
 
@@ -430,9 +444,9 @@ def _whole(least: int, most: int) -> Callable[[str, Any], int]:
         if isinstance(value, _Text):
             value = _converted(where, value, whole)
         if type(value) is not int:
-            raise TypeError(f"{where} is an int, not {type(value).__name__}")
+            raise TypeError(f"{where} must be an int, got {type(value).__name__}")
         if not least <= value <= most:
-            raise _refuse(where, f"{value} is not between {least} and {most}")
+            raise _refuse(where, f"expected a value between {least} and {most}, got {value}")
         return value
 
     return check
@@ -443,9 +457,9 @@ def _number(least: float, most: float, unit: str = "seconds") -> Callable[[str, 
         if isinstance(value, _Text):
             value = _converted(where, value, seconds if unit == "seconds" else number)
         if isinstance(value, bool) or not isinstance(value, (int, float)):
-            raise TypeError(f"{where} is a number of {unit}, not {type(value).__name__}")
+            raise TypeError(f"{where} must be a number of {unit}, got {type(value).__name__}")
         if not least <= value <= most:
-            raise _refuse(where, f"{value} is not between {least:g} and {most:g} {unit}")
+            raise _refuse(where, f"expected a value between {least:g} and {most:g} {unit}, got {value}")
         return float(value)
 
     return check
@@ -455,7 +469,7 @@ def _choice(*allowed: str) -> Callable[[str, Any], str]:
     def check(where: str, value: Any) -> str:
         text = clean(_text(where, value))
         if text.lower() not in allowed:
-            raise _refuse(where, f"{text!r} is none of {', '.join(allowed)}")
+            raise _refuse(where, f"expected one of {', '.join(allowed)}, got {text!r}")
         return text.lower()
 
     return check
@@ -465,7 +479,7 @@ def _texts(where: str, value: Any) -> tuple[str, ...]:
     if isinstance(value, _Text):
         return listed(value)
     if isinstance(value, (str, bytes)) or not isinstance(value, Sequence):
-        raise TypeError(f"{where} is a list of str, not {type(value).__name__}")
+        raise TypeError(f"{where} must be a list of str, got {type(value).__name__}")
     return tuple(clean(_text(where, part)) for part in value)
 
 
@@ -482,7 +496,9 @@ def _listen(where: str, value: Any) -> tuple[str, ...]:
     for address in found:
         if is_name(address):
             raise _refuse(
-                where, f"{plain(address)!r} is a name; give an address of this host, or 0.0.0.0:PORT for all it has"
+                where,
+                f"{plain(address)!r} is a host name; use an IP address of this host, or 0.0.0.0:PORT for all of "
+                "its addresses",
             )
     return found
 
@@ -497,11 +513,11 @@ def _storage(where: str, value: Any) -> str:
     if text == "duckdb":
         raise _refuse(
             where,
-            "there is no log in DuckDB files any more: leave storage= out, and ask the state and its history with "
-            "cluster.sql(); a node that has such a log must join again, with a new data_dir",
+            "the log can no longer be stored in DuckDB files; remove storage=, and query the state and its history "
+            "with cluster.sql(). A node that has a DuckDB log must join again with a new data_dir",
         )
     if text not in ("segment", "memory") and not is_plugin_name(text):
-        raise _refuse(where, f"{text!r} is neither segment nor memory, nor a plugin's name with a dot")
+        raise _refuse(where, f"expected segment, memory or the dotted name of a storage plugin, got {text!r}")
     return text
 
 
@@ -510,7 +526,9 @@ def _keys(where: str, value: Any) -> tuple[Key, ...]:
         value = [part.encode() for part in value.split(",")]
     given = (value,) if isinstance(value, bytes) else value
     if isinstance(given, str) or not isinstance(given, Sequence) or not all(isinstance(key, bytes) for key in given):
-        raise TypeError(f"{where} is bytes, as in a file that `tauraft key` wrote, or a list of such keys")
+        raise TypeError(
+            f"{where} must be bytes (the contents of a file that `tauraft key` wrote) or a list of such keys"
+        )
     try:
         return parse_keys(*given)
     except ValueError as error:
@@ -519,7 +537,7 @@ def _keys(where: str, value: Any) -> tuple[Key, ...]:
 
 def _plugins(where: str, value: Any) -> tuple[object, ...]:
     if isinstance(value, (str, bytes)) or not isinstance(value, Sequence):
-        raise TypeError(f"{where} is a list of modules, objects or FSM classes, not {type(value).__name__}")
+        raise TypeError(f"{where} must be a list of modules, objects or FSM classes, got {type(value).__name__}")
     return tuple(value)
 
 
@@ -536,7 +554,7 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "forget_after": _number(0, MAX_DURATION_S),
     "max_level": _optional(_whole(1, 999)),
     "bootstrap_timeout": _optional(_number(0, 3_600)),
-    "bootstrap_threshold": _number(0.01, 1, "the window"),
+    "bootstrap_threshold": _number(0.01, 1, "bootstrap timeouts"),
     "force_bootstrap": _boolean,
     "encryption_key": _optional(_keys),
     # The path is made absolute because the file is read again later.

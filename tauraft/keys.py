@@ -34,7 +34,7 @@ MAX_KEYS: Final = 16  # the most keys that a node or client may use at the same 
 MAX_INVITATION_BYTES: Final = 2_000
 _MAX_FILE_BYTES: Final = 20_000
 _VARIABLE: Final = re.compile(r"(export\s+)?\w+\s*=\s*")  # the start of a line in a .env file
-_FORM: Final = "a key is 32 raw bytes, 64 hexadecimal digits, or a line that `tauraft key` wrote"
+_FORM: Final = "a key must be 32 raw bytes, 64 hexadecimal digits, or a line that `tauraft key` wrote"
 
 
 class Rank(Enum):
@@ -71,7 +71,7 @@ class Key:
     def derive(self, rank: Rank) -> Key:
         """Derive the key of a lower rank. Raises ``ValueError`` for a higher rank or a join token."""
         if not self.rank.includes(rank) or Rank.GUEST in (rank, self.rank):
-            raise ValueError(f"a key of rank {rank.word} cannot be made from one of rank {self.rank.word}")
+            raise ValueError(f"a key of rank {rank.word} cannot be derived from a key of rank {self.rank.word}")
         if rank is self.rank:
             return self
         members = self.members or self.signing_key().public_key().public_bytes_raw()
@@ -138,7 +138,7 @@ class Invitation:
                     return cls(number, cluster_id, uses, expires_s, tuple(map(str, peer_ids)), may_vote)
         except (ValueError, msgpack.UnpackException):
             pass
-        raise ValueError("this is no invitation")
+        raise ValueError("the join token is malformed: its invitation cannot be decoded")
 
 
 def parse_keys(*parts: bytes) -> tuple[Key, ...]:
@@ -148,11 +148,13 @@ def parse_keys(*parts: bytes) -> tuple[Key, ...]:
     """
     keys = tuple(key for part in parts for key in _parse(part))
     if not 1 <= len(keys) <= MAX_KEYS:
-        raise ValueError(f"there must be 1 to {MAX_KEYS} keys, not {len(keys)}")
+        raise ValueError(f"expected 1 to {MAX_KEYS} keys, got {len(keys)}")
     if len({key.rank for key in keys}) > 1:
-        raise ValueError("these keys are of different ranks; all must be of the same")
+        raise ValueError(
+            "these keys are of different ranks; all keys must have the same rank (member, operator or client)"
+        )
     if keys[0].rank is Rank.GUEST and len(keys) > 1:
-        raise ValueError("there can be one join token only")
+        raise ValueError(f"expected only one join token, got {len(keys)}")
     return keys
 
 
@@ -164,7 +166,7 @@ def read_key_file(path: str) -> tuple[Key, ...]:
 
 def _parse(data: bytes) -> tuple[Key, ...]:
     if not isinstance(data, bytes):
-        raise ValueError(f"a key is bytes, not {type(data).__name__}")
+        raise ValueError(f"a key must be bytes, got {type(data).__name__}")
     if len(data) == KEY_BYTES:
         return (Key(Rank.MEMBER, data),)
     try:
@@ -179,16 +181,16 @@ def _parse(data: bytes) -> tuple[Key, ...]:
             except ValueError:  # never quote the text in the error, since it may be most of a secret
                 raise ValueError(f"{_FORM}; line {number} {_why_no_key(clean(word), len(lines))}") from None
     if not found:
-        raise ValueError(f"{_FORM}; this is empty")
+        raise ValueError(f"{_FORM}; the input is empty")
     return tuple(found)
 
 
 def _why_no_key(word: str, line_count: int) -> str:
     """Describe why ``word`` is not a key, without revealing any of its characters."""
     if not all(digit in hexdigits for digit in word):
-        return "is no key"
+        return "is not a valid key"
     broken = ", so it may have been broken over several lines" if line_count > 1 and len(word) < 2 * KEY_BYTES else ""
-    return f"has {len(word)} hexadecimal digits and not {2 * KEY_BYTES}{broken}"
+    return f"has {len(word)} hexadecimal digits instead of {2 * KEY_BYTES}{broken}"
 
 
 def _parse_text(text: str) -> Key:
@@ -196,9 +198,9 @@ def _parse_text(text: str) -> Key:
     rank, data = _RANKS.get(word.lower()), bytes.fromhex(digits)
     invitation = data[2 * KEY_BYTES :]
     if rank is None or len(data) - len(invitation) != (KEY_BYTES if rank is Rank.MEMBER else 2 * KEY_BYTES):
-        raise ValueError("this is no key")
+        raise ValueError("the key has an unknown rank or the wrong length")
     if (rank is Rank.GUEST) != bool(invitation) or len(invitation) > MAX_INVITATION_BYTES:
-        raise ValueError("only a join token says more")
+        raise ValueError("a join token must end with an invitation of limited size, and other keys must not have one")
     if rank is Rank.GUEST:
         Invitation.decode(invitation)
     return Key(rank, data[:KEY_BYTES], data[KEY_BYTES : 2 * KEY_BYTES], invitation)

@@ -81,7 +81,7 @@ class _Records:
                 if self._dropped:
                     dropped, self._dropped = self._dropped, 0
                     logger.warning(
-                        "%d messages before this one were dropped: the handlers of this log are too slow", dropped
+                        "%d earlier log messages were dropped because the log handlers are too slow", dropped
                     )
             except Exception:  # a handler failed; report it the way ``logging`` reports its own handler errors
                 if logging.raiseExceptions and sys.stderr is not None:

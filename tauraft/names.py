@@ -19,7 +19,7 @@ def check_namespace(namespace: object) -> str:
     A namespace is ``/raft/`` followed by slash-separated parts, made of letters in any script, digits and ``-_.``.
     """
     if type(namespace) is not str:
-        raise TypeError(f"a namespace is a str like '/raft/name', not {type(namespace).__name__}")
+        raise TypeError(f"a namespace must be a str like '/raft/name', got {type(namespace).__name__}")
     wrong = ""
     parts = namespace.split("/")
     if not namespace.startswith("/raft/"):
@@ -29,14 +29,14 @@ def check_namespace(namespace: object) -> str:
     elif any(part in (".", "..") for part in parts):
         wrong = "a part cannot be . or .."
     elif parts[-1] == "transport":
-        wrong = "its last part cannot be 'transport', which is a protocol of its own"
+        wrong = "its last part cannot be 'transport', which is a reserved protocol name"
     elif len(namespace.encode("utf-8", "replace")) > MAX_NAMESPACE_BYTES:
         wrong = f"it is longer than {MAX_NAMESPACE_BYTES} bytes"
     elif not _has_only_letters(namespace):
-        wrong = "only letters, digits, '-', '_' and '.' may stand between the slashes"
+        wrong = "only letters, digits, '-', '_' and '.' are allowed between the slashes"
     if wrong:
         raise InvalidNamespace(
-            f"{namespace!r} is no namespace: {wrong}; name it like {_alike(namespace)}", option="namespace"
+            f"{namespace!r} is not a valid namespace: {wrong}; use a name like {_alike(namespace)}", option="namespace"
         )
     return namespace
 

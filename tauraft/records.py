@@ -63,7 +63,7 @@ def _record(cls: type[T], refuses_changes: bool = True) -> type[T]:
     names = tuple(fields)
     defaults = tuple([field.default for field in fields.values() if field.default is not MISSING])
     if defaults and any(fields[name].default is MISSING for name in names[-len(defaults) :]):
-        raise TypeError(f"{cls.__qualname__}: a field without a default follows one that has it")
+        raise TypeError(f"{cls.__qualname__}: a field without a default must not follow a field with a default")
     init = _method("__init__", names, cls, refuses_changes, hasattr(cls, "__post_init__"))
     init.__defaults__ = defaults or None
     init.__annotations__ = {**{name: field.type for name, field in fields.items()}, "return": None}

@@ -67,7 +67,7 @@ def boolean(text: str) -> bool:
     word = clean(text).lower()
     if word in _TRUE or word in _FALSE:
         return word in _TRUE
-    raise ValueError(f"1 or 0, true or false, not {clean(text)!r}")
+    raise ValueError(f"expected 1 or 0, true or false, got {clean(text)!r}")
 
 
 def number(text: str) -> float:
@@ -75,7 +75,7 @@ def number(text: str) -> float:
     try:
         return float(clean(text))
     except ValueError:
-        raise ValueError(f"a number like 0.8, not {clean(text)!r}") from None
+        raise ValueError(f"expected a number like 0.8, got {clean(text)!r}") from None
 
 
 def seconds(text: str) -> float:
@@ -92,7 +92,7 @@ def seconds(text: str) -> float:
         end = found.end()
     units = [unit for _, unit in parts]
     if end < len(typed) or not parts or not _SECONDS.keys() >= set(units) or (len(parts) > 1 and "" in units):
-        raise ValueError(f"a number of seconds, or with a unit like 10s or 5m, not {typed!r}")
+        raise ValueError(f"expected a number of seconds, or a duration with a unit like 10s or 5m, got {typed!r}")
     return sum(float(value) * _SECONDS[unit] for value, unit in parts)
 
 
@@ -103,11 +103,11 @@ def whole(text: str) -> int:
     if found:
         return int(found[1]) * _BYTES[found[2].lower()]
     if re.fullmatch(r"[0-9]+ *[KMGT]B?", typed, re.IGNORECASE):
-        raise ValueError(f"a whole number, not {typed!r}; a number of bytes can have the unit KiB, MiB or GiB")
+        raise ValueError(f"expected a whole number, got {typed!r}; a number of bytes can have the unit KiB, MiB or GiB")
     try:
         return int(re.sub(r"\.0{1,2}$", "", typed))  # reject 1.000, which means a thousand in many locales
     except ValueError:
-        raise ValueError(f"a whole number, not {typed!r}") from None
+        raise ValueError(f"expected a whole number, got {typed!r}") from None
 
 
 def listed(text: str) -> tuple[str, ...]:

@@ -54,7 +54,7 @@ class DnsWay(Way):
         except ValueError as error:
             raise ValueError(f"'{way}' is not of the form dns:NAME or dns:NAME:PORT: {error}") from None
         if not is_name(address):
-            raise ValueError(f"'{way}' has an address, and no name; give it to peers=")
+            raise ValueError(f"'{way}' contains an IP address instead of a host name; put IP addresses in peers=")
         return way
 
     @staticmethod
@@ -87,9 +87,9 @@ def services(name: str, resolver: Resolver | None = None) -> Sequence[tuple[str,
     except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
         return []
     except dns.exception.Timeout as error:
-        raise NoAnswer(f"no name server answers within {ANSWER_S:g} s") from error
+        raise NoAnswer(f"no name server answered within {ANSWER_S:g} s") from error
     except (dns.exception.DNSException, OSError) as error:
-        raise NoAnswer(f"no name server knows more ({error})") from error
+        raise NoAnswer(f"the DNS query for SRV records failed ({error})") from error
     return [(record.target.to_text(omit_final_dot=True), record.port) for record in found]
 
 
@@ -105,7 +105,7 @@ def headless_service() -> str:
         full_name = socket.getaddrinfo(socket.gethostname(), None, flags=socket.AI_CANONNAME)[0][3]
         domains = [domain.to_text(omit_final_dot=True) for domain in dns.resolver.Resolver().search]
     except (dns.exception.DNSException, OSError) as error:
-        raise NoAnswer(f"this host's full name cannot be looked up ({error})") from error
+        raise NoAnswer(f"this host's fully qualified name cannot be resolved ({error})") from error
     return service_of(full_name, domains)
 
 
@@ -118,7 +118,9 @@ def service_of(full_name: str, domains: Sequence[str]) -> str:
     """
     service = full_name.rstrip(".").partition(".")[2]
     if not any(service.endswith(f".{domain}") for domain in domains if domain):
-        raise NoAnswer(f"this is no pod of a StatefulSet with a headless service: `hostname -f` says {full_name!r}")
+        raise NoAnswer(
+            f"this host is not a pod of a StatefulSet with a headless service: `hostname -f` prints {full_name!r}"
+        )
     return service
 
 
@@ -179,7 +181,8 @@ class DnsDiscoverer:
             if not self._has_complained:
                 self._has_complained = True
                 log.warning(
-                    "discovery by dns: %s; it is asked again. With a name for all hosts and a port, dns:%s:4001, only addresses are asked for",
+                    "discovery by dns: %s; retrying. To skip the SRV lookup, use a name that resolves to all hosts "
+                    "and add the port, as in dns:%s:4001",
                     error,
                     self._name or "NAME",
                 )
@@ -191,5 +194,5 @@ class DnsDiscoverer:
             try:
                 addresses.append(normal(place))
             except ValueError:  # a DNS answer may contain anything
-                log.debug("%s in a SRV record is no address", place)
+                log.debug("ignoring %s from an SRV record, because it is not a valid address", place)
         self._addresses = addresses or self._addresses

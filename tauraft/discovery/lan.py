@@ -182,8 +182,8 @@ class Lan:
                 if not self._has_complained:
                     self._has_complained = True
                     log.warning(
-                        "discovery by lan cannot use the network (%s) and tries again: it needs an interface with multicast, and "
-                        "UDP port 5353, which other programs must share",
+                        "discovery by lan cannot use the network (%s) and will retry; it needs an interface that "
+                        "supports multicast, and UDP port 5353 must not be bound exclusively by another program",
                         error or type(error).__name__,
                     )
                 self._woken.clear()

@@ -50,7 +50,7 @@ class LocalWay(Way):
         return False
 
     def discoverer(self, place: str, namespace: str, keys: Sequence[bytes]) -> LocalHostDiscoverer:
-        root = make_state_directory("name the other nodes with peers=")
+        root = make_state_directory("list the other nodes in peers=")
         return LocalHostDiscoverer(Path(root) / "peers" / encode_namespace(namespace))
 
 
@@ -73,7 +73,7 @@ class LocalHostDiscoverer:
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
         """Write this node's file. Raises ``DataDirectoryError`` if other users can write to the directory."""
         if not _PEER_ID.fullmatch(peer_id):
-            raise ValueError(f"{peer_id!r} is not a peer id")
+            raise ValueError(f"{peer_id!r} is not a peer id: expected 1 to 128 letters, digits, '_', '.' or '-'")
         self._directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory.mkdir(mode=0o700, exist_ok=True)
         take_back(str(self._directory))
@@ -173,8 +173,9 @@ class LocalHostDiscoverer:
             if path.stem not in self._out_of_reach:
                 self._out_of_reach.add(path.stem)
                 _log.warning(
-                    "another node of this cluster's name uses %s, in a container with a network of its own, and listens on loopback alone: the two "
-                    "cannot reach each other, and form two clusters. Give both listen=, peers= and a key",
+                    "another node of this namespace uses %s, but it runs in a container with its own network and "
+                    "listens only on loopback. The two nodes cannot reach each other and will form separate "
+                    "clusters; set listen=, peers= and an encryption key on both",
                     self._directory,
                 )
             return None

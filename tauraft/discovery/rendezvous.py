@@ -111,7 +111,7 @@ class Rendezvous:
             ask: Ask = _ASK.decode((await stream.receive())[0])
             check_namespace(ask.namespace)
         except (CodecError, InvalidNamespace) as error:
-            log.info("a question of %s was not answered: %s", stream.peer_id, error)
+            log.info("ignoring an invalid rendezvous request from %s: %s", stream.peer_id, error)
             return
         if self._may_join(stream.peer_id, ask.namespace):
             with suppress(StreamClosed):  # the peer did not wait for the answer
@@ -198,8 +198,8 @@ class RendezvousDiscoverer:
         if not answers and not self._has_complained:
             self._has_complained = True
             log.warning(
-                "%s: the rendezvous at %s does not answer (%s) and is asked again: start a node of any namespace there, with the same "
-                "encryption_key",
+                "%s: the rendezvous at %s does not answer (%s); retrying. Start a node of any namespace at that "
+                "address, with the same encryption_key",
                 self._namespace,
                 plain(self._address),
                 "; ".join(map(str, errors)),
@@ -220,4 +220,4 @@ class RendezvousDiscoverer:
                 with trio.CancelScope(shield=True):
                     await stream.aclose()
             return answer.peers[: MOST_PEERS + 1]
-        raise StreamClosed(f"{plain(place)} took the question and did not answer")
+        raise StreamClosed(f"the rendezvous at {plain(place)} did not answer the request in time")

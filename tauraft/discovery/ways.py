@@ -35,7 +35,8 @@ def check_way(way: str) -> str:
         return meant
     forms = ", ".join(repr(form) for form, _, _ in WAYS.values())
     raise ValueError(
-        f"there is no discoverer {way!r}; there are {forms}, peers= for addresses, and what plugins bring under names with a dot"
+        f"there is no discoverer {way!r}; use {forms} or the dotted name of a plugin's discoverer, or put fixed "
+        "addresses in peers="
     )
 
 
@@ -81,7 +82,11 @@ class Ways:
             except DataDirectoryError as error:
                 if not self._peers:
                     raise
-                _log.info("other nodes of this host are only found if peers= names them: %s", error)
+                _log.info(
+                    "local discovery is unavailable, so other nodes on this host are found only if peers= lists "
+                    "them: %s",
+                    error,
+                )
         return found
 
     def use_keys(self, keys: Sequence[bytes]) -> None:

@@ -148,7 +148,8 @@ class AsyncTasks:
         except BaseException:
             if not self.is_closed:
                 _log.warning(
-                    "%s ended with its event loop, and does not begin again in another one: start, use and close this cluster object in one loop",
+                    "%s was stopped because its event loop ended, and will not restart in another loop; start, use "
+                    "and close this cluster object in one loop",
                     _name_of(work),
                 )
             raise
@@ -291,7 +292,10 @@ class Calls:
     def check(function: object, what: str = "the function", takes: Sequence[str] | None = None) -> None:
         """Validate ``function`` as ``AsyncCalls.check`` does, and also reject a coroutine function."""
         if _is(_run_by_its_call(function, what, takes), inspect.iscoroutinefunction):
-            raise TypeError(f"{what} is a coroutine function; this cluster runs plain ones, an AsyncCluster those")
+            raise TypeError(
+                f"{what} is a coroutine function, but this cluster object runs only plain functions; pass a plain "
+                "function or use an AsyncCluster"
+            )
 
     @staticmethod
     def of(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -311,7 +315,7 @@ def _without_exit(call: Callable[[], Any]) -> Any:
     except Exception:
         raise
     except BaseException as error:  # sys.exit() would end only this thread, silently
-        raise RuntimeError(f"the function left with {in_words(error)}") from error
+        raise RuntimeError(f"the function tried to exit by raising {in_words(error)}") from error
 
 
 def in_words(error: BaseException, most_bytes: int = 4_096) -> str:
@@ -323,7 +327,7 @@ def in_words(error: BaseException, most_bytes: int = 4_096) -> str:
     try:
         text = str(error)
     except Exception as worse:
-        text = f"its text cannot be had: {type(worse).__name__}"
+        text = f"str() of the exception raised {type(worse).__name__}"
     return (f"{kind}: {text}" if text else kind).encode(errors="replace")[:most_bytes].decode(errors="ignore")
 
 
@@ -336,12 +340,14 @@ def must_have_run(result: Any) -> Any:
         if inspect.iscoroutine(result):
             result.close()  # otherwise Python warns, much later, that it was never awaited
         raise TypeError(
-            f"the function returned a {type(result).__name__}, which nobody awaits here, so its work is not done: give a plain function, or "
-            "use an AsyncCluster for functions that run on its event loop"
+            f"the function returned a {type(result).__name__}, which is never awaited here, so its work was not done; "
+            "pass a plain function, or use an AsyncCluster to run async functions on its event loop"
         )
     is_generator = inspect.isgenerator(result) and result.gi_code.co_name != "<genexpr>"
     if is_generator or inspect.isasyncgen(result):
-        raise TypeError("the function returned a generator, and nothing of it has run")
+        raise TypeError(
+            "the function returned a generator, so its body has not run; pass a function that does not use yield"
+        )
     return result
 
 
@@ -357,7 +363,7 @@ def close_connections() -> None:
     try:
         database.connections.close_all()
     except Exception:
-        _log.exception("Django's database connections of this thread were not closed")
+        _log.exception("could not close this thread's Django database connections")
 
 
 def check_callback(function: object, what: str, takes: Sequence[str]) -> None:
@@ -366,14 +372,19 @@ def check_callback(function: object, what: str, takes: Sequence[str]) -> None:
     Both sync and async cluster objects call callbacks without awaiting them.
     """
     if _is(_run_by_its_call(function, what, takes), inspect.iscoroutinefunction):
-        raise TypeError(f"{what} must be a function that is called, not awaited")
+        raise TypeError(
+            f"{what} must be a plain function, not a coroutine function, because it is called but not awaited"
+        )
 
 
 def _run_by_its_call(function: object, what: str, takes: Sequence[str] | None) -> Callable[..., object]:
     if not callable(function):
-        raise TypeError(f"{what} must be callable, not {type(function).__name__}")
+        raise TypeError(f"{what} must be callable, got {type(function).__name__}")
     if _is(function, inspect.isgeneratorfunction) or _is(function, inspect.isasyncgenfunction):
-        raise TypeError(f"{what} is a generator function: a call makes a generator, and runs nothing of it")
+        raise TypeError(
+            f"{what} is a generator function, so calling it would not run its body; pass a function that does not use "
+            "yield"
+        )
     if takes is not None:
         _check_arguments(function, what, takes)
     return function
@@ -392,7 +403,7 @@ def _check_arguments(function: Callable[..., object], what: str, takes: Sequence
     try:
         signature.bind(*takes)
     except TypeError:
-        raise TypeError(f"{what} must take ({', '.join(takes)}), not {signature}") from None
+        raise TypeError(f"{what} must take ({', '.join(takes)}), but its signature is {signature}") from None
 
 
 def _is(function: Callable[..., object], kind: Callable[[object], bool]) -> bool:

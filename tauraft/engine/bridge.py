@@ -73,8 +73,9 @@ class Waiter:
         if mailbox is None:
             if getattr(_here, "is_engine", False):
                 raise RuntimeError(
-                    "this thread does the work of tauraft in this process, so nothing may wait for the cluster here. A finalizer (`__del__`, a "
-                    "weak reference's callback), which may run in any thread, must leave this to another thread"
+                    "cannot wait for the cluster on tauraft's engine thread, because that would deadlock. A "
+                    "finalizer (`__del__` or a weakref callback) may run on any thread, so it must leave cluster "
+                    "calls to another thread"
                 )
             self.handle: Any = allocate_lock()
             self.handle.acquire()
@@ -251,7 +252,9 @@ def mailbox_here() -> AsyncioMailbox | TrioMailbox:
             mailbox = _here.asyncio = AsyncioMailbox(loop)
         return mailbox
     if "trio" not in sys.modules:
-        raise RuntimeError("no asyncio or trio loop is running here; the sync version needs none")
+        raise RuntimeError(
+            "no asyncio or trio loop is running in this thread; call this from async code, or use the sync API"
+        )
     import trio
 
     token = trio.lowlevel.current_trio_token()
@@ -274,9 +277,11 @@ def task_number() -> int:
 
         task = asyncio.current_task()
         if task is None:
-            raise RuntimeError("the asyncio loop runs a callback here, not a task")
+            raise RuntimeError("this must be called from an asyncio task, but was called from an event loop callback")
     elif "trio" not in sys.modules:
-        raise RuntimeError("no asyncio or trio loop is running here; the sync version needs none")
+        raise RuntimeError(
+            "no asyncio or trio loop is running in this thread; call this from async code, or use the sync API"
+        )
     else:
         import trio
 
@@ -488,7 +493,8 @@ class OfThisProcess:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            "what belongs to a cluster object stays in its process: send names and values, and make a cluster object over there"
+            "this object belongs to a cluster object in this process and cannot be pickled; send names and values "
+            "instead, and create a cluster object in the other process"
         )
 
 
@@ -569,7 +575,9 @@ class SignalState(OfThisProcess, Awaited):
 
     def must_be_own(self) -> None:
         if self._completions is not None and self._completions.is_forked:
-            raise errors.ForkedProcess("this belongs to the process that forked this one; make your own in the child")
+            raise errors.ForkedProcess(
+                "this object belongs to the parent of this forked process; create a new one in the child"
+            )
 
     def add_hook(self, hook: Callable[[], object]) -> None:
         """Run ``hook`` in the thread that calls ``set``, or immediately if the flag is already set.
@@ -751,7 +759,7 @@ def run_apart(call: Callable[[], object]) -> None:
         try:
             must_have_run(call())
         except SystemExit:
-            logger.exception("a callback left with SystemExit, which ends only its own thread: the process goes on")
+            logger.exception("a callback raised SystemExit, which ends only its own thread; the process keeps running")
         except Exception:
             logger.exception("a callback failed")
         finally:
@@ -760,4 +768,4 @@ def run_apart(call: Callable[[], object]) -> None:
     try:
         threading.Thread(target=run, name="tauraft-signal", daemon=True).start()
     except RuntimeError:  # the process cannot start more threads, but the engine must keep running
-        logger.exception("a callback was not called")
+        logger.exception("a callback was not called, because no thread could be started for it")

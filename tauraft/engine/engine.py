@@ -142,11 +142,11 @@ class Engine:
         self._thread.start()
         self._ready.wait()
         if self._token is None:
-            why = f"the engine did not start: {self._failure!r}"
+            why = f"tauraft's engine thread did not start: {self._failure!r}"
             if {"gevent.monkey", "eventlet.patcher"} & sys.modules.keys():
                 why = (
-                    "gevent or eventlet has replaced this program's threads, and tauraft needs real ones: have workers that are threads or "
-                    "processes (gunicorn's `gthread`, Celery's `threads` or `prefork`)"
+                    "gevent or eventlet has monkey-patched threading, but tauraft needs real threads; use workers "
+                    "that are threads or processes (gunicorn's `gthread`, Celery's `threads` or `prefork`)"
                 )
             raise errors.Shutdown(f"{why}; nothing was started") from self._failure
 
@@ -209,7 +209,7 @@ class Engine:
         if self.is_poisoned:
             raise errors.ForkedProcess(FORKED)
         if self._failure is not None:
-            raise errors.Shutdown(f"the engine stopped: {self._failure!r}")
+            raise errors.Shutdown(f"tauraft's engine thread stopped after an error: {self._failure!r}")
 
     def stop(self, timeout: float = STOP_TIMEOUT_S) -> None:
         """Stop the engine's loop and cancel its tasks. This must not be called on the engine thread."""
@@ -262,7 +262,7 @@ class Engine:
         while self._inbox:
             _, argument = self._inbox.popleft()
             if isinstance(argument, Reply) and not argument.is_done:
-                argument.complete(None, errors.Shutdown("the engine has stopped; nothing was sent"))
+                argument.complete(None, errors.Shutdown("tauraft's engine thread has stopped; nothing was sent"))
         self.completions.flush()
 
     # ---- methods that only the engine thread may call ----
@@ -280,7 +280,7 @@ class Engine:
             done(None, _only(error))
         except BaseException:
             # This is a cancellation, possibly inside an exception group, so the engine is stopping.
-            done(None, errors.Shutdown("the engine is stopping"))
+            done(None, errors.Shutdown("tauraft's engine thread is stopping"))
             raise
         else:
             done(result, None)
@@ -430,7 +430,7 @@ class Engine:
             trio.run(self._run, clock=self._loop_clock)
         except BaseException as error:
             self._failure = error
-            logger.exception("the engine stopped")
+            logger.exception("tauraft's engine thread stopped after an error")
         finally:
             self._is_over = True  # set first, so that a thread that posts from now on fails its own post
             self._refuse_all()

@@ -51,7 +51,7 @@ def begin() -> Lane | None:
         manager = runner.io_manager
         lane = Lane(manager._epoll.fileno(), manager.force_wakeup, runner.runq, runner.deadlines.next_deadline)
     except (ImportError, AttributeError) as error:
-        _log.debug("each message is handled by a task: %s", error)
+        _log.debug("the engine's fast path is unavailable, so each message is handled by a task: %s", error)
         return None
     trio.lowlevel.add_instrument(lane)
     _here.lane = lane
@@ -174,4 +174,4 @@ class Lane(trio.abc.Instrument):
         try:
             call()
         except Exception:  # trio would disable the whole instrument
-            _log.exception("a call in the engine's loop failed")
+            _log.exception("a callback in the engine's loop failed")

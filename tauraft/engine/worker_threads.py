@@ -44,7 +44,9 @@ async def run_in_thread(
                 raise
             if not has_complained:
                 _log.warning(
-                    "background work waits for a thread: %s (see `ulimit -u`, and the limits of its container)", error
+                    "background work is waiting because no thread can be started: %s (check `ulimit -u` and the "
+                    "container's limits)",
+                    error,
                 )
                 has_complained = True
         await library.sleep(TRY_AGAIN_S)

@@ -118,8 +118,8 @@ class JoinCluster:
     @property
     def reason(self) -> str:
         return (
-            f"{self.via} says that it is in a cluster, which has yet to let this node in: that takes a leader, hence more than half "
-            "of its voters"
+            f"waiting to be admitted to the cluster that {self.via} belongs to; that cluster needs a leader, so more "
+            "than half of its voters must be running"
         )
 
 
@@ -159,7 +159,7 @@ class Propose:
 
     @property
     def reason(self) -> str:
-        return "more than half of the expected nodes have yet to agree on who founds the cluster"
+        return "waiting for more than half of the expected nodes to agree on which nodes found the cluster"
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,8 +179,8 @@ def decide(situation: Situation) -> Step:
         into = situation.dissolved[-1].into
         return _cluster_to_join(situation) or Wait(
             None,
-            f"this node's cluster was dissolved into {into.hex()}, of which nobody answers yet; if that one is gone for good, stop this "
-            "node and run `tauraft set-aside`",
+            f"this node's cluster was dissolved into {into.hex()}, but no member of that cluster has answered yet; if "
+            "it is gone permanently, stop this node and run `tauraft set-aside`",
         )
     options = situation.options
     own = Voter(situation.peer_id, situation.incarnation)
@@ -196,7 +196,7 @@ def decide(situation: Situation) -> Step:
     if cluster is not None:
         return cluster
     if options.must_join:
-        return Wait(None, "the cluster that the join token is for has yet to be found, or to let this node in")
+        return Wait(None, "waiting to find the cluster that issued the join token, or to be admitted to it")
     if options.expect is not None:
         return _with_expect(situation, options.expect, own)
     return _without_expect(situation, own)
@@ -271,7 +271,7 @@ def _with_expect(situation: Situation, expect: int, own: Voter) -> Step:
         return Wait(None, f"{len(reports) + 1} of {expect} expected nodes can be reached; more than half are needed")
     if reports and reports[0].peer_id < situation.peer_id:
         # This only keeps proposers from outbidding each other; Paxos makes the result safe.
-        return DeferTo(reports[0].peer_id, "another node is to form the cluster")
+        return DeferTo(reports[0].peer_id, "waiting for another node to form the cluster")
     up = [own, *(Voter(report.peer_id, report.incarnation) for report in reports)]
     acceptors = tuple(sorted([situation.peer_id, *(peer.peer_id for peer in situation.peers)]))
     return Propose(acceptors, choose_voters(up, situation.options.max_voters))
@@ -288,16 +288,16 @@ def _without_expect(situation: Situation, own: Voter) -> Step:
     ]
     author = _author(situation, reports)
     if author != situation.peer_id:
-        return DeferTo(author, "another of the founders is to form the cluster")
+        return DeferTo(author, "waiting for another of the founding nodes to form the cluster")
     minimum_s = max((one.minimum_s for one in situation.discoverers), default=window)
     until_s = situation.began_s + min(minimum_s, window)
     if age < until_s:
         slowest = max(situation.discoverers, key=lambda one: one.minimum_s, default=None)
         what = f"discovery by {slowest.name}" if slowest else "the bootstrap window"
-        return Wait(until_s, f"{what} is given its time")
+        return Wait(until_s, f"waiting for {what} to finish")
     if unheard:
         names = tuple(sorted(peer.peer_id for peer in unheard))
-        return Ask(names, f"{', '.join(names)} found, but not heard yet")
+        return Ask(names, f"waiting for a first answer from the discovered nodes {', '.join(names)}")
     unanswered = [one.address for one in situation.silent_addresses if one.is_awaited or age < window]
     if unanswered:
         return Wait(max(window, age), f"nobody has answered at {', '.join(unanswered)} yet")
@@ -308,7 +308,7 @@ def _without_expect(situation: Situation, own: Voter) -> Step:
         return Wait(None, f"waiting for {', '.join(missing)} to agree that this node founds the cluster")
     views = {peer.peer_id: peer for peer in situation.peers}
     if age < window and any(views[report.peer_id].agreed_rounds < AGREED_ROUNDS for report in reports):
-        return Wait(window, "the founders do not yet know the same peers")
+        return Wait(window, "waiting until all founding nodes know the same peers")
     if not reports:
         return StartAlone(own)
     return WriteGenesis((own,), tuple(report.peer_id for report in reports))

@@ -289,7 +289,12 @@ class Formation:
             try:
                 await discoverer.announce(self._transport.peer_id, addresses)
             except (OSError, TauraftError) as error:  # the previous addresses stay announced
-                log.warning("%s: discovery by %s: %s", self._namespace, discoverer.name, error)
+                log.warning(
+                    "%s: discovery by %s could not announce this node's new addresses: %s",
+                    self._namespace,
+                    discoverer.name,
+                    error,
+                )
 
     async def _discover(self, discoverer: Discoverer) -> None:
         async for found in discoverer.find():
@@ -379,8 +384,8 @@ class Formation:
                 searched = [one.name for one in self._discoverers if one.minimum_s]
                 if (silent or searched) and not self._options.force_bootstrap:
                     log.warning(
-                        "%s: %s, so this node forms a cluster alone, which later ones join; with expect=N it waits until N nodes are "
-                        "there",
+                        "%s: %s, so this node forms a cluster alone, which later nodes will join; set expect=N to "
+                        "wait for N nodes instead",
                         self._namespace,
                         f"nobody answered at {', '.join(silent)}"
                         if silent
@@ -615,8 +620,11 @@ class Formation:
                 self._refusal = (
                     str(error)
                     if isinstance(error, AnotherRelease)
-                    else f"{peer_id or ', '.join(addresses or ())} does not admit this node: add "
-                    f"{self._transport.peer_id} to its allow=, or do not look for it; nothing was written"
+                    else (
+                        f"{peer_id or ', '.join(addresses or ())} does not admit this node: add "
+                        f"{self._transport.peer_id} to its allow=, or remove it from this node's peers= and "
+                        "discovery=; nothing was written"
+                    )
                 )
                 if peer_id is not None:
                     self._peer(peer_id).has_refused = True
@@ -665,7 +673,7 @@ class Formation:
             if answer is not None:
                 stream.send(messages.encode(answer))
         except (TransportError, CodecError) as error:
-            log.info("a formation message of %s was not answered: %s", stream.peer_id, error)
+            log.info("could not answer a cluster formation message from %s: %s", stream.peer_id, error)
 
     async def _answer(self, sender: str, message: messages.Message) -> messages.Message | None:
         match message:
@@ -681,7 +689,9 @@ class Formation:
                 return messages.HelloAnswer(answer)
             case messages.JoinRequest():
                 if message.peer_id != sender:
-                    return messages.JoinRefused("wrong-sender", "the request names another peer than its sender")
+                    return messages.JoinRefused(
+                        "wrong-sender", "the peer id in the join request is not that of its sender"
+                    )
                 is_led = self._membership is not None and self._membership.leader() is not None
                 founders = () if self._genesis is None else self._genesis.voters
                 if (

@@ -46,9 +46,9 @@ class Genesis:
 
     def __post_init__(self) -> None:
         if len(self.cluster_id) != CLUSTER_ID_BYTES:
-            raise ValueError(f"a cluster id has {CLUSTER_ID_BYTES} bytes, not {len(self.cluster_id)}")
+            raise ValueError(f"a cluster id must have {CLUSTER_ID_BYTES} bytes, got {len(self.cluster_id)}")
         if not self.voters or len({voter.peer_id for voter in self.voters}) != len(self.voters):
-            raise ValueError("a genesis names at least one voter, and each peer once")
+            raise ValueError("a cluster's genesis record must list at least one voter, and must not list a peer twice")
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -156,7 +156,10 @@ def _decode(decode: Callable[[bytes], Any], data: bytes) -> Any:
 
 def _check_format(found: int) -> None:
     if found != FORMAT:
-        raise CodecError(f"format {found} of a formation record: this version reads format {FORMAT}")
+        raise CodecError(
+            f"a cluster formation record has format {found}, but this version of tauraft reads only format {FORMAT}; "
+            "run the version that wrote it"
+        )
 
 
 def choose_voters(candidates: Sequence[Voter], max_voters: int) -> tuple[Voter, ...]:

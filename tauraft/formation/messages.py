@@ -80,7 +80,7 @@ class JoinRequest:
 
     def __post_init__(self) -> None:
         if self.incarnation < 0:
-            raise ValueError("an incarnation is not negative")
+            raise ValueError(f"a node's incarnation number must not be negative, got {self.incarnation}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,13 +178,13 @@ def encode(message: Message) -> bytes:
 def decode(frame: bytes) -> Message:
     """Decode a formation message. Raises ``CodecError`` if it is too large, malformed or of an unknown type."""
     if len(frame) > MAX_FORMATION_BYTES:
-        raise CodecError(f"a formation message of {len(frame)} bytes: the limit is {MAX_FORMATION_BYTES}")
+        raise CodecError(f"a cluster formation message has {len(frame)} bytes, but the limit is {MAX_FORMATION_BYTES}")
     parts = unpack_bytes(frame)
     if not isinstance(parts, (list, tuple)) or len(parts) != 3 or parts[0] != FORMAT:
-        raise CodecError("not a formation message of this format")
+        raise CodecError(f"the frame is not a formation message: expected [format, tag, fields] with format {FORMAT}")
     codec = _CODECS.get(parts[1]) if type(parts[1]) is int else None
     if codec is None:
-        raise CodecError(f"unknown formation message {parts[1]!r}")
+        raise CodecError(f"unknown formation message type {parts[1]!r}")
     try:
         message: Message = codec.unpack(parts[2])
     except CodecError:

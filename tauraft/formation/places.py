@@ -75,7 +75,7 @@ class Places:
             if self._age_s() - began_s >= SPEAK_AFTER_S and address not in self._unknown:
                 self._unknown.add(address)
                 log.warning(
-                    "%s: %s; it is asked for again: see whether the name server or the hosts file of this host has it",
+                    "%s: %s; retrying. Check that the name is in DNS or in this host's hosts file",
                     self._namespace,
                     error,
                 )

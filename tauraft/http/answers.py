@@ -17,13 +17,13 @@ def why_not_ready(samples: Iterable[Sample]) -> str:
     """Return the reason why this node should not receive traffic now, or "" if it is ready."""
     values = {sample.name: sample.value for sample in samples}
     if "tauraft_has_leader" not in values:
-        return "the node is starting, or waits for others to form a cluster with"
+        return "the node is starting, or is waiting for other nodes to form a cluster"
     if not values["tauraft_has_leader"]:
         return "no leader is known"
     if values["tauraft_is_suspended"]:
-        return "it accepts no commands; `tauraft status` says why"
+        return "the node is suspended and accepts no commands; `tauraft status` shows why"
     behind = values["tauraft_entries_behind"]
-    return f"it is {behind:.0f} entries behind the leader" if behind > MAX_BEHIND else ""
+    return f"the node is {behind:.0f} entries behind the leader" if behind > MAX_BEHIND else ""
 
 
 def exposition(samples: Iterable[Sample]) -> str:

@@ -165,9 +165,19 @@ async def _accompany(ask: Reach, address: str, numbers: Numbers) -> None:
                 try:
                     await ask("submit", Serve(ask.cluster.whoami().host or "localhost", address))
                 except Refused as refused:  # a client key does not permit this
-                    _log.info("%s: `tauraft console` does not find %s: %s", ask.cluster.namespace, address, refused)
+                    _log.info(
+                        "%s: `tauraft console` will not find the address %s, because registering it was refused: %s",
+                        ask.cluster.namespace,
+                        address,
+                        refused,
+                    )
                 known = session
         except TauraftError as error:
             # The node is starting, has no leader, or runs an older release that has no consoles.
-            _log.debug("%s: tried again in %g s: %s", ask.cluster.namespace, EVERY_S, error)
+            _log.debug(
+                "%s: could not sample metrics or register the console address; retrying within %g s: %s",
+                ask.cluster.namespace,
+                EVERY_S,
+                error,
+            )
         await anyio.sleep(EVERY_S if known else 1.0)

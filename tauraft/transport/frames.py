@@ -95,5 +95,7 @@ class FrameSplitter:
         kind = data[position]
         length = int.from_bytes(data[position + 1 : position + HEADER_BYTES], "big")
         if length > (self._max_frame_bytes if kind == Kind.DATA else _MAX_CONTROL_BYTES):
-            raise MalformedStream(f"a frame of kind {kind} claims {length} bytes")
+            raise MalformedStream(
+                f"a frame of kind {kind} declares a length of {length} bytes, which exceeds the limit"
+            )
         return length

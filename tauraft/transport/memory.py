@@ -294,7 +294,7 @@ class MemoryNetwork:
                 return
             for stream in list(self._streams):
                 if (stream.own_id, stream.peer_id) in ((sender, receiver), (receiver, sender)):
-                    self.end_stream(stream, f"{stream.peer_id} was not heard for {SILENCE_S:g} s")
+                    self.end_stream(stream, f"nothing was received from {stream.peer_id} for {SILENCE_S:g} s")
             # A ping needs both directions, so both sides notice when one direction is cut.
             for own, other in ((receiver, sender), (sender, receiver)):
                 node = self._running.get(own)
@@ -342,7 +342,7 @@ class MemoryTransport:
 
     def open_channel(self, namespace: str, sink: FrameSink) -> MemoryChannel:
         if namespace in self._channels:
-            raise ValueError(f"{namespace} has a channel on this node already")
+            raise ValueError(f"a channel for {namespace} is already open on this node")
         channel = self._channels[namespace] = MemoryChannel(self, namespace, sink)
         return channel
 
@@ -359,7 +359,7 @@ class MemoryTransport:
         if peer_id is not None:
             candidates += self.known_addresses(peer_id)
         if not candidates:
-            raise PeerUnreachable(f"no address of {peer_id} is known; give one of its addresses")
+            raise PeerUnreachable(f"no address of {peer_id} is known; pass one of its addresses")
         failures: list[PeerUnreachable] = []
         with trio.move_on_after(CONNECT_TIMEOUT_S):
             for address in candidates:
@@ -505,17 +505,17 @@ class MemoryTransport:
         target = network.node_at(place)
         if target is self:
             await trio.lowlevel.checkpoint()
-            raise OwnAddress(f"at {place} is this node itself")
+            raise OwnAddress(f"the address {place} leads to this node itself")
         if target is None:
             await trio.lowlevel.checkpoint()
-            raise PeerUnreachable(f"nobody listens at {place}")
+            raise PeerUnreachable(f"nothing is listening at {place}")
         there, back = network.link(self.peer_id, target.peer_id), network.link(target.peer_id, self.peer_id)
         if there.is_cut or back.is_cut:
             await trio.sleep(CONNECT_TIMEOUT_S)
             raise PeerUnreachable(f"{place} did not answer in {CONNECT_TIMEOUT_S:g} s")
         await trio.sleep(sum(network.random.uniform(*link.delay_s) for link in (there, back)))
         if expected is not None and expected != target.peer_id:
-            raise PeerUnreachable(f"at {place} is {target.peer_id}, not {expected}")
+            raise PeerUnreachable(f"expected the peer {expected} at {place}, but found {target.peer_id}")
         if network.node(target.peer_id) is not target:
             raise PeerUnreachable(f"{target.peer_id} closed the connection")
         if (self.peer_id in network.with_other_key) != (target.peer_id in network.with_other_key):
@@ -526,7 +526,7 @@ class MemoryTransport:
         theirs = MemoryStream(target, self.peer_id)
         mine.other, theirs.other = theirs, mine
         if not target.accept(theirs, namespace):
-            raise PeerUnreachable(f"{target.peer_id} does not serve {namespace}")
+            raise PeerUnreachable(f"{target.peer_id} does not serve the namespace {namespace}")
         network.opened(mine)
         network.opened(theirs)
         self.learn(target.peer_id, target.addresses)
@@ -541,7 +541,7 @@ class MemoryTransport:
         except Exception:  # one failing stream must not stop the node
             log.exception("the handler of a stream from %s failed", stream.peer_id)
         finally:
-            stream.end("the other end closed the stream")
+            stream.end("the peer closed the stream")
 
 
 class MemoryChannel:
@@ -648,7 +648,9 @@ class MemoryStream:
             raise StreamClosed(f"the stream with {self.peer_id} has ended")
         other = self.other
         if self.waiting_bytes + len(frame) > MAX_QUEUED_BYTES:
-            raise StreamOverloaded(f"{self.peer_id} does not read: {MAX_QUEUED_BYTES >> 20} MiB wait for it")
+            raise StreamOverloaded(
+                f"{self.peer_id} is not reading: the send queue is full at {MAX_QUEUED_BYTES >> 20} MiB"
+            )
         self._on_the_way += len(frame)
         self._schedule(lambda: other.arrive(frame))
 
@@ -658,7 +660,7 @@ class MemoryStream:
         return await self.inbox.receive()
 
     async def aclose(self) -> None:
-        self.end("the other end closed the stream")
+        self.end("the peer closed the stream")
         await trio.lowlevel.checkpoint()
 
     # Called by the network and by the other side of the stream.
@@ -667,7 +669,7 @@ class MemoryStream:
         """Close this side. The peer receives ``reason`` after the frames that were sent before."""
         if self.inbox.has_ended:
             return
-        self._node.network.end_stream(self, "the stream was closed here")
+        self._node.network.end_stream(self, "the stream was closed locally")
         other = self.other
         self._schedule(lambda: other.arrive(reason))
 

@@ -34,5 +34,5 @@ class PeerLog:
         if count >= LINES_A_MINUTE:
             return False
         is_last = count == LINES_A_MINUTE - 1
-        self._log.warning(text + " (others like this are not logged for a minute)" * is_last, *values)
+        self._log.warning(text + " (similar messages are not logged for up to a minute)" * is_last, *values)
         return True

@@ -155,7 +155,7 @@ class Initiator:
         """
         peer = self._context.responder
         if len(answer) < 1 + NONCE_BYTES:
-            raise BrokenRecord("the answer to the greeting is malformed")
+            raise BrokenRecord("the peer's answer in the key handshake is malformed: it is too short")
         if (answer[0] == _PLAIN) != (self._ring is None):
             raise _one_side_only(peer, peer_has_key=self._ring is None)
         if self._ring is None:
@@ -195,7 +195,7 @@ class Responder:
         nonce, invitation = hello[1 : 1 + NONCE_BYTES], hello[1 + NONCE_BYTES :]
         is_guest = bool(hello) and hello[0] == Rank.GUEST.value
         if len(nonce) != NONCE_BYTES or hello[0] > Rank.GUEST.value or is_guest != bool(invitation):
-            raise BrokenRecord("the greeting is malformed")
+            raise BrokenRecord("the peer's greeting in the key handshake is malformed")
         self._hello = hello
         head = bytes([_PLAIN if self._ring is None else _SEALED]) + self._nonce
         self._transcript = self._context.encode() + hello + head
@@ -279,7 +279,7 @@ class RecordOpener:
         while size - position >= RECORD_HEADER_BYTES and len(opened) < OPENED_AT_ONCE:
             length = int.from_bytes(data[position : position + RECORD_HEADER_BYTES], "big")
             if not _SEAL_BYTES <= length <= MAX_RECORD_BYTES:
-                raise BrokenRecord(f"a record claims {length} bytes")
+                raise BrokenRecord(f"an encrypted record declares an invalid length of {length} bytes")
             end = position + RECORD_HEADER_BYTES + length
             if end > size:
                 break
@@ -297,7 +297,9 @@ class RecordOpener:
         try:
             plaintext = self._cipher.decrypt(number, record, number)
         except InvalidTag:
-            raise BrokenRecord("a record does not open: it was changed, replayed or lost its place") from None
+            raise BrokenRecord(
+                "an encrypted record failed authentication: it was modified, replayed or reordered"
+            ) from None
         self._number += 1
         return plaintext
 
@@ -309,7 +311,7 @@ def mix(given: bytes, shared: bytes) -> bytes:
 
 def _split(proofs: bytes, size: int) -> list[bytes]:
     if len(proofs) % size or len(proofs) > MAX_KEYS * size:
-        raise BrokenRecord("the answer to the greeting is malformed")
+        raise BrokenRecord("the peer's answer in the key handshake is malformed: its proofs have an invalid length")
     return [proofs[at : at + size] for at in range(0, len(proofs), size)]
 
 
@@ -319,7 +321,8 @@ def _check_member(peer: str, key: Key, signature: bytes, transcript: bytes) -> N
         Ed25519PublicKey.from_public_bytes(key.members).verify(signature, _SIGNED + transcript)
     except InvalidSignature:
         raise WrongKey(
-            f"{peer} has a key like this {key.rank.word}'s, and not the members': it may only pose as one of them; nothing was sent"
+            f"{peer} has the same {key.rank.word} key as this process but not the member key, so it may be posing as "
+            "a member; nothing was sent"
         ) from None
 
 
@@ -350,6 +353,7 @@ def _no_common_key(peer: str) -> WrongKey:
 def _one_side_only(peer: str, *, peer_has_key: bool) -> WrongKey:
     with_key, without = (peer, "this node") if peer_has_key else ("this node", peer)
     return WrongKey(
-        f"{with_key} has an encryption key and {without} has none; nothing was exchanged: give both the same encryption_key "
-        "(on loopback alone, without one, a node has its user's; with insecure=True it has none)"
+        f"{with_key} has an encryption key and {without} has none; nothing was exchanged: give both the same "
+        "encryption_key (a loopback-only node without that option uses its user's default key, and with "
+        "insecure=True it has none)"
     )

@@ -105,7 +105,7 @@ async def accept_each(listener: socket.socket, take: Callable[[socket.socket], o
             except OSError as error:
                 # Descriptors or memory have probably run out. The connection stays in the backlog, so retrying
                 # immediately would be a busy loop.
-                log.info("a connection could not be taken: %s", error)
+                log.info("a connection could not be accepted: %s", error)
                 await trio.sleep(_TRY_AGAIN_S)
                 continue
             if not is_among_the_last(sock, spare):
@@ -113,7 +113,8 @@ async def accept_each(listener: socket.socket, take: Callable[[socket.socket], o
                 take(sock)
                 continue
             peer_log.warning(
-                "a connection was refused: %d descriptors are open, and the last are kept for the disk; raise `ulimit -n`",
+                "a connection was refused: %d file descriptors are open, and the rest are reserved for storage; "
+                "raise `ulimit -n`",
                 sock.fileno(),
             )
             sock.close()

@@ -49,7 +49,11 @@ def snapshot_of(directory: Path) -> dict[str, bytes]:
 
 @pytest.mark.parametrize(
     ("text", "says"),
-    [("listen = [", "is not valid TOML"), ('colour = "red"', "no option 'colour'"), ("expect = 0", "0 is not between")],
+    [
+        ("listen = [", "is not valid TOML"),
+        ('colour = "red"', "no option 'colour'"),
+        ("expect = 0", "expected a value between 1 and 99, got 0"),
+    ],
 )
 def test_a_wrong_file_of_options_is_named(processes: Processes, text: str, says: str) -> None:
     (processes.directory / "tauraft.toml").write_text(text, encoding="utf-8")

@@ -94,7 +94,7 @@ def test_who_has_a_join_token_can_do_nothing_but_ask(nodes: Nodes) -> None:
     client = nodes.keep(tauraft.Client(first.namespace, first.addresses, encryption_key=token(first).encode()))
     with pytest.raises(tauraft.TauraftError):
         client.start(timeout=4)
-    with pytest.raises(tauraft.InvalidOption, match="this is no join token"):
+    with pytest.raises(tauraft.InvalidOption, match="this is not a valid join token"):
         nodes.make("b", join_token=MEMBERS.encode().decode())
     changed = token(first, uses=1).replace(Invitation("one", b"", 1, 1).number.encode().hex(), b"two".hex())
     with pytest.raises(tauraft.WrongKey):

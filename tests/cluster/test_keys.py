@@ -135,7 +135,9 @@ def error_of(call: Callable[[], object]) -> tauraft.TauraftError:
 @pytest.mark.parametrize("rank", [Rank.OPERATOR, Rank.CLIENT])
 def test_nobody_joins_or_replicates_without_a_members_key(nodes: Nodes, rank: Rank) -> None:
     key = MEMBERS.derive(rank).encode()
-    with pytest.raises(tauraft.InvalidOption, match=f"rank {rank.word}, with which nobody can be a member"):
+    with pytest.raises(
+        tauraft.InvalidOption, match=f"needs a member key, but this encryption key is of rank {rank.word}"
+    ):
         nodes.make("b", encryption_key=key)
     (running,) = nodes.start("a", encryption_key=KEY)
 

@@ -78,8 +78,8 @@ def test_a_node_that_cannot_be_reached_from_another_container_is_told_of(
     anyio.run(there.announce, "one", ["/ip4/127.0.0.1/tcp/1"])
     in_a_container(tmp_path / "d/one.json", network="net:[1]")
     assert here.look() == here.look() == []
-    assert [record.getMessage().partition("Give")[2] for record in caplog.records] == [
-        " both listen=, peers= and a key"
+    assert [record.getMessage().partition("; set")[2] for record in caplog.records] == [
+        " listen=, peers= and an encryption key on both"
     ]
     assert (tmp_path / "d/one.json").exists()
 

@@ -40,10 +40,10 @@ def test_each_has_its_grammar(way: str, meant: str) -> None:
         ("multicast", "there is no discoverer 'multicast'"),
         ("local:here", "there is no discoverer 'local:here'"),
         ("rendezvous", "'rendezvous:HOST:PORT'"),
-        ("rendezvous:10.0.0.5", "names no port"),
-        ("rendezvous:0.0.0.0:4001", "nobody can be reached there"),
+        ("rendezvous:10.0.0.5", "has no port"),
+        ("rendezvous:0.0.0.0:4001", "can only be used for listening"),
         ("dns:", "not of the form dns:NAME"),
-        ("dns:10.0.0.5:4001", "has an address, and no name"),
+        ("dns:10.0.0.5:4001", "contains an IP address instead of a host name"),
     ],
 )
 def test_what_is_wrong_is_said(way: str, says: str) -> None:
@@ -66,5 +66,5 @@ def test_a_user_without_a_home_finds_the_nodes_that_are_named(monkeypatch: pytes
     (tmp_path / "file").touch()
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "file" / "state"))
     assert discoverers("local", peers=("/ip4/127.0.0.1/tcp/4001",)) == ["peers"]
-    with pytest.raises(DataDirectoryError, match="set TAURAFT_STATE_DIR, or name the other nodes with peers="):
+    with pytest.raises(DataDirectoryError, match="set TAURAFT_STATE_DIR, or list the other nodes in peers="):
         discoverers("local")

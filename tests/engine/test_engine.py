@@ -288,6 +288,6 @@ def test_whoever_starts_an_engine_that_cannot_run_is_told_why(monkeypatch: pytes
     with pytest.raises(tauraft.Shutdown, match=r"did not start: .*epoll.*nothing was started"):
         cluster.start(10)
     monkeypatch.setitem(sys.modules, "gevent.monkey", None)  # type: ignore[arg-type]
-    with pytest.raises(tauraft.Shutdown, match="needs real ones"):
+    with pytest.raises(tauraft.Shutdown, match="needs real threads"):
         tauraft.Cluster("/raft/gevent", storage="memory").start(10)
     cluster.close()

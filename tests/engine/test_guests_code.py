@@ -174,7 +174,7 @@ def test_whoever_would_wait_on_the_engines_thread_is_told(cluster: Primitives) -
             told.put(error)
 
     in_engine(cluster, ask)
-    assert "nothing may wait for the cluster here" in str(told.get(timeout=10))
+    assert "cannot wait for the cluster on tauraft's engine thread" in str(told.get(timeout=10))
 
 
 # ---- signals' handlers ----

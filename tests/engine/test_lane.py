@@ -176,7 +176,7 @@ def test_what_a_call_raises_reaches_who_watches_and_the_lane_goes_on(caplog: pyt
                 await lane.watch(near.fileno(), lambda: 1 // 0 > 0)
             lane.soon(lambda: 1 // 0)
             await lane.watch(other.fileno(), lambda: bool(other.recv(10)))
-        assert "a call in the engine's loop failed" in caplog.text
+        assert "a callback in the engine's loop failed" in caplog.text
 
     run(story)
 

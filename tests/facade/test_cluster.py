@@ -143,7 +143,7 @@ def test_keys_come_from_a_file_or_an_option_and_the_nearer_of_them_counts(
     file = tmp_path / "members.key"
     file.write_bytes(of_file.encode())
     assert Cluster("/raft/x", key_file=file).options.encryption_key == (of_file,)
-    with pytest.raises(errors.InvalidOption, match="exclude each other"):
+    with pytest.raises(errors.InvalidOption, match="cannot be used together"):
         Cluster("/raft/x", key_file=file, encryption_key=of_option.encode())
     monkeypatch.setenv("TAURAFT_KEY_FILE", str(file))
     assert Client("/raft/x").options.encryption_key == (of_file,)
@@ -152,16 +152,16 @@ def test_keys_come_from_a_file_or_an_option_and_the_nearer_of_them_counts(
     assert of_option.secret.hex() not in repr(options)
     file.write_bytes(of_file.derive(Rank.CLIENT).encode())
     assert Client("/raft/x").options.encryption_key[0].rank is Rank.CLIENT
-    with pytest.raises(errors.InvalidOption, match="with which nobody can be a member"):
+    with pytest.raises(errors.InvalidOption, match="a cluster member needs a member key"):
         Cluster("/raft/x")
     file.unlink()
-    with pytest.raises(errors.InvalidOption, match="gives no keys: No such file"):
+    with pytest.raises(errors.InvalidOption, match=r"cannot read keys from .*: No such file"):
         Client("/raft/x")
 
 
 def test_a_node_listens_at_addresses_of_its_host_and_not_at_a_name() -> None:
     """Which address that is only the resolver knows, and on Debian a host's own name is loopback."""
-    with pytest.raises(errors.InvalidOption, match="'db1:4001' is a name; give an address of this host"):
+    with pytest.raises(errors.InvalidOption, match="'db1:4001' is a host name; use an IP address of this host"):
         Cluster(NAMESPACE, listen=["db1:4001"], encryption_key=bytes(32))
 
 
@@ -175,17 +175,17 @@ def test_who_names_other_hosts_is_told_to_listen_where_they_can_reach_it(
     assert caplog.messages == []
     Cluster(NAMESPACE, peers=["localhost:4001", peer], encryption_key=bytes(32))
     (told,) = caplog.messages
-    assert peer in told and "listens on loopback alone" in told and 'set listen=["0.0.0.0:4001"]' in told
+    assert peer in told and "listens only on loopback" in told and 'set listen=["0.0.0.0:4001"]' in told
 
 
 def test_who_looks_for_other_hosts_listens_where_they_can_reach_it() -> None:
-    with pytest.raises(errors.InvalidOption, match="it listens on loopback alone; set listen="):
+    with pytest.raises(errors.InvalidOption, match="it listens only on loopback; set listen="):
         Cluster(NAMESPACE, discovery=["dns:db.internal:4001"], encryption_key=bytes(32))
 
 
 @pytest.mark.parametrize("peer", ["0.0.0.0:4001", "[::]:4001", "10.0.0.6:0"])
 def test_a_peer_is_where_somebody_can_be(peer: str) -> None:
-    with pytest.raises(errors.InvalidOption, match="nobody can be reached there"):
+    with pytest.raises(errors.InvalidOption, match="can only be used for listening"):
         Client(NAMESPACE, [peer])
 
 
@@ -296,14 +296,14 @@ def test_a_client_of_a_replica_that_halted_for_good_is_told_why(tmp_path: Path) 
 def test_an_option_that_is_not_built_is_refused_wherever_it_is_given(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, value: Any, text: str
 ) -> None:
-    with pytest.raises(errors.InvalidOption, match=f"{option}: .* not built yet") as told:
+    with pytest.raises(errors.InvalidOption, match=f"{option}: .* not implemented") as told:
         Cluster(NAMESPACE, **{option: value})
     assert told.value.option == option
     monkeypatch.setenv(f"TAURAFT_{option.upper()}", text)
-    with pytest.raises(errors.InvalidOption, match="not built yet"):
+    with pytest.raises(errors.InvalidOption, match="not implemented"):
         Cluster(NAMESPACE)
     monkeypatch.delenv(f"TAURAFT_{option.upper()}")
     monkeypatch.chdir(tmp_path)
     Path("tauraft.toml").write_text(f"{option} = {json.dumps(value)}", encoding="utf-8")
-    with pytest.raises(errors.InvalidOption, match=f"tauraft.toml: {option}: .* not built yet"):
+    with pytest.raises(errors.InvalidOption, match=f"tauraft.toml: {option}: .* not implemented"):
         Cluster(NAMESPACE)

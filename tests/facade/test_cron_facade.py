@@ -81,7 +81,7 @@ def test_an_exception_is_failed_with_its_text_and_so_is_an_exit(memory: MemoryCl
     with memory:
         for name, error in (
             ("raises", "ValueError: text"),
-            ("exits", "RuntimeError: the function left with SystemExit: gone"),
+            ("exits", "RuntimeError: the function tried to exit by raising SystemExit: gone"),
         ):
             memory.schedules.trigger(name)
             wait_until("it was reported", lambda name=name: states(memory, name) == ["FAILED"])  # type: ignore[misc]
@@ -484,7 +484,7 @@ def test_jobs_that_ended_with_their_event_loop_are_missed_in_the_log(
         await cluster.start()
 
     run(start)
-    assert "ended with its event loop" in caplog.text
+    assert "was stopped because its event loop ended" in caplog.text
     caplog.clear()
     run(cluster.close)
-    assert "ended with its event loop" not in caplog.text
+    assert "was stopped because its event loop ended" not in caplog.text

@@ -47,7 +47,7 @@ def test_async_with_in_place_of_with_is_told() -> None:
     ],
 )
 def test_a_wrong_namespace_is_told_with_the_right_one(typed: str, meant: str) -> None:
-    with pytest.raises(tauraft.InvalidNamespace, match=f"name it like {meant}$"):
+    with pytest.raises(tauraft.InvalidNamespace, match=f"use a name like {meant}$"):
         tauraft.Cluster(typed)
     assert tauraft.Cluster(meant).namespace == meant
 

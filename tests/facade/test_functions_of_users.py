@@ -139,7 +139,7 @@ class Textless(Exception):
 @pytest.mark.parametrize(
     ("error", "text"),
     [
-        (Textless(), "Textless: its text cannot be had: IndexError"),
+        (Textless(), "Textless: str() of the exception raised IndexError"),
         (FileNotFoundError("caf\udce9.txt"), "FileNotFoundError: caf?.txt"),
         (ValueError("a\0b"), "ValueError: a\0b"),
         (ValueError("x" * 2_000_000), "ValueError: xxx"),

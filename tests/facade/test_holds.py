@@ -250,7 +250,7 @@ def test_who_pickles_what_belongs_to_a_cluster_is_told_what_to_send_instead(clus
     lock = cluster.lock("x")
     hold = lock.acquire()
     for thing in (cluster, cluster.kv, cluster.session, lock, hold, hold.lost, cluster.counter("c")):
-        with pytest.raises(TypeError, match="send names and values, and make a cluster object over there"):
+        with pytest.raises(TypeError, match="send names and values instead, and create a cluster object in the other"):
             pickle.dumps(thing)
 
 
@@ -296,7 +296,7 @@ def test_a_function_that_its_call_would_not_run_is_refused(
     cluster: Primitives, use: Callable[[Any, Any], Any], function: object
 ) -> None:
     """A coroutine or generator was made under the lock, and its body run without it."""
-    with pytest.raises(TypeError, match=r"coroutine function|generator function|not awaited|not int"):
+    with pytest.raises(TypeError, match=r"coroutine function|generator function|not awaited|got int"):
         use(cluster, function)
 
 
@@ -305,7 +305,7 @@ def test_a_function_that_cannot_be_called_is_refused_before_its_time(
     cluster: Primitives, use: Callable[[Any, Any], Any]
 ) -> None:
     """It failed when it was called: at night, or once the leader had died."""
-    with pytest.raises(TypeError, match=r"must take \((turn|term|)\), not \(one, two\)"):
+    with pytest.raises(TypeError, match=r"must take \((turn|term|)\), but its signature is \(one, two\)"):
         use(cluster, lambda one, two: None)
 
 

@@ -59,9 +59,9 @@ def test_keys_of_other_ranks_and_several_work_too(save: Callable[[str], bytes]) 
     [
         ("", "empty"),
         ("# only this\n", "empty"),
-        (KEY[:-1], "line 1 has 63 hexadecimal digits and not 64$"),
+        (KEY[:-1], "line 1 has 63 hexadecimal digits instead of 64$"),
         (f"{KEY[:40]}\n{KEY[40:]}", "line 1 has 40 .* broken over several lines"),
-        (f"{KEY}\nsecret", "line 2 is no key"),
+        (f"{KEY}\nsecret", "line 2 is not a valid key"),
     ],
 )
 def test_what_is_no_key_is_explained_and_not_shown(content: str, says: str) -> None:
@@ -94,9 +94,9 @@ def test_the_file_of_options_works_as_it_is_saved(
         ("Preset = 'local'", "did you mean preset"),
         ("session-ttl = 5", "did you mean session_ttl"),
         (f"encryption_key = '{KEY}'", "key_file"),
-        ("preset = “local”", "quotes are straight"),
-        ("preset = local", "texts stand in quotes"),
-        ("insecure = True", "booleans are true or false"),
+        ("preset = “local”", "use straight quotes"),
+        ("preset = local", "strings must be quoted"),
+        ("insecure = True", "booleans are written true or false"),
     ],
 )
 def test_a_wrong_line_of_the_file_is_explained(
@@ -218,11 +218,11 @@ def test_a_join_token_may_be_broken_over_lines() -> None:
 
 @pytest.mark.parametrize("address", ["10.0.0.256:4001", "/dns4/1000.0.0.1/tcp/4001"])
 def test_numbers_that_are_no_address_are_not_looked_up_as_a_name(address: str) -> None:
-    with pytest.raises(ValueError, match="go up to 255"):
+    with pytest.raises(ValueError, match="must be at most 255"):
         normal(address)
 
 
 @pytest.mark.parametrize(("read", "text"), [(whole, "1.000"), (whole, "1,000"), (seconds, "nan")])
 def test_what_may_mean_two_things_is_refused(read: Callable[[str], float], text: str) -> None:
-    with pytest.raises(ValueError, match=f"not {text!r}"):
+    with pytest.raises(ValueError, match=f"got {text!r}"):
         read(text)

@@ -124,7 +124,7 @@ def test_what_is_frozen_stays_so():
 
 
 def test_a_field_without_a_default_cannot_follow_one_that_has_it():
-    with pytest.raises(TypeError, match="Wrong: a field without a default follows one that has it"):
+    with pytest.raises(TypeError, match="Wrong: a field without a default must not follow a field with a default"):
 
         @records.dataclass(frozen=True, slots=True)
         class Wrong:

@@ -26,17 +26,17 @@ def test_an_address_is_taken_as_people_write_it(text: str, multiaddr: str) -> No
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("10.0.0.6", "names no port"),
-        ("10.0.0.6:", "is no port"),
-        ("10.0.0.6:65536", "is no port"),
-        ("fd00::6:4001", "stands in brackets"),
-        ("my host:4001", "is no host name"),
-        (":4001", "is no host name"),
-        ("/ip4/db1/tcp/4001", "is no IPv4 address"),
-        ("/ip6/10.0.0.6/tcp/4001", "is no IPv6 address"),
-        ("/ip4/10.0.0.6/udp/4001", "not of the form"),
-        ("/ip4/10.0.0.6/tcp/4001/ws/x", "not of the form"),
-        ("/ip4/10.0.0.6/tcp/4001/p2p/", "is no peer id"),
+        ("10.0.0.6", "has no port"),
+        ("10.0.0.6:", "the port must be a number"),
+        ("10.0.0.6:65536", "the port must be a number"),
+        ("fd00::6:4001", "must be in brackets"),
+        ("my host:4001", "is not a valid host name"),
+        (":4001", "is not a valid host name"),
+        ("/ip4/db1/tcp/4001", "is not a valid IPv4 address"),
+        ("/ip6/10.0.0.6/tcp/4001", "is not a valid IPv6 address"),
+        ("/ip4/10.0.0.6/udp/4001", "must have the form"),
+        ("/ip4/10.0.0.6/tcp/4001/ws/x", "must have the form"),
+        ("/ip4/10.0.0.6/tcp/4001/p2p/", "is not a valid peer id"),
     ],
 )
 def test_what_is_no_address_is_refused_with_what_is_wrong(text: str, says: str) -> None:

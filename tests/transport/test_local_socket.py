@@ -173,7 +173,7 @@ def test_a_node_whose_directory_was_removed_acknowledges_nothing_more(
 
     with pytest.raises(BaseExceptionGroup) as ended:
         trio.run(story)
-    assert "was removed while its node ran" in str(only(ended.value))
+    assert "was removed while its node was running" in str(only(ended.value))
 
 
 def test_a_directory_open_to_others_is_refused(tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ def test_lower_keys_are_made_from_higher_ones_and_never_the_other_way() -> None:
     assert len({OLD.secret, operator.secret, client.secret}) == 3
     assert {OLD.name, operator.name, client.name} == {OLD.name} != {NEW.name}
     for key, higher in ((client, Rank.OPERATOR), (client, Rank.MEMBER), (operator, Rank.MEMBER)):
-        with pytest.raises(ValueError, match="cannot be made"):
+        with pytest.raises(ValueError, match="cannot be derived"):
             key.derive(higher)
 
 
@@ -71,7 +71,7 @@ def test_a_members_key_may_be_raw_or_bare_digits() -> None:
     "wrong", [b"", b"short", b"client:" + b"0" * 64, b"member:" + b"0" * 128, b"king:" + b"0" * 64, b"\xff" * 33]
 )
 def test_what_is_no_key_is_refused_without_showing_it(wrong: bytes) -> None:
-    with pytest.raises(ValueError, match="a key is 32 raw bytes") as refused:
+    with pytest.raises(ValueError, match="a key must be 32 raw bytes") as refused:
         parse_keys(wrong)
     assert refused.value.__cause__ is None and "0000" not in str(refused.value)
 
@@ -119,7 +119,7 @@ def test_a_client_does_not_take_another_client_for_a_member() -> None:
     client = OLD.derive(Rank.CLIENT)
     poser = KeyRing([NEW.encode()])
     poser._made = {Rank.CLIENT: (client,)}  # the right key, and a private one of his own
-    with pytest.raises(WrongKey, match="may only pose"):
+    with pytest.raises(WrongKey, match="may be posing as a member"):
         proven(ring(client), poser)
     with pytest.raises(WrongKey):
         proven(ring(client), ring(client))

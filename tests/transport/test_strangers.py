@@ -548,7 +548,7 @@ def test_peers_cannot_flood_the_log_and_after_a_minute_they_are_heard_of_again(
                     carrier.raw.write_now(b"this is no record")
                     await wait_until(lambda carrier=carrier: carrier.end_reason, "it is cut off")
             assert len(caplog.records) == LINES_A_MINUTE
-            assert "not logged for a minute" in caplog.records[-1].getMessage()
+            assert "not logged for up to a minute" in caplog.records[-1].getMessage()
 
     async def later() -> None:
         peers = PeerLog(logging.getLogger("tauraft.transport.libp2p"))

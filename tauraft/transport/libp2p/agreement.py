@@ -108,5 +108,5 @@ async def _read_part(session: Any) -> bytes:
     size = int.from_bytes(await session.read(2), "big")
     part = bytes(await session.read(size)) if size else b""
     if len(part) != size:
-        raise BrokenRecord("the peer ended the connection before keys were agreed on")
+        raise BrokenRecord("the peer closed the connection during the key agreement")
     return part

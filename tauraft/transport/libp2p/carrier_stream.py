@@ -176,8 +176,8 @@ class CarrierStream:
             return
         self._beats_without_credit += 1
         if self._beats_without_credit > UNREAD_S / PING_INTERVAL_S:
-            log.info("a stream to %s was ended: it does not read what waits there", self.peer_id)
-            self.end_now("the other end does not read it")
+            log.info("a stream to %s was closed because the peer does not read it", self.peer_id)
+            self.end_now("the peer does not read the stream")
 
     def _ask_for_turn(self) -> None:
         if not self.has_turn and self.wants_turn:
@@ -191,17 +191,19 @@ class CarrierStream:
             size = len(payload) + HEAD_BYTES
             self._allowed_bytes -= size
             if self._allowed_bytes < 0:
-                raise BrokenRecord("the peer sends beyond its credit")
+                raise BrokenRecord("the peer sent more data than its flow control credit allows")
             if self._is_closing:
                 return
             self._owed_bytes += size
             if kind == Kind.PART or self._parts:
                 if kind == Kind.PART and len(payload) < MIN_PART_BYTES:
-                    raise BrokenRecord("a part of a message is smaller than any that is sent")
+                    raise BrokenRecord(f"the peer sent a message fragment below the minimum of {MIN_PART_BYTES} bytes")
                 self._parts.append(payload)
                 self._parts_bytes += len(payload)
                 if self._parts_bytes > MAX_FRAME_BYTES:
-                    raise BrokenRecord("a message is too large")
+                    raise BrokenRecord(
+                        f"the peer sent a message that is too large: the limit is {MAX_FRAME_BYTES} bytes"
+                    )
                 if kind == Kind.PART:
                     self.on_part()
                     return
@@ -215,9 +217,9 @@ class CarrierStream:
             self.on_part()
             self._ask_for_turn()
         elif kind == Kind.END:
-            self.ended("the other end closed the stream")
+            self.ended("the peer closed the stream")
         else:
-            raise BrokenRecord(f"a frame of kind {kind} is not known here")
+            raise BrokenRecord(f"the peer sent a frame of unknown kind {kind}")
 
     def deliver(self) -> None:
         """Pass the received messages to the reader. The carrier calls this after each batch of frames."""
@@ -232,7 +234,7 @@ class CarrierStream:
                 self._on_messages(messages)
             except Exception:  # a failing reader must not affect the connection's other streams
                 log.exception("the reader of a stream from %s failed", self.peer_id)
-                self.end_now("its reader has failed")
+                self.end_now("the stream's reader failed")
         # In the common case nothing is buffered before or after this message, and no credit is due.
         if self._arrived or self._parts_bytes != self._kept_bytes or self._owed_bytes >= CREDIT_STEP_BYTES:
             self._settle()
@@ -329,7 +331,7 @@ class CarrierStream:
                 self._say_end()
             self.carrier.flush()
 
-    def end_now(self, reason: str = "it was closed here") -> None:
+    def end_now(self, reason: str = "this node closed the stream") -> None:
         """Close the stream immediately, discarding both unsent and unread messages."""
         if self.end_reason is None:
             self._say_end(reason)
@@ -365,7 +367,7 @@ class CarrierStream:
     def wake(self) -> None:
         self._changed.set()
 
-    def _say_end(self, reason: str = "it was closed here") -> None:
+    def _say_end(self, reason: str = "this node closed the stream") -> None:
         self.carrier.add(self.number, Kind.END, b"")
         self.ended(reason)
 

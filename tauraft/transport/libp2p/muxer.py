@@ -93,7 +93,9 @@ class Muxer:
             self._on_wrong_key(peer_id, error)
             raise
         if self._ring is not None and agreed.key_name not in self._ring.names:
-            raise PeerUnreachable(f"the key that {peer_id} and this node had in common was dropped meanwhile")
+            raise PeerUnreachable(
+                f"the key that {peer_id} and this node had in common was removed during the handshake"
+            )
         carrier = Carrier(session, peer_id, agreed, guarded, self)
         self.has_begun(carrier)
         if self._ring is not None:
@@ -116,7 +118,7 @@ class Muxer:
         began_s = trio.current_time()
         for after_s, carrier in due:
             await trio.sleep_until(began_s + after_s)
-            carrier.end("its shared key is not used any more")
+            carrier.end("the connection's shared key is no longer in use")
 
     async def beat(self) -> None:
         """Run the periodic liveness check of all carriers together, so that an idle node wakes only once for them."""
@@ -166,8 +168,8 @@ class Muxer:
             return
         host = _host_of(greedy)
         self.peer_log.warning(
-            "there are too many connections: %d, and %d of them from %s, which gets no more; "
-            "does an application there never close its clients? Else raise `ulimit -n` here",
+            "there are too many connections: %d, and %d of them from %s, so one of those is closed; check whether an "
+            "application there fails to close its clients, or else raise `ulimit -n` here",
             count,
             hosts[host],
             host or "a relay",
@@ -209,9 +211,11 @@ class Muxer:
 
     def _close_greedy(self, carrier: Carrier) -> None:
         self.peer_log.warning(
-            "the connection with %s was closed: %d bytes of it wait to be read", carrier.peer_id, carrier.kept_bytes
+            "the connection with %s was closed because it has too much unread data (%d bytes)",
+            carrier.peer_id,
+            carrier.kept_bytes,
         )
-        carrier.end("too much of it waits to be read")
+        carrier.end("the connection has too much unread data")
 
     def _told_once(self, peer_id: str, address: tuple[str, int] | None, what: str) -> AnotherRelease:
         where = "" if address is None else f" at {address[0]}:{address[1]}"
@@ -229,8 +233,8 @@ def _host_of(carrier: Carrier) -> str:
 
 def _another_release(what: str) -> AnotherRelease:
     return AnotherRelease(
-        f"runs another release of tauraft: it {what}, by which this one talks with other nodes; nothing was exchanged: "
-        "install the same release on all nodes and clients"
+        f"runs another release of tauraft: it {what}, which this node uses to talk to other nodes; nothing was "
+        "exchanged: install the same release on all nodes and clients"
     )
 
 

@@ -59,7 +59,7 @@ async def accept(way: Bytes, is_spoken: Callable[[str], bool]) -> str:
     while not is_spoken(proposed):
         refused += 1
         if refused == _MAX_PROPOSALS:
-            raise NoAgreement(f"of {refused} protocols that the other end proposes none is spoken here")
+            raise NoAgreement(f"this node supports none of the {refused} protocols that the peer proposed")
         await answer(way, _REFUSED)
         proposed = await _read_line(way)
     await answer(way, proposed)
@@ -68,7 +68,7 @@ async def accept(way: Bytes, is_spoken: Callable[[str], bool]) -> str:
 
 async def _read_greeting(way: Bytes) -> None:
     if await _read_line(way) != _GREETING:
-        raise NoAgreement("the other end does not begin as libp2p does")
+        raise NoAgreement("the peer did not begin with libp2p's multistream-select greeting")
 
 
 def _line(text: str) -> bytes:
@@ -82,11 +82,11 @@ async def _read_line(way: Bytes) -> str:
     if size & 0x80:
         (more,) = await _read(way, 1)
         if more & 0x80:
-            raise NoAgreement("the other end says more than any protocol's name")
+            raise NoAgreement("the peer sent a protocol name that is too long")
         size = size & 0x7F | more << 7
     line = await _read(way, size) if size else b""
     if not line.endswith(b"\n"):
-        raise NoAgreement("the other end says what is no line")
+        raise NoAgreement("the peer sent a protocol negotiation message that does not end with a newline")
     return line[:-1].decode()
 
 
@@ -95,6 +95,6 @@ async def _read(way: Bytes, size: int) -> bytes:
     while len(data) < size:
         more = await way.read(size - len(data))
         if not more:
-            raise NoAgreement("the other end has ended it")
+            raise NoAgreement("the peer closed the stream during protocol negotiation")
         data += more
     return data
