@@ -78,7 +78,7 @@ class _Source:
             return self.get()
         except (Exception, SystemExit) as error:
             raise PluginMissing(
-                f"{self} cannot be imported ({type(error).__name__}: {error}); "
+                f"{self} cannot be imported ({described(error)}); "
                 f"repair or uninstall {self.package}, or set TAURAFT_PLUGIN_AUTOLOAD=0",
                 package=self.package,
             ) from error
@@ -99,7 +99,18 @@ def find_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) 
             _register(manager, plugin, source.name)
         if source.package:
             found.packages[source.target.partition(".")[0].partition(":")[0]] = source.package
-    for fsms in manager.hook.tauraft_fsms():
+    provided = []
+    for name, call in each_plugin(manager.hook, "tauraft_fsms"):
+        try:
+            provided += [list(fsms) if inspect.isgenerator(fsms) else fsms for fsms in call()]
+        except TauraftError:
+            raise
+        except (Exception, SystemExit) as error:
+            raise InvalidOption(
+                f"tauraft_fsms of the plugin {name} failed ({described(error)}); repair or remove that plugin",
+                option="plugins",
+            ) from error
+    for fsms in provided:
         if not isinstance(fsms, Iterable):
             raise InvalidOption(f"tauraft_fsms() returned {fsms!r}, which is no list of FSM classes", option="plugins")
         for fsm in fsms:
@@ -142,13 +153,43 @@ def call_each(
             try:
                 result = use(implementation)
             except (Exception, SystemExit) as error:
-                raise InvalidOption(
-                    f"{source} failed in {hook} ({type(error).__name__}: {error})", option="plugins"
-                ) from error
+                raise InvalidOption(f"{source} failed in {hook} ({described(error)})", option="plugins") from error
         except TauraftError as error:
             on_error(error)
         else:
             yield str(source), result
+
+
+def each_plugin(hooks: Any, hook: str, **arguments: Any) -> list[tuple[str, Callable[[], list[Any]]]]:
+    """List the plugins that implement ``hook``, in pluggy's order, as (name, function that calls that plugin alone).
+
+    Each function returns a list of the results other than None. A hook wrapper needs the whole chain, so if a plugin
+    has one, a single function calls all plugins.
+    """
+    caller = getattr(hooks, hook)
+    found = caller.get_hookimpls()[::-1]
+    names = [one.plugin_name.rpartition(" ")[0] or one.plugin_name for one in found]  # the finder appends an id
+    if any(one.wrapper or one.hookwrapper for one in found):
+        whole = partial(caller, **arguments)
+        return [(" or ".join(names), partial(_as_list, whole) if caller.spec.opts["firstresult"] else whole)]
+    return [
+        (name, partial(_as_list, one.function, *[arguments[wanted] for wanted in one.argnames]))
+        for name, one in zip(names, found, strict=True)
+    ]
+
+
+def _as_list(function: Callable[..., Any], *arguments: Any) -> list[Any]:
+    result = function(*arguments)
+    return [] if result is None else [result]
+
+
+def described(error: BaseException) -> str:
+    """Return the exception's class and text, even if its ``__str__`` fails."""
+    try:
+        text = str(error)
+    except Exception:
+        text = ""
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
 def list_of(kind: type[T], returned: object) -> list[T]:

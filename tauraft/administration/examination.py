@@ -37,6 +37,12 @@ class Examination:
             "leader": None if leader is None else leader.peer_id,
             "connected": [member.peer_id for member in others if replica.is_connected(member.peer_id)],
             "warnings": [text for text in report.warnings(replica) if text not in report.unreachable(replica)],
+            "slow_handlers": [
+                {"plugin": plugin, "handler": handler, "calls": calls.count, "longest_s": calls.longest_ns / 1e9}
+                for (plugin, handler), calls in sorted(replica.machine.monitor.recently_slow().items())
+            ],
+            # A plugin is also suspended while it is missing, or when its timers hold the clock back.
+            "diverged": [name for name, row in replica.machine.system.manifest.items() if "differ" in row.suspended],
             **await self._around.facts_of_node(addresses),
         }
 

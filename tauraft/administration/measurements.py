@@ -53,5 +53,9 @@ def measurements(replica: Replica) -> Iterator[Sample]:
                 row = machine.system.replicas.get(member.peer_id)
                 whose = (("host", "" if row is None else row.host), *labels, ("peer", member.peer_id))
                 yield Sample("tauraft_peer_round_trip_seconds", "gauge", taken_ns / 1e9, whose)
+    for (plugin, handler), calls in sorted(machine.monitor.slow.items()):
+        which = (("handler", handler), *labels, ("plugin", plugin))
+        yield Sample("tauraft_slow_handler_calls_total", "counter", float(calls.count), which)
+        yield Sample("tauraft_slow_handler_longest_seconds", "gauge", calls.longest_ns / 1e9, which)
     for sample in machine.measurements(replica.now_of_reads_ns(0)):
         yield Sample(sample.name, sample.kind, sample.value, tuple(sorted(sample.labels + labels)))

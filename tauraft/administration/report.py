@@ -109,6 +109,7 @@ def warnings(replica: Replica) -> list[str]:
         if row.suspended
     ]
     said.append(held_back(replica))
+    said += _pending_upgrades(replica)
     said += [_of_trial(replica, name, trial) for name, trial in replica.machine.system.trials.items()]
     return [text for text in said if text]
 
@@ -176,6 +177,33 @@ def _lacks(replica: Replica, member: Member) -> list[str]:
         for name, active in replica.machine.system.manifest.items()
         if (name, active.version) not in has
     ]
+
+
+def _pending_upgrades(replica: Replica) -> list[str]:
+    """Name the members that lack a newer version of an active plugin which other members already have."""
+    system = replica.machine.system
+    offers = {
+        member: row.supported
+        for member in sorted(replica.raft.membership.all_members())
+        if (row := system.replicas.get(member.peer_id)) is not None
+    }
+    newest = {name: version for name, version, _ in sorted(set().union(*offers.values()))}
+    said = []
+    for name, active in system.manifest.items():
+        version = newest.get(name, 0)
+        if name == SYSTEM or version <= active.version:
+            continue
+        digests = {
+            member: next((offer[2] for offer in supported if offer[:2] == (name, version)), None)
+            for member, supported in offers.items()
+        }
+        stays = f"{name} version {version} is not active, and version {active.version} goes on"
+        lacking = [name_of(replica, member) for member, digest in digests.items() if digest is None]
+        if lacking:
+            said.append(f"{stays}: it is missing on {', '.join(lacking)}; install it there and restart")
+        elif len(set(digests.values())) > 1:
+            said.append(f"{stays}: its tables or commands differ between the members; install the same package on all")
+    return said
 
 
 def _of_trial(replica: Replica, name: str, trial: Trial) -> str:

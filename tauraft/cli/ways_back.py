@@ -76,24 +76,50 @@ def restore(target: Target, file: str, without: tuple[str, ...], plugins: tuple[
     )
 
 
+def _parse_skipped(context: click.Context, option: click.Parameter, values: Sequence[str]) -> list[tuple[int, str]]:
+    pairs = []
+    for value in values:
+        index, _, plugin = value.partition(":")
+        if not index.isdecimal() or not plugin:
+            raise click.BadParameter(f"expected INDEX:PLUGIN, such as 812:acme.halls, got {value!r}")
+        pairs.append((int(index), plugin))
+    return pairs
+
+
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Only say what this disk has.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @_without
+@click.option(
+    "--skip-entry",
+    "skip",
+    metavar="INDEX:PLUGIN",
+    multiple=True,
+    callback=_parse_skipped,
+    help="Do not run this plugin's handlers in this log entry, because they crash the node. May be repeated.",
+)
 @plugin_option
 @pass_target
-def recover(target: Target, dry_run: bool, yes: bool, without: tuple[str, ...], plugins: tuple[str, ...]) -> None:
-    """Begin a new cluster from this node's disk, after most of the voters, or a plugin, are lost for good.
+def recover(
+    target: Target,
+    dry_run: bool,
+    yes: bool,
+    without: tuple[str, ...],
+    skip: list[tuple[int, str]],
+    plugins: tuple[str, ...],
+) -> None:
+    """Begin a new cluster from this node's disk.
 
-    Run it with --dry-run on each surviving node first, and recover the one with the greatest term, and of those the greatest entry: it has
-    all that any of them has. What only the lost nodes had is lost.
+    Use it when the majority of the voters or a plugin is lost for good, or when a log entry crashes the nodes at each
+    start. First run it with --dry-run on each surviving node. Then recover the node with the highest term, and among
+    those the highest entry: it has everything that any survivor has. Writes that only the lost nodes had are lost.
     """
     from tauraft.node import new_cluster
 
     namespace = target.required_namespace()
 
     async def work(node: Any, options: ClusterOptions) -> dict[str, Any]:
-        old = await new_cluster.read_disk(node, options, without)
+        old = await new_cluster.read_disk(node, options, without, skip)
         lost = "Writes that only the lost members had are lost. Each member's last entry shows which has the most."
         return await _go_on_with(old, node, options, lost, target, dry_run=dry_run, yes=yes)
 
@@ -147,6 +173,7 @@ async def _go_on_with(
         "members": [member.peer_id for member in old.members],
         "is_whole": not old.is_tail_suspect,
         "not_run": old.not_run,
+        "skipped": _skipped(old),
     }
     said = _said(found, last, advice)
     if dry_run:
@@ -161,7 +188,17 @@ async def _go_on_with(
         f"{options.namespace} is a new cluster now, of this node alone; its old data is in {aside}.\n"
         f"Start this node{others}."
     )
-    return {"found": {**found, "cluster_id": cluster_id, "old_data": aside}, "text": text}
+    found |= {"skipped": _skipped(old), "cluster_id": cluster_id, "old_data": aside}
+    return {"found": found, "text": "\n".join([*_skipped_lines(found), text])}
+
+
+def _skipped(old: Any) -> list[dict[str, Any]]:
+    calls = () if old.replay is None else old.replay.skipped
+    return [{"entry": index, "plugin": plugin, "handler": handler} for index, plugin, handler in calls]
+
+
+def _skipped_lines(found: dict[str, Any]) -> list[str]:
+    return [f"skipped in entry {one['entry']}: {one['plugin']}/{one['handler']}" for one in found["skipped"]]
 
 
 def _said(found: dict[str, Any], last: datetime, advice: str) -> str:
@@ -177,7 +214,7 @@ def _said(found: dict[str, Any], last: datetime, advice: str) -> str:
         lines.append(
             f"{found['not_run']} commands since the last snapshot need a plugin that is left out, and have no effect, also on other data."
         )
-    return "\n".join(lines)
+    return "\n".join([*lines, *_skipped_lines(found)])
 
 
 @click.command("set-aside")

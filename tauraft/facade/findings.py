@@ -22,7 +22,13 @@ FEW_DESCRIPTORS: Final = 1_024
 
 def examination(told: Sequence[Facts]) -> Examination:
     """``told``: of each member, also those that gave no answer. The most pressing findings come first."""
-    findings = [*_of_the_quorum(told), *_of_connections(told), *_of_nodes(told), *_of_warnings(told)]
+    findings = [
+        *_of_the_quorum(told),
+        *_of_connections(told),
+        *_of_nodes(told),
+        *_of_plugins(told),
+        *_of_warnings(told),
+    ]
     return Examination(tuple(_health(one) for one in told), tuple(sorted(findings, key=lambda one: not one.is_urgent)))
 
 
@@ -135,6 +141,30 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
     if len(releases) > 1:
         which = "; ".join(f"{release} on {', '.join(names)}" for release, names in sorted(releases.items()))
         yield Finding(False, f"the members run different releases: {which}", "bring all to the newest")
+
+
+def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:
+    """Report slow handlers, and Python versions that may explain why a plugin's results differ."""
+    pythons = defaultdict[str, list[str]](list)
+    for one in told:
+        if "python" in one:
+            pythons[one["python"]].append(one["name"])
+        for slow in one.get("slow_handlers", ()):
+            yield Finding(
+                False,
+                f"the handler {slow['plugin']}/{slow['handler']} blocked {one['name']} for up to "
+                f"{slow['longest_s']:.2f} s (slow calls: {slow['calls']})",
+                "a node does nothing else while a handler runs: split the handler's work into smaller commands",
+            )
+    diverged = sorted({name for one in told for name in one.get("diverged", ())})
+    if diverged and len(pythons) > 1:
+        which = "; ".join(f"{python} on {', '.join(names)}" for python, names in sorted(pythons.items()))
+        yield Finding(
+            False,
+            f"the members got different results from {', '.join(diverged)}, and they run different Python versions: {which}",
+            "the same code can give different results (`sum()` of floats changed in Python 3.12): run one Python version "
+            "on all members, then `tauraft resume-plugin NAME`",
+        )
 
 
 def _of_warnings(told: Sequence[Facts]) -> Iterator[Finding]:

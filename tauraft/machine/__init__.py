@@ -6,6 +6,7 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Batch, BatchError, Item, decode_batch, encode_batch, pack_item, unpack_items
 from tauraft.machine.change_log import ChangeLog, RevisionChanges, weigh_value
 from tauraft.machine.divergence import Jury, Verdict, unpack_parts
+from tauraft.machine.handler_monitor import Handler, HandlerMonitor, handler_that_raised
 from tauraft.machine.image import SESSIONS, PreparedState, read_header, read_image
 from tauraft.machine.plugin_errors import PluginErrors
 from tauraft.machine.registry import Registry, decode_fields, encode_fields, load_plugins
@@ -21,4 +22,5 @@ __all__ = [
     "Outcome", "PluginErrors", "PreparedState", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
     "StoredState", "Trial", "TrialState", "Trials", "Verdict", "decode_batch", "decode_fields", "encode_batch", "encode_fields",
     "judge", "load_plugins", "pack_item", "read_header", "read_image", "unpack_items", "unpack_parts", "weigh_value",
+    "Handler", "HandlerMonitor", "handler_that_raised",
 ]  # fmt: skip

@@ -24,6 +24,7 @@ from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, M
 from tauraft.machine import levels
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.context import AnswerContext, CommandContext
+from tauraft.machine.handler_monitor import HandlerMonitor
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Sessions
 from tauraft.machine.tables import System
@@ -69,6 +70,7 @@ class Runner:
         self.change_log = ChangeLog(self.tables)
         self._parts = self._depth = self._part_bytes = 0
         self._has_whole_stack = False
+        self.monitor = HandlerMonitor()
         self._leaving: FSM | None = None  # the old version of a plugin while the new one takes over
         # Called with each exception of a plugin's code, after its scope was undone: for logs only.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
@@ -91,7 +93,7 @@ class Runner:
         if suspended is not None:
             raise suspended
         try:
-            return handler(fsm, query, self._reading(query.fsm, now_ns))
+            return self.monitor.call(query.fsm, query.tag, handler, fsm, query, self._reading(query.fsm, now_ns))
         except Exception:
             raise
         except BaseException as error:  # SystemExit, for example, would end the engine with all that it runs
@@ -109,13 +111,8 @@ class Runner:
             if self._why_suspended(name) is not None:
                 continue
             try:
-                found = list(islice(fsm.measurements(self._reading(name, now_ns)), MAX_MEASUREMENTS + 1))
-                for sample in found:
-                    if not isinstance(sample, Sample):
-                        raise TypeError(f"{name} measures {sample!r:.50}, which is no Sample")
-            except MemoryError:
-                raise
-            except BaseException as error:  # SystemExit, too
+                found = self.monitor.call(name, "measurements", _measure, fsm, self._reading(name, now_ns))
+            except BaseException as error:  # even MemoryError: measuring changes nothing, so this replica can go on
                 self.on_plugin_error(error)
                 continue
             yield from found[:MAX_MEASUREMENTS]
@@ -148,7 +145,7 @@ class Runner:
                     continue
             elif self._why_suspended(name) is not None:
                 continue  # its rows may differ between replicas, and that must not spread to the fenced write
-            answer = self._attempt(_vouches, fsm, token)
+            answer = self._attempt(self.monitor.call, name, "is_held", _vouches, fsm, token)
             if isinstance(answer, Raised):
                 continue  # a bug in one plugin must not break the fencing of the others
             self.tables.commit()
@@ -327,7 +324,7 @@ class Runner:
         self._context.enter(message.fsm, session_id, sequence, self.revision, message)
         self.user_commands += not message.declares
         self.tables.writer = message.fsm
-        return handler(fsm, message, self._context), may_withdraw
+        return self.monitor.call(message.fsm, message.tag, handler, fsm, message, self._context), may_withdraw
 
     def _withdraw_handler(self, message: Message[Any]) -> Callable[..., None] | None:
         fsm = self._fsms.get(message.fsm)
@@ -376,7 +373,7 @@ class Runner:
         def run() -> None:
             self.tables.consist_of(tables)  # also if it is run a second time, with the whole stack
             self._fsms = dict(fsms)
-            self._take_over(name, version)
+            self.monitor.call(name, "upgrade", self._take_over, name, version)
 
         result = self._attempt(run)
         self._leaving = None
@@ -410,6 +407,17 @@ class Raised:
     """An exception that a plugin's code raised."""
 
     error: BaseException
+
+
+def _measure(fsm: FSM, context: AnswerContext) -> list[Sample]:
+    """Collect a plugin's samples in a form that the code which sorts, sends and prints them cannot fail on."""
+    found = []
+    for sample in islice(fsm.measurements(context), MAX_MEASUREMENTS + 1):
+        if not isinstance(sample, Sample):
+            raise TypeError(f"{fsm.fsm_name} measures {sample!r:.50}, which is no Sample")
+        labels = tuple((name, str(value).encode(errors="replace").decode()) for name, value in sample.labels)
+        found.append(Sample(sample.name, sample.kind, float(sample.value), labels))
+    return found
 
 
 def _failure(message: Message[Any], error: BaseException, level: int) -> bytes:

@@ -289,7 +289,7 @@ class SessionRunner(Runner):
         def react() -> object:
             self.tables.writer = fsm
             self._context.enter(fsm, session, sequence, self.revision, None)
-            return run()
+            return self.monitor.call(fsm, "withdraws" if sequence else "session_ended", run)
 
         returned = self._attempt(react)
         if not isinstance(returned, Raised):

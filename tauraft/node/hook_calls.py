@@ -1,28 +1,44 @@
-"""Calls the hooks of a node's plugins (``tauraft.hookspecs``): to tell them news, and to ask whether a peer may do something.
+"""Calls the hooks of a node's plugins (``tauraft.hookspecs``).
 
-News (the node has started, the leader has changed, samples) is told on a separate thread, one call at a time, so that a slow or broken
-plugin does not hold up the engine. For each subject only the newest news waits, so nothing piles up. Permissions are asked for in the
-engine's thread, and an exception counts as a refusal. If the plugins of a node implement none of these hooks, no thread is started.
+Notifications (the node has started, the leader has changed, metrics) are delivered on a separate thread, one at a time,
+so that a slow plugin does not hold up the engine. Only the newest notification of each kind waits, so nothing piles up.
+If no plugin implements these hooks, no thread is started. All other hooks are called in the engine's thread.
+
+``plugin_guards`` keeps the failure of one plugin from affecting the node or the other plugins.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import trio
 
 from tauraft.administration.measurements import measurements
 from tauraft.engine.background import check_callback, close_connections, must_have_run
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.errors import Refused
-from tauraft.hookspecs import NodeInfo, Sample
+from tauraft.errors import InvalidOption, Refused, TauraftError
+from tauraft.hookspecs import DiscoveryConfig, LogStoreConfig, NodeInfo, Sample, TransportConfig
 from tauraft.keys import Rank
 from tauraft.logs import get_logger
+from tauraft.names import is_plugin_name
+from tauraft.node.plugin_guards import (
+    GuardedDiscoverer,
+    GuardedLogStore,
+    PluginFailures,
+    blame_transport,
+    missing_from_plugins,
+)
+from tauraft.plugin_finder import described, each_plugin
 
 if TYPE_CHECKING:
     from tauraft.node.host import NodeHost
     from tauraft.replica import Authority, Replica
+    from tauraft.storage.log_store import LogStore
+
+_Call: TypeAlias = tuple[str, str, Callable[[], list[Any]]]  # the plugin, the hook, and a function that calls it
 
 METRICS_INTERVAL_S: Final = 10.0
 STOPPING_TIMEOUT_S: Final = 5.0
@@ -30,33 +46,104 @@ _log = get_logger("tauraft.plugins")
 
 
 class HookCalls:
-    """The hooks of one node. ``hooks``: pluggy's hook relay; None if there are no plugins."""
+    """The hooks of one node. ``hooks`` is pluggy's hook relay, or None if there are no plugins."""
 
-    def __init__(self, hooks: Any) -> None:
+    def __init__(self, hooks: Any, clock_ns: Callable[[], int]) -> None:
         self._hooks = hooks
-        self._news: dict[Hashable, Callable[[], object]] = {}
+        self._news: dict[Hashable, list[_Call]] = {}
         self._has_news = trio.Event()
         self._turn = trio.Lock()
-        self._sinks: list[Callable[[Sequence[Sample]], None]] = []
+        self._sinks: list[tuple[str, Callable[[Sequence[Sample]], None]]] = []
         self._started: NodeInfo | None = None
-        self.failures = 0
+        self._transport: tuple[object, str] | None = None  # a plugin's transport, and that plugin's name
+        self.failures = PluginFailures(clock_ns)
 
     def is_implemented(self, hook: str) -> bool:
         return self._hooks is not None and bool(getattr(self._hooks, hook).get_hookimpls())
 
+    def _calls(self, hook: str, **arguments: Any) -> list[_Call]:
+        if not self.is_implemented(hook):
+            return []
+        return [(plugin, hook, call) for plugin, call in each_plugin(self._hooks, hook, **arguments)]
+
+    # Parts of the node that plugins provide.
+
+    def discoverers(self, config: DiscoveryConfig) -> list[GuardedDiscoverer]:
+        """Return the plugins' discoverers that ``discovery=`` names. Raises ``InvalidOption`` if one is missing."""
+        wanted = {name for name in config.wanted if is_plugin_name(name)}
+        found: list[GuardedDiscoverer] = []
+        failed: list[str] = []
+        for plugin, hook, call in self._calls("tauraft_discoverers", config=config) if wanted else ():
+            try:
+                provided = [one for some in call() for one in must_have_run(some)]
+                found += [GuardedDiscoverer(one, self.failures) for one in provided if one.name in wanted]
+            except BaseException as error:
+                failed.append(self._note_failed(plugin, hook, error))
+        missing = sorted(wanted - {one.name for one in found})
+        if missing:
+            raise missing_from_plugins("discovery", missing[0], failed)
+        return found
+
+    def log_store(self, config: LogStoreConfig) -> LogStore:
+        """Return the log store that ``storage=`` names, unopened. Raises ``InvalidOption`` if no plugin provides it."""
+        failed: list[str] = []
+        for plugin, hook, call in self._calls("tauraft_log_store", config=config):
+            try:
+                for store in call():
+                    return cast("LogStore", GuardedLogStore(must_have_run(store), config.storage))
+            except BaseException as error:
+                failed.append(self._note_failed(plugin, hook, error))
+        raise missing_from_plugins("storage", config.storage, failed)
+
+    def transport(self, config: TransportConfig) -> Any:
+        """Return a plugin's transport, or None if no plugin has one.
+
+        Raises ``InvalidOption`` if a hook fails. Falling back to libp2p could expose a node that was meant to use
+        another network.
+        """
+        for plugin, hook, call in self._calls("tauraft_transport", config=config):
+            try:
+                for transport in call():
+                    self._transport = transport, plugin
+                    return transport
+            except TauraftError:
+                raise
+            except BaseException as error:
+                raise InvalidOption(self._note_failed(plugin, hook, error), option="plugins") from error
+        return None
+
+    @contextmanager
+    def naming_transport(self) -> Iterator[None]:
+        """Turn an exception from a plugin's transport into a ``Shutdown`` that names the plugin."""
+        try:
+            yield
+        except BaseException as error:
+            blamed = None if self._transport is None else blame_transport(error, *self._transport)
+            if blamed is None:
+                raise
+            raise blamed from blamed.__cause__
+
+    def _note_failed(self, plugin: str, hook: str, error: BaseException) -> str:
+        self.failures.note(plugin, hook, error)
+        return f"{hook} of the plugin {plugin} failed ({described(error)})"
+
     # Permissions.
 
     def may(self, peer_id: str, rank: Rank, namespace: str, action: str) -> bool:
+        """Ask the plugins whether a peer may do something. A plugin that raises has refused."""
         if not self.is_implemented("tauraft_authorize"):
             return True
-        try:
-            said = self._hooks.tauraft_authorize(peer=peer_id, namespace=namespace, action=action, rank=rank.word)
-            for answer in said:
-                must_have_run(answer)  # a coroutine would count as a yes
-        except Exception:  # a plugin's code: an exception is no permission
-            self._note_failure("tauraft_authorize")
-            return False
-        return all(said)
+        is_allowed = True
+        asked = each_plugin(
+            self._hooks, "tauraft_authorize", peer=peer_id, namespace=namespace, action=action, rank=rank.word
+        )
+        for plugin, call in asked:
+            try:
+                is_allowed &= all(map(must_have_run, call()))  # a coroutine would count as a yes
+            except BaseException as error:
+                self.failures.note(plugin, "tauraft_authorize", error)
+                is_allowed = False
+        return is_allowed
 
     def authority(self, namespace: str) -> Authority | None:
         """Returns a function (peer id, its rank, action) -> why it is refused; None if no plugin wants to be asked."""
@@ -73,27 +160,22 @@ class HookCalls:
 
         return refusal
 
-    # News.
+    # Notifications.
 
     def node_started(self, node: NodeInfo) -> None:
         self._started = node
-        if self.is_implemented("tauraft_node_started"):
-            self._tell("started", lambda: self._hooks.tauraft_node_started(node=node))
+        self._tell("started", self._calls("tauraft_node_started", node=node))
 
     async def node_stopping(self, host: NodeHost) -> None:
-        """Tell the plugins, with the last samples, and wait for them."""
+        """Notify the plugins, pass them the last samples, and wait for them."""
         node, self._started = self._started, None
         if node is None:
             return
-        calls: list[Callable[[], object]] = []
-        if self._sinks:
-            calls.append(self._samples_told(host))
-        if self.is_implemented("tauraft_node_stopping"):
-            calls.append(lambda: self._hooks.tauraft_node_stopping(node=node))
+        last = [*self._sink_calls(host), *self._calls("tauraft_node_stopping", node=node)]
         with trio.move_on_after(STOPPING_TIMEOUT_S) as waited:
             async with self._turn:
-                for call in [*self._news.values(), *calls]:
-                    await self._call_apart(call)
+                for calls in [*self._news.values(), last]:
+                    await self._call_apart(calls)
                 self._news.clear()
         if waited.cancelled_caught:
             _log.warning("a plugin's tauraft_node_stopping took longer than %g s; the node closes", STOPPING_TIMEOUT_S)
@@ -104,29 +186,26 @@ class HookCalls:
         return _Leadership(self, replica)
 
     def leadership_changed(self, namespace: str, leader: str | None, term: int) -> None:
-        self._tell(
-            ("leadership", namespace),
-            lambda: self._hooks.tauraft_leadership_changed(namespace=namespace, leader=leader, term=term),
-        )
+        calls = self._calls("tauraft_leadership_changed", namespace=namespace, leader=leader, term=term)
+        self._tell(("leadership", namespace), calls)
 
-    def _tell(self, about: Hashable, call: Callable[[], object]) -> None:
-        self._news.pop(about, None)
-        self._news[about] = call
-        self._has_news.set()
+    def _tell(self, about: Hashable, calls: list[_Call]) -> None:
+        if calls:
+            self._news.pop(about, None)
+            self._news[about] = calls
+            self._has_news.set()
 
-    # Its tasks.
+    # Tasks.
 
     async def run(self, host: NodeHost) -> None:
-        """Until cancelled."""
+        """Deliver notifications until this task is cancelled."""
         if self._hooks is None:
             return
-        for sink in self._hooks.tauraft_metrics():
-            try:
-                check_callback(must_have_run(sink), "what tauraft_metrics returns", ["samples"])
-            except TypeError:  # a plugin's error must not stop the node
-                self._note_failure("tauraft_metrics")
-            else:
-                self._sinks.append(sink)
+        for plugin, hook, call in self._calls("tauraft_metrics"):
+            with self.failures.contained(plugin, hook):
+                for sink in call():
+                    check_callback(must_have_run(sink), "what tauraft_metrics returns", ["samples"])
+                    self._sinks.append((plugin, sink))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tell_news)
             if self._sinks:
@@ -144,35 +223,34 @@ class HookCalls:
     async def _tell_samples(self, host: NodeHost) -> None:
         while True:
             await trio.sleep(METRICS_INTERVAL_S)
-            self._tell("samples", self._samples_told(host))
+            self._tell("samples", self._sink_calls(host))
 
-    def _samples_told(self, host: NodeHost) -> Callable[[], object]:
-        told = samples(host)
+    def _sink_calls(self, host: NodeHost) -> list[_Call]:
+        told = samples(host) if self._sinks else []
+        return [(plugin, "tauraft_metrics", partial(_call_sink, sink, told)) for plugin, sink in self._sinks]
 
-        def tell() -> None:
-            for sink in self._sinks:
-                must_have_run(sink(told))
+    async def _call_apart(self, calls: list[_Call]) -> None:
+        if calls:
+            for plugin, hook, error in await run_in_thread(partial(_call_all, calls), abandon_on_cancel=True):
+                self.failures.note(plugin, hook, error)
 
-        return tell
 
-    async def _call_apart(self, call: Callable[[], object]) -> None:
+def _call_sink(sink: Callable[[Sequence[Sample]], object], told: list[Sample]) -> list[Any]:
+    return [sink(list(told))]
+
+
+def _call_all(calls: list[_Call]) -> list[tuple[str, str, BaseException]]:
+    """Make the calls on the hook thread, and return those that failed."""
+    failed = []
+    for plugin, hook, call in calls:
         try:
-            await run_in_thread(lambda: _called(call), abandon_on_cancel=True)
-        except Exception:  # a plugin's error must not stop the node
-            self._note_failure("a hook")
-
-    def _note_failure(self, what: str) -> None:
-        self.failures += 1
-        _log.exception("%s of a plugin failed", what)
-
-
-def _called(hook: Callable[[], object]) -> None:
-    try:
-        answers = hook()
-        for answer in answers if isinstance(answers, list) else ():
-            must_have_run(answer)
-    finally:
-        close_connections()
+            for result in call():
+                must_have_run(result)
+        except BaseException as error:
+            failed.append((plugin, hook, error))
+        finally:
+            close_connections()
+    return failed
 
 
 class _Leadership:
@@ -194,7 +272,7 @@ def samples(host: NodeHost, only: str | None = None) -> list[Sample]:
     """The present measurements of a node. ``only``: of its namespaces, this one alone."""
     found = [
         Sample("tauraft_loop_lag_seconds", "gauge", host.engine.lag_s),
-        Sample("tauraft_hook_failures_total", "counter", float(host.hook_calls.failures)),
+        Sample("tauraft_hook_failures_total", "counter", float(host.hook_calls.failures.count)),
     ]
     for name, namespace in sorted(host.namespaces.items()):
         if namespace.replica is not None and only in (None, name):

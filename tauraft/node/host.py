@@ -16,7 +16,7 @@ from __future__ import annotations
 import hmac
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from random import Random
 from typing import Any
 
@@ -30,13 +30,12 @@ from tauraft.discovery.rendezvous import PROTOCOL as RENDEZVOUS
 from tauraft.discovery.ways import Ways
 from tauraft.engine.engine import Engine
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.errors import DataDirectoryError, InvalidOption, PluginMissing, TauraftError
+from tauraft.errors import DataDirectoryError, PluginMissing, TauraftError
 from tauraft.formation import formation_namespace, formation_protocol
 from tauraft.hookspecs import DiscoveryConfig, NodeInfo, TransportConfig
 from tauraft.keys import Key, Rank
 from tauraft.logs import get_logger
-from tauraft.machine import Registry, load_plugins
-from tauraft.names import is_plugin_name
+from tauraft.machine import HandlerMonitor, Registry, load_plugins
 from tauraft.node import directory_swap, join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import ASKED_OPTIONS, Namespace, only
@@ -115,7 +114,7 @@ class NodeHost:
         self.options = options
         self.engine = engine
         self.registry, self.clock, self.random = registry, clock, random
-        self.hook_calls = HookCalls(registry.hooks)
+        self.hook_calls = HookCalls(registry.hooks, clock.monotonic_ns)
         self.is_settled = trio.Event()  # it is clear whether this process runs the node or is a standby
         self.is_closing = False  # nothing is opened for standbys any more: one of them will run the node
         # Plugins that the user lists must be active; those that are merely installed need not be, since an upgrade may
@@ -224,23 +223,18 @@ class NodeHost:
         await trio.lowlevel.checkpoint()
         return work()
 
-    def discoverers(self, namespace: str) -> list[Discoverer]:
-        """New discoverers for a namespace that starts. Raises ``InvalidOption`` for one that no plugin has."""
-        options, found = self.options, list[Discoverer]()
-        if self._ways is not None:
-            found += self._ways.discoverers(namespace, [key.secret for key in self.keys])
-        theirs = {name for name in options.discovery if is_plugin_name(name)}
-        if theirs:
-            config = DiscoveryConfig(namespace, options.discovery, options.peers, self._data_dir)
-            brought = [one for some in self.registry.hooks.tauraft_discoverers(config=config) for one in some]
-            found += [one for one in brought if one.name in theirs]
-            missing = sorted(theirs - {one.name for one in brought})
-            if missing:
-                raise InvalidOption(
-                    f"discovery={missing[0]!r}: no plugin of this process brings it; install or give the one that does",
-                    option="discovery",
-                )
-        return found
+    @asynccontextmanager
+    async def open_discoverers(self, namespace: str) -> AsyncIterator[list[Discoverer]]:
+        """Make the discoverers for a namespace that starts. Raises ``InvalidOption`` for one that no plugin has."""
+        options = self.options
+        ours = [] if self._ways is None else self._ways.discoverers(namespace, [key.secret for key in self.keys])
+        config = DiscoveryConfig(namespace, options.discovery, options.peers, self._data_dir)
+        theirs = self.hook_calls.discoverers(config)
+        async with trio.open_nursery() as nursery:
+            for discoverer in theirs:
+                nursery.start_soon(discoverer.keep_announcing)
+            yield [*ours, *theirs]
+            nursery.cancel_scope.cancel()
 
     @property
     def _data_dir(self) -> str | None:
@@ -347,11 +341,24 @@ class NodeHost:
             self._refuse_to_hide()
             await self._stand_by()
             self._refuse_to_hide()  # others may have run the node meanwhile, and given it another address
-            await self._run_node()
+            with self._watchdog(), self.hook_calls.naming_transport():
+                await self._run_node()
         except Exception as error:
             for namespace in list(self._namespaces.values()):
                 namespace.fail(only(error))
             raise
+
+    def _watchdog(self) -> AbstractContextManager[None]:
+        """Watch for handlers that never return. A node that has only bundled plugins needs no thread for that."""
+        if all(name.startswith("tauraft.") for name, _, _ in self.registry.supported()):
+            return nullcontext()
+        from tauraft.node.watchdog import Watchdog
+
+        def monitors() -> list[HandlerMonitor]:
+            replicas = [namespace.replica for namespace in list(self._last.values())]
+            return [replica.machine.monitor for replica in replicas if replica is not None]
+
+        return Watchdog(monitors).running()
 
     def _refuse_to_hide(self) -> None:
         if self._directory is not None:
@@ -527,8 +534,8 @@ class NodeHost:
             identity = os.urandom(32) if found is None else found
             self._directory.bind(identity)
         self.snapshot_secret = hmac.digest(identity, b"tauraft snapshots 1", "sha256")
-        theirs = self.registry.hooks.tauraft_transport(
-            config=TransportConfig(identity, options.listen, keys, self._data_dir, self._admit, self.random)
+        theirs = self.hook_calls.transport(
+            TransportConfig(identity, options.listen, keys, self._data_dir, self._admit, self.random)
         )
         if theirs is not None:
             return theirs

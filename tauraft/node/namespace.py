@@ -46,10 +46,11 @@ from tauraft.formation import (
     Options as FormationOptions,
 )
 from tauraft.logs import get_logger
-from tauraft.machine import Machine
+from tauraft.machine import HandlerMonitor, Machine
 from tauraft.node import join_tokens
 from tauraft.node.cluster_detector import ClusterDetector
 from tauraft.node.facts import facts_of
+from tauraft.node.fatal_entries import CrashMarker, naming_out_of_memory
 from tauraft.node.hook_calls import samples
 from tauraft.node.records import Records, incarnation_of, leave_cluster, open_log
 from tauraft.protocol import LeaderIs, Link, LinkUser, encode
@@ -201,7 +202,7 @@ class Namespace:
             if self._earlier is not None:
                 await self._earlier.has_ended.wait()  # even if this one is to end, too: the next one waits only for it
                 self._earlier = None
-            with self._scope:
+            with self._scope, self.node.hook_calls.naming_transport():
                 while True:
                     await self._take_part(transport)
         except Exception as error:  # only this namespace ends: other ones go on
@@ -240,6 +241,10 @@ class Namespace:
 
     async def _take_part(self, transport: Transport) -> None:
         """Be a member of the namespace's cluster, until that is dissolved into another one."""
+        async with self.node.open_discoverers(self.options.namespace) as discoverers:
+            await self._join_and_serve(transport, discoverers)
+
+    async def _join_and_serve(self, transport: Transport, discoverers: Sequence[Discoverer]) -> None:
         self.fatal_error = None  # the last cluster may have run a plugin that this process lacks
         options, node = self.options, self.node
         files, paths = node.disk(options.namespace)
@@ -249,7 +254,6 @@ class Namespace:
         machine_id, device = node.machine_id, node.device
         token, proof = node.join_proof(transport.peer_id)
         request = JoinRequest(transport.peer_id, incarnation, transport.addresses, machine_id, device, token, proof)
-        discoverers = node.discoverers(options.namespace)
         records = Records(files, paths)
         before = records.load_dissolved()
         record = load_member(files, paths.path)
@@ -287,7 +291,7 @@ class Namespace:
             if record is None:
                 # The log is made before the member record: so if there is a record but no log, the log was lost, and
                 # its votes with it.
-                store = open_log(node.registry, options, files, paths, must_exist=False)
+                store = open_log(node.hook_calls, options, files, paths, must_exist=False)
                 is_new = store.open().last_index == 0
                 store.close()
                 if is_new:
@@ -355,10 +359,16 @@ class Namespace:
             channels.append(transport.open_channel(options.namespace, sink))
             return channels[0]
 
+        marker = None if node.is_in_memory else CrashMarker(paths.path)
+        if marker is not None:
+            await self._report_last_death(marker)
         await mover.read_ahead(Machine(node.registry))
-        replica = open_replica(
-            record, open_log(node.registry, options, files, paths, must_exist=True), mover, open_channel, parts
-        )
+        log = open_log(node.hook_calls, options, files, paths, must_exist=True)
+        replica = open_replica(record, log, mover, open_channel, parts)
+        replica.machine.monitor = HandlerMonitor(options.namespace, node.clock.monotonic_ns)
+        if marker is not None:
+            marker.watch(replica.machine)
+            replica.when_applied(log.last_index, marker.finish)
 
         replica.introduce(member.peer_id for member in formed.members)
         detector = ClusterDetector(replica, formation, discoverers, transport, node.random, before)
@@ -389,28 +399,31 @@ class Namespace:
         transport.serve(options.namespace, service.serve_stream)
         formation.became_member(_Joins(replica, administration, genesis, transport, node))
         try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(replica.run)
-                nursery.start_soon(administration.run)
-                serving = trio.CancelScope()
-                nursery.start_soon(self._serve_while_it_applies, replica, service, transport, serving)
-                for discoverer in discoverers:
-                    nursery.start_soon(_keep_learning, discoverer, transport)
-                nursery.start_soon(self._ask_to_be_let_in_again, replica, formation, detector, discoverers)
-                nursery.start_soon(detector.run)
-                self.replica, self.administration = replica, administration
-                if self.fatal_error is None:
-                    self.service = service
-                self.notify_changed()
-                ended = await _until_dissolved(replica, detector)
-                service.was_dissolved(had_data=ended.had_data)
-                serving.cancel()
-                self.service = None
-                transport.stop_serving(options.namespace)
-                if ended.had_data and replica.machine.ending is not None:
-                    await administration.backups.write_archive(files, f"{paths.path}/{ARCHIVE_FILE}")
-                nursery.cancel_scope.cancel()
+            with naming_out_of_memory(replica.machine, options.namespace, None if node.is_in_memory else node.data_dir):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(replica.run)
+                    nursery.start_soon(administration.run)
+                    serving = trio.CancelScope()
+                    nursery.start_soon(self._serve_while_it_applies, replica, service, transport, serving)
+                    for discoverer in discoverers:
+                        nursery.start_soon(_keep_learning, discoverer, transport)
+                    nursery.start_soon(self._ask_to_be_let_in_again, replica, formation, detector, discoverers)
+                    nursery.start_soon(detector.run)
+                    self.replica, self.administration = replica, administration
+                    if self.fatal_error is None:
+                        self.service = service
+                    self.notify_changed()
+                    ended = await _until_dissolved(replica, detector)
+                    service.was_dissolved(had_data=ended.had_data)
+                    serving.cancel()
+                    self.service = None
+                    transport.stop_serving(options.namespace)
+                    if ended.had_data and replica.machine.ending is not None:
+                        await administration.backups.write_archive(files, f"{paths.path}/{ARCHIVE_FILE}")
+                    nursery.cancel_scope.cancel()
         finally:
+            if marker is not None:
+                marker.close()
             self.replica = self.administration = self.service = None
             self.notify_changed()
             transport.stop_serving(options.namespace)
@@ -419,6 +432,22 @@ class Namespace:
             administration.close()
             replica.close()
         return ended
+
+    async def _report_last_death(self, marker: CrashMarker) -> None:
+        """Report the handler in which the previous process died, if it did.
+
+        One death may be a coincidence, so it is only logged. After two, this start fails with an error, which reaches
+        even a program that does not log. The start after that tries again, because the cause may have been fixed.
+        """
+        death = marker.last_death
+        if death is None:
+            return
+        text = death.describe("an earlier process died", self.options.namespace, self.node.data_dir)
+        if death.deaths >= 2:
+            marker.acknowledge()
+            raise Shutdown(text)
+        # The engine's thread only queues its log records, and this process may die before they are written.
+        await self.node.run_apart(lambda: _log.error("%s: %s", self.options.namespace, text))
 
     async def _serve_while_it_applies(
         self, replica: Replica, service: CommandService, transport: Transport, scope: trio.CancelScope

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from random import Random
 from typing import Final
 
@@ -29,6 +29,7 @@ from tauraft.limits import RAISED_BY
 from tauraft.machine import BETWEEN_WAITS_NS, Item, Machine, encode_batch, load_plugins
 from tauraft.names import SYSTEM
 from tauraft.node import directory_swap
+from tauraft.node.fatal_entries import OfflineReplay
 from tauraft.node.host import NodeHost
 from tauraft.node.records import Records, incarnation_of, open_log
 from tauraft.protocol.system import Close
@@ -55,6 +56,7 @@ class OldState:
     members: tuple[Member, ...] = ()
     is_tail_suspect: bool = False  # the last records of the log may be lost
     not_run: int = 0  # commands since the last snapshot of plugins that were left out, or that had parts of them
+    replay: OfflineReplay | None = None  # set if the state came from a member's log
 
 
 @contextmanager
@@ -75,10 +77,16 @@ def stopped_node(options: ClusterOptions) -> Iterator[NodeHost]:
         node.free_directory()
 
 
-async def read_disk(node: NodeHost, options: ClusterOptions, without: Collection[str] = ()) -> OldState:
-    """The state of the member on this disk, with its whole log. Raises ``DataDirectoryError`` if there is none, or if it is damaged.
+async def read_disk(
+    node: NodeHost, options: ClusterOptions, without: Collection[str] = (), skip: Collection[tuple[int, str]] = ()
+) -> OldState:
+    """Load the state of the member on this disk by applying its whole log.
 
-    ``without``: plugins to leave out, with their rows.
+    ``without`` names plugins to leave out, with their rows. ``skip`` has pairs of an entry's index and a plugin: that
+    plugin's handlers fail in that entry instead of running.
+
+    Raises ``DataDirectoryError`` if the disk has no member or is damaged, ``Shutdown`` if a handler ends the process,
+    and ``InvalidOption`` if a pair in ``skip`` matches nothing.
     """
     paths = NamespacePaths(_path(node, options))
     directory_swap.finish(_files, paths.path)
@@ -92,7 +100,9 @@ async def read_disk(node: NodeHost, options: ClusterOptions, without: Collection
     record = MemberRecord.decode(read_record(_files, file), file)
     machine = _machine(node, without)
     machine.membership = Membership(voters=frozenset(record.founders))
-    log = open_log(node.registry, options, _files, paths, must_exist=True)
+    replay = OfflineReplay(machine, skip, paths.path, options.namespace, node.data_dir)
+    replay.report_last_death()
+    log = open_log(node.hook_calls, options, _files, paths, must_exist=True)
     try:
         recovered = log.open()
         mover = _mover(node, paths.snapshots)
@@ -111,10 +121,11 @@ async def read_disk(node: NodeHost, options: ClusterOptions, without: Collection
             )
         # If the log differs from the snapshot, it is older: the snapshot came from the leader.
         if index <= recovered.last_index and log.term(index) == term:
-            while index < recovered.last_index:
-                for entry in log.read(index + 1, recovered.last_index + 1, MAX_READ_BYTES):
-                    not_run += _apply(machine, entry)
-                    index = entry.index
+            with replay.watching():
+                while index < recovered.last_index:
+                    for entry in log.read(index + 1, recovered.last_index + 1, MAX_READ_BYTES):
+                        not_run += _apply(machine, entry)
+                        index = entry.index
     except PluginMissing as missing:
         raise PluginMissing(
             f"{missing}. Nothing was done: name the module that has the plugin with --plugin MODULE, or leave it out with --without NAME",
@@ -122,8 +133,9 @@ async def read_disk(node: NodeHost, options: ClusterOptions, without: Collection
         ) from missing
     finally:
         log.close()
+    replay.check_all_matched()
     members = tuple(sorted(machine.membership.all_members()))
-    return OldState(machine, record.cluster_id.hex(), members, recovered.is_tail_suspect, not_run)
+    return OldState(machine, record.cluster_id.hex(), members, recovered.is_tail_suspect, not_run, replay)
 
 
 def _machine(node: NodeHost, without: Collection[str]) -> Machine:
@@ -232,11 +244,14 @@ async def begin_cluster(node: NodeHost, options: ClusterOptions, old: OldState) 
         paths.make()
         me = Member(peer_id, incarnation_of(_files, paths, node.random))
         machine.begin_anew()
-        _end_sessions(machine, peer_id)
+        with nullcontext() if old.replay is None else old.replay.watching():
+            _end_sessions(machine, peer_id)
+        if old.replay is not None:
+            old.replay.check_all_matched()
         machine.revision += RAISED_BY
         machine.membership = Membership(voters=frozenset({me}))
         meta = await _mover(node, paths.snapshots).take(machine, lambda: True)
-        log = open_log(node.registry, options, _files, paths, must_exist=False)
+        log = open_log(node.hook_calls, options, _files, paths, must_exist=False)
         log.open()
         log.reset_at(meta, HardState(machine.applied_term))
         log.close()

@@ -10,7 +10,7 @@ from random import Random
 from typing import Final, TypeVar
 
 from tauraft.config import ClusterOptions
-from tauraft.errors import DataDirectoryError, InvalidOption
+from tauraft.errors import DataDirectoryError
 from tauraft.formation import (
     AcceptorRecord,
     Dissolved,
@@ -23,8 +23,8 @@ from tauraft.formation import (
     encode_genesis,
 )
 from tauraft.hookspecs import LogStoreConfig
-from tauraft.machine import Registry
 from tauraft.node import directory_swap
+from tauraft.node.hook_calls import HookCalls
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.file_system import FileSystem, read_checked, remove_tree, write_checked
 from tauraft.storage.log_store import LogStore
@@ -103,19 +103,12 @@ def incarnation_of(files: FileSystem, paths: NamespacePaths, random: Random) -> 
 
 
 def open_log(
-    registry: Registry, options: ClusterOptions, files: FileSystem, paths: NamespacePaths, *, must_exist: bool
+    hooks: HookCalls, options: ClusterOptions, files: FileSystem, paths: NamespacePaths, *, must_exist: bool
 ) -> LogStore:
     """The log store that ``storage=`` names, not opened yet. Raises ``InvalidOption`` if no plugin has it."""
     storage = options.storage
     if "." in storage:
-        config = LogStoreConfig(storage, options.namespace, paths.log, must_exist)
-        theirs: LogStore | None = registry.hooks.tauraft_log_store(config=config)
-        if theirs is None:
-            raise InvalidOption(
-                f"storage={storage!r}: no plugin of this process brings it; install or give the one that does",
-                option="storage",
-            )
-        return theirs
+        return hooks.log_store(LogStoreConfig(storage, options.namespace, paths.log, must_exist))
     from tauraft.storage.segment_log import SegmentLog
 
     return SegmentLog(paths.log, files=files, must_exist=must_exist)

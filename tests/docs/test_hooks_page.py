@@ -13,7 +13,12 @@ from tauraft.testing import MemoryCluster
 DOCS = Path(__file__).parent.parent.parent / "docs"
 PAGE = (DOCS / "hooks.md").read_text(encoding="utf-8")
 # What one member that works well does not have.
-ELSEWHERE = {("tauraft_peer_round_trip_seconds", "gauge"), ("tauraft_measurements_left_out", "gauge")}
+ELSEWHERE = {
+    ("tauraft_peer_round_trip_seconds", "gauge"),
+    ("tauraft_measurements_left_out", "gauge"),
+    ("tauraft_slow_handler_calls_total", "counter"),
+    ("tauraft_slow_handler_longest_seconds", "gauge"),
+}
 
 
 def test_every_hook_is_there_with_its_arguments_and_none_besides() -> None:

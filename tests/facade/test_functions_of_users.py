@@ -17,6 +17,7 @@ import tauraft
 from tauraft.cli.groups import LazyGroup
 from tauraft.cli.main import main
 from tauraft.node.hook_calls import HookCalls
+from tauraft.plugin_finder import find_plugins
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tests.facade.test_facade import wait_until
 
@@ -187,18 +188,14 @@ def test_a_callback_that_returns_a_coroutine_is_an_error(caplog: pytest.LogCaptu
 
 
 def test_a_plugin_whose_answer_is_a_coroutine_permits_nothing() -> None:
-    class Hooks:
-        class tauraft_authorize:
-            def __new__(cls, **asked: Any) -> Any:
-                return [Work().coroutine()]
+    class Plugin:
+        @tauraft.hookimpl
+        def tauraft_authorize(self) -> Any:
+            return Work().coroutine()
 
-            @staticmethod
-            def get_hookimpls() -> list[Any]:
-                return [1]
-
-    calls = HookCalls(Hooks)
+    calls = HookCalls(find_plugins([Plugin()], autoload=False).hooks, int)
     assert calls.may("p", tauraft.keys.Rank.CLIENT, "/raft/x", "put") is False
-    assert calls.failures == 1
+    assert calls.failures.count == 1
 
 
 def test_a_command_of_a_plugin_that_only_makes_a_coroutine_does_not_end_well(

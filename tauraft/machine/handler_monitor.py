@@ -1,0 +1,104 @@
+"""Tracks which of a plugin's handlers is running, and records the slow ones.
+
+The ``Runner`` calls all code of a state machine through ``HandlerMonitor.call``. The measured times go only to the log,
+the metrics and ``tauraft doctor``. They never influence the replicated state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
+
+from tauraft.limits import SECOND_NS
+from tauraft.logs import get_logger
+
+R = TypeVar("R")
+# The plugin, and the tag of a command or query, or a word such as "session_ended".
+Handler: TypeAlias = tuple[str, str]
+
+SLOW_NS: Final = SECOND_NS // 4  # far above a garbage collection, and well below an election timeout
+LOG_EVERY_NS: Final = 60 * SECOND_NS  # per handler
+RECENT_NS: Final = 3_600 * SECOND_NS
+_HANDLER: Final = "tauraft_handler"
+_log = get_logger("tauraft.plugins")
+
+
+class HandlerObserver(Protocol):
+    """Is notified around each handler, in the thread that runs it."""
+
+    def entering(self, handler: Handler) -> None:
+        """An exception raised here counts as the handler's own, and the handler does not run."""
+
+    def left(self, outer: Handler | None) -> None:
+        """``outer`` is the handler that continues, if the one that ended was a part of it."""
+
+
+@dataclass(slots=True)
+class SlowCalls:
+    """The slow calls of one handler since this process started. The times are those of the monitor's clock."""
+
+    count: int = 0
+    longest_ns: int = 0
+    last_at_ns: int = 0
+    logged_at_ns: int | None = None
+
+
+class HandlerMonitor:
+    """Monitors the handlers of one machine. Without a clock, no handler is ever slow."""
+
+    def __init__(self, namespace: str = "", clock_ns: Callable[[], int] = int) -> None:
+        self.namespace = namespace
+        self.running: Handler | None = None  # a new tuple for each call; other threads may read it
+        self.observer: HandlerObserver | None = None
+        self.slow: dict[Handler, SlowCalls] = {}
+        self._clock_ns = clock_ns
+        self._blamed_ns = 0  # the total time that has been attributed to slow calls
+
+    def call(self, plugin: str, name: str, run: Callable[..., R], *arguments: Any) -> R:
+        """Return ``run(*arguments)``, which is the handler ``name`` of ``plugin``."""
+        outer, observer = self.running, self.observer
+        self.running = handler = (plugin, name)
+        # Time that is attributed to a slow part does not count again for the command that runs it.
+        began_ns = self._clock_ns() - self._blamed_ns
+        try:
+            if observer is not None:
+                observer.entering(handler)
+            return run(*arguments)
+        except MemoryError as error:
+            vars(error).setdefault(_HANDLER, handler)
+            raise
+        finally:
+            self.running = outer
+            if observer is not None:
+                observer.left(outer)
+            taken_ns = self._clock_ns() - self._blamed_ns - began_ns
+            if taken_ns > SLOW_NS:
+                self._record(handler, taken_ns)
+
+    def recently_slow(self) -> dict[Handler, SlowCalls]:
+        """Return the handlers that were slow within the last hour."""
+        since_ns = self._clock_ns() - RECENT_NS
+        return {handler: calls for handler, calls in self.slow.items() if calls.last_at_ns > since_ns}
+
+    def _record(self, handler: Handler, taken_ns: int) -> None:
+        self._blamed_ns += taken_ns
+        calls = self.slow.setdefault(handler, SlowCalls())
+        calls.count += 1
+        calls.longest_ns = max(calls.longest_ns, taken_ns)
+        calls.last_at_ns = now_ns = self._clock_ns()
+        if calls.logged_at_ns is None or now_ns - calls.logged_at_ns >= LOG_EVERY_NS:
+            calls.logged_at_ns = now_ns
+            _log.warning(
+                "%s: the handler %s/%s took %.2f s. The node does nothing else while a handler runs, so a slow one "
+                "can cause elections and lost locks. Split its work into smaller commands.",
+                self.namespace,
+                *handler,
+                taken_ns / SECOND_NS,
+            )
+
+
+def handler_that_raised(error: MemoryError) -> Handler | None:
+    """Return the innermost handler that ran out of memory, or None if the error came from other code."""
+    handler: Handler | None = vars(error).get(_HANDLER)
+    return handler

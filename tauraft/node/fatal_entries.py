@@ -1,0 +1,195 @@
+"""Identifies a log entry whose handler ends the process, and lets `tauraft recover` skip that handler.
+
+A committed entry is applied again at each start, so a handler that exhausts the memory, crashes the interpreter or
+never returns would keep the node down for good. A ``MemoryError`` names its handler itself. For a
+hard death there is the ``CrashMarker``: while a starting node replays its log, it notes in a small file which handler
+it is about to run, and the next start reads the file. The file is not synced, because it only has to survive the
+process. Once the node has replayed its log, nothing more is written.
+
+A running node never skips anything. Other members may have applied the entry, so skipping it would make the replicas
+diverge. Only ``recover`` does so, offline, and the result is a new cluster.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Final
+
+from tauraft.errors import InvalidOption, Shutdown
+from tauraft.machine import Handler, Machine, handler_that_raised
+from tauraft.records import dataclass
+
+MARKER_FILE: Final = "replaying"
+_RECORD_BYTES: Final = 1_024  # each write covers the whole previous record
+
+
+@dataclass(frozen=True, slots=True)
+class FatalEntry:
+    """A handler call that a process did not survive. ``deaths`` counts how often in a row; 0 means it was reported."""
+
+    index: int
+    plugin: str
+    handler: str
+    deaths: int = 1
+
+    def describe(self, what_happened: str, namespace: str, data_dir: str | None) -> str:
+        """Say which entry it is and how to get past it. ``data_dir`` is None for a node in memory."""
+        found = f"{what_happened} in the handler {self.plugin}/{self.handler} while applying log entry {self.index}."
+        if data_dir is None:
+            return found
+        recover = ["tauraft", "-n", namespace, "--data-dir", data_dir, "recover"]
+        return (
+            f"{found} The entry is committed, so each start applies it again. Fix the cause and restart, or stop all "
+            "members and begin a new cluster without this call: "
+            f"`{shlex.join(recover)} --skip-entry {self.index}:{self.plugin}`"
+        )
+
+
+@contextmanager
+def naming_out_of_memory(machine: Machine, namespace: str, data_dir: str | None) -> Iterator[None]:
+    """Turn a handler's ``MemoryError``, also inside an exception group, into a ``Shutdown`` that names the entry."""
+    try:
+        yield
+    except (MemoryError, ExceptionGroup) as raised:
+        error: BaseException | None = raised
+        while isinstance(error, BaseExceptionGroup):
+            group = error.subgroup(MemoryError)
+            error = None if group is None else group.exceptions[0]
+        handler = handler_that_raised(error) if isinstance(error, MemoryError) else None
+        if handler is None:
+            raise
+        entry = FatalEntry(machine.applied_index + 1, *handler)
+        raise Shutdown(entry.describe("the process ran out of memory (MemoryError)", namespace, data_dir)) from error
+
+
+class CrashMarker:
+    """Keeps the running handler in a file of the namespace's directory. It is a ``HandlerObserver``.
+
+    The handlers of bundled plugins are not recorded, so a cluster without other plugins pays nothing. The marker is
+    only a diagnosis, so errors of the disk are ignored.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self._path = os.path.join(directory, MARKER_FILE)
+        self._descriptor: int | None = None
+        self._machine: Machine | None = None
+        self._is_marked = False
+        self.last_death: FatalEntry | None = None
+        with suppress(OSError, ValueError, TypeError), open(self._path, "rb") as file:
+            self.last_death = FatalEntry(*json.load(file))
+
+    def acknowledge(self) -> None:
+        """Record that ``last_death`` was reported as an error, so that the next attempt runs the entry again."""
+        assert self.last_death is not None
+        self._write(replace(self.last_death, deaths=0))
+        self.close()
+
+    def watch(self, machine: Machine) -> None:
+        """Record the handlers of ``machine`` until ``finish`` or ``close`` is called."""
+        self._machine, machine.monitor.observer = machine, self
+
+    def entering(self, handler: Handler) -> None:
+        machine = self._machine
+        # Queries and measurements run outside any scope. They are not in the log, so no start repeats them.
+        if machine is None or handler[0].startswith("tauraft.") or not machine.tables.in_scope:
+            return
+        index, last = machine.applied_index + 1, self.last_death
+        self._write(FatalEntry(index, *handler, last.deaths + 1 if last and last.index == index else 1))
+        self._is_marked = True
+
+    def left(self, outer: Handler | None) -> None:
+        if self._is_marked:
+            self._is_marked = False
+            self._write(None)
+            if outer is not None:
+                self.entering(outer)
+
+    def finish(self) -> None:
+        """Stop recording and remove the file. Call this when the whole log has been replayed."""
+        exists = self._descriptor is not None or self.last_death is not None
+        self.close()
+        if exists:
+            with suppress(OSError):
+                os.remove(self._path)
+
+    def close(self) -> None:
+        """Stop recording, and leave the file as it is."""
+        if self._machine is not None:
+            self._machine.monitor.observer = None
+            self._machine = None
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
+
+    def _write(self, entry: FatalEntry | None) -> None:
+        record = b"" if entry is None else json.dumps([entry.index, entry.plugin, entry.handler, entry.deaths]).encode()
+        with suppress(OSError):
+            if self._descriptor is None:
+                self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            os.pwrite(self._descriptor, record.ljust(_RECORD_BYTES), 0)
+
+
+class SkippedByRecovery(Exception):
+    """Raised in place of a skipped handler, so that its command fails like one with a bug."""
+
+
+class OfflineReplay:
+    """Watches the handlers while `tauraft recover` applies entries, and makes the chosen ones fail.
+
+    ``chosen`` has pairs of an entry's index and a plugin. Everything else in such an entry is applied, because an entry
+    also holds the commands of other clients.
+    """
+
+    def __init__(
+        self, machine: Machine, chosen: Collection[tuple[int, str]], directory: str, namespace: str, data_dir: str
+    ) -> None:
+        self._machine, self._chosen, self._marker = machine, frozenset(chosen), CrashMarker(directory)
+        self._where = namespace, data_dir
+        self.skipped: list[tuple[int, str, str]] = []  # index, plugin, handler
+
+    def report_last_death(self) -> None:
+        """Raise ``Shutdown`` if this replay would run the handler in which the last process died. It does so once."""
+        death = self._marker.last_death
+        if death is None or not death.deaths or death.plugin in self._machine.registry.left_out:
+            return
+        if (death.index, death.plugin) not in self._chosen:
+            self._marker.acknowledge()
+            text = death.describe("an earlier process died", *self._where)
+            raise Shutdown(f"{text}. Nothing was done. To try the entry once more, repeat this command.")
+
+    def check_all_matched(self) -> None:
+        """Raise ``InvalidOption`` if a chosen pair matched no handler in the entries that were applied so far."""
+        for index, plugin in sorted(self._chosen - {skipped[:2] for skipped in self.skipped}):
+            # A later index may be that of an entry with which the recovery ends the old sessions.
+            if index <= self._machine.applied_index or not len(self._machine.sessions):
+                raise InvalidOption(
+                    f"--skip-entry {index}:{plugin} matches nothing: this node's log has no such entry after its "
+                    "snapshot, or the entry runs no handler of that plugin. Nothing was done.",
+                    option="skip-entry",
+                )
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Watch the entries that the block applies. A handler's ``MemoryError`` becomes a ``Shutdown`` that names it."""
+        self._marker.watch(self._machine)
+        self._machine.monitor.observer = self
+        try:
+            with naming_out_of_memory(self._machine, *self._where):
+                yield
+        finally:
+            self._marker.close()
+
+    def entering(self, handler: Handler) -> None:
+        index = self._machine.applied_index + 1
+        if (index, handler[0]) in self._chosen:
+            self.skipped.append((index, *handler))
+            raise SkippedByRecovery
+        self._marker.entering(handler)
+
+    def left(self, outer: Handler | None) -> None:
+        self._marker.left(outer)
