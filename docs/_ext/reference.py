@@ -182,7 +182,7 @@ class SqlViews(Directive):
         for fsm in (registry.make(name, version) for name, version in newest.items()):
             short += [(name, select) for name, select in sorted(fsm.sql_views.items())]
             for table in fsm.tables():
-                shape = describe_table(table.name, table.key_codec.hint, table.row_codec.hint)
+                shape = describe_table(table.name, table.key_codec.schema, table.row_codec.schema)
                 columns = ", ".join(f"{name} {kind}" for name, kind in shape.columns)
                 tables.append((shape.view, columns))
         return [

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
 from enum import Enum
 from typing import Any, Final
 
 from tauraft.errors import InvalidArgument
 from tauraft.fsm.codec import CodecError
+from tauraft.fsm.resolve import registered
 from tauraft.fsm.tables import ABSENT, BEYOND, Table
 from tauraft.limits import MAX_BROWSED_ROWS
 from tauraft.sql.columns import TableShape
@@ -93,14 +93,19 @@ def _bounds(under: Sequence[Any], prefix: str, has_parts: bool) -> tuple[Any, An
 
 def _readable(value: Any, longest: int | None) -> Any:
     """``value`` in types that SQL has."""
+    custom = registered(type(value))
+    if custom is not None:
+        return _readable(custom.encode(value), longest)
     if isinstance(value, Enum):
         return value.value
     if isinstance(value, (str, bytes)):
         return value if longest is None else value[:longest]
-    if value is None or isinstance(value, (int, float, datetime)):
-        return value
     if isinstance(value, Mapping):
-        return {name: _readable(item, longest) for name, item in value.items()}
-    if isinstance(value, (tuple, list)):
+        if all(type(name) is str for name in value):
+            return {name: _readable(item, longest) for name, item in value.items()}
+        return [{"key": _readable(key, longest), "value": _readable(item, longest)} for key, item in value.items()]
+    if isinstance(value, (tuple, list, frozenset)):
         return [_readable(item, longest) for item in value]
+    if not dataclasses.is_dataclass(value):
+        return value
     return {field.name: _readable(getattr(value, field.name), longest) for field in dataclasses.fields(value)}

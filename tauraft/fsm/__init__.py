@@ -27,25 +27,26 @@ Importing this module does not import the engine.
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import typing
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
-from enum import Enum
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from random import Random
-from typing import Any, ClassVar, Generic, Literal, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Self, TypeVar, overload
 
 from tauraft.errors import InvalidCommand, Refused
-from tauraft.fsm.codec import compile_codec, field_codecs, message_codec
+from tauraft.fsm.attributes import check_assignment, own_tables, use_table
+from tauraft.fsm.codec import message_schema
+from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import hint_of, parameters_of
+from tauraft.fsm.resolve import has_order, register_type, schema_of
+from tauraft.fsm.schema import MUTABLE, NONE, Schema, walk
 from tauraft.fsm.tables import Table
 from tauraft.records import dataclass
 from tauraft.types import Sample
 
 __all__ = [
-    "FSM", "Command", "Context", "Message", "PastTable", "Query", "QueryContext", "Table", "TableName", "Ticket",
-    "answer_hint", "answers", "applies", "session_ended", "withdraws",
+    "FSM", "Command", "Context", "FrozenMap", "Message", "PastTable", "Query", "QueryContext", "Table", "TableName", "Ticket",
+    "answer_hint", "answers", "applies", "register_type", "session_ended", "withdraws",
 ]  # fmt: skip
 
 R = TypeVar("R")
@@ -322,6 +323,11 @@ def _mark(handler: H, role: str, kind: type[Message[Any]] | None) -> H:
     return handler
 
 
+_RESERVED = (
+    "command_handler", "messages", "query_handler", "reads", "session_ended_handlers", "sql_views", "teardown",
+    "withdraw_handler",
+)  # fmt: skip
+_OVERWRITTEN = ("drops", "fsm_name", "table_hints", "table_schemas", "version")  # when the class is made
 _ARGUMENTS = {"applies": (3,), "withdraws": (4,), "answers": (2, 3), "session_ended": (3,)}
 
 
@@ -340,6 +346,7 @@ class FSM:
     # differently.
     drops: ClassVar[tuple[str, ...]] = ()
     table_hints: ClassVar[dict[str, tuple[Any, Any]]] = {}
+    table_schemas: ClassVar[dict[str, tuple[Schema, Schema]]] = {}  # of each table's key and row
     # Short names in SQL: name -> a SELECT on the views of its tables, such as "SELECT key AS name, token FROM
     # acme_lock_holds".
     sql_views: ClassVar[Mapping[str, str]] = {}
@@ -349,6 +356,7 @@ class FSM:
     teardown: ClassVar[int] = 60
     tags: ClassVar[frozenset[str]] = frozenset()  # of the messages that it handles
     _handlers: ClassVar[dict[tuple[str, type[Message[Any]]], Callable[..., Any]]] = {}
+    _lost_methods: ClassVar[tuple[str, ...]] = ()  # whose names tauraft uses; see ``tauraft.fsm.flaws``
     _session_ended: ClassVar[tuple[Callable[..., None], ...]] = ()
 
     def __init_subclass__(
@@ -370,9 +378,14 @@ class FSM:
         if not isinstance(drops, tuple) or not all(type(table) is str for table in drops):
             raise TypeError(f"{cls.__name__}: drops={drops!r} must be a tuple of tables' names, like ('seen',)")
         _check_ancestors(cls, name, version)
+        _check_names(cls)
+        cls._lost_methods = tuple([one for one in _OVERWRITTEN if inspect.isfunction(vars(cls).get(one))])
         cls.fsm_name, cls.version, cls.drops = name, version, drops
         cls.reads = cls.reads if reads is None else tuple(reads)
         cls.table_hints = _tables_of(cls)
+        cls.table_schemas = {
+            table: _table_schemas(f"{cls.__name__}.{table}", *hints) for table, hints in cls.table_hints.items()
+        }
         cls._handlers, cls._session_ended = _handlers_of(cls)
         cls.tags = frozenset(kind.tag for kind in cls.messages())
         if type(cls.teardown) is not int:
@@ -381,14 +394,29 @@ class FSM:
             if type(view) is not str or not view.isidentifier() or type(select) is not str:
                 raise TypeError(f"{cls.__name__}: sql_views names a SELECT by an identifier, not {view!r}: {select!r}")
 
+    def __new__(cls, *arguments: Any, **named: Any) -> Self:
+        # The tables are created here, so that they exist even if a subclass's __init__ does not call this class's.
+        fsm = super().__new__(cls)
+        for name, (key_hint, row_hint) in cls.table_hints.items():
+            use_table(fsm, name, Table(cls.fsm_name, name, key_hint, row_hint))
+        return fsm
+
     def __init__(self) -> None:
-        for name, (key_hint, row_hint) in self.table_hints.items():
-            setattr(self, name, Table(self.fsm_name, name, key_hint, row_hint))
+        """Do nothing. A subclass may set constants here, but all state that changes belongs in tables."""
+
+    if not TYPE_CHECKING:  # A type checker would take these to allow any attribute.
+
+        def __setattr__(self, name, value):
+            check_assignment(self, name, value)
+            super().__setattr__(name, value)
+
+        def __delattr__(self, name):
+            check_assignment(self, name, None)
+            super().__delattr__(name)
 
     def tables(self) -> Iterator[Table[Any, Any]]:
-        """Its tables, in the order of their declaration."""
-        for name in self.table_hints:
-            yield getattr(self, name)
+        """Yield the tables in the order of their declaration."""
+        return iter(own_tables(self).values())
 
     def upgrade(self, from_version: int, context: Context) -> None:
         """Convert rows of an older version. It runs in the entry that activates this version, and before that in a trial on a copy of the
@@ -426,6 +454,13 @@ class FSM:
     def messages(cls) -> list[type[Message[Any]]]:
         """The commands and queries it handles."""
         return [kind for role, kind in cls._handlers if role in ("applies", "answers")]
+
+
+def _check_names(cls: type[FSM]) -> None:
+    """Refuse a method that would hide something that every state machine has."""
+    for name in _RESERVED:
+        if inspect.isfunction(vars(cls).get(name)):
+            raise TypeError(f"{cls.__name__}.{name}: each FSM has its own {name!r}; give the method another name")
 
 
 def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
@@ -466,55 +501,36 @@ def _tables_of(cls: type[FSM]) -> dict[str, tuple[Any, Any]]:
             raise TypeError(f"{cls.__name__}.{name}: each FSM has its own {name!r}; give the table another name")
         if len(typing.get_args(hint)) != 2:
             raise TypeError(f"{cls.__name__}.{name}: a table has a key and a row: Table[key, row]")
-        key_hint, row_hint = typing.get_args(hint)
-        for what, part in (("key", key_hint), ("row", row_hint)):
-            try:
-                codec = compile_codec(part)
-            except TypeError as error:
-                raise TypeError(f"{cls.__name__}.{name}: its {what} cannot be stored: {error}") from error
-            if codec.is_mutable:
-                raise TypeError(f"{cls.__name__}.{name}: its {what} could change after it was stored: use tuples")
-        if key_hint not in (None, type(None)) and not _has_order(key_hint):
-            raise TypeError(
-                f"{cls.__name__}.{name}: its keys have no order: use int, str, bytes, bool or datetime, tuples of these, or "
-                "dataclasses with order=True, which compare all their fields (no float, no union, no __eq__ of their own: two keys may not "
-                "compare, or be equal and look different)"
-            )
-        found[name] = (key_hint, row_hint)
+        found[name] = typing.get_args(hint)
     return found
+
+
+def _table_schemas(where: str, key_hint: Any, row_hint: Any) -> tuple[Schema, Schema]:
+    found = []
+    for what, hint in (("key", key_hint), ("row", row_hint)):
+        try:
+            schema = schema_of(hint)
+        except TypeError as error:
+            raise TypeError(f"{where}: its {what} cannot be stored: {error}") from error
+        if schema.traits & MUTABLE:
+            path = [path for path, node in walk(schema, what) if node.traits & MUTABLE][-1]
+            raise TypeError(
+                f"{where}: its {path} could change after it was stored; use tuple instead of list, Mapping instead of "
+                "dict, and specific immutable types instead of Any"
+            )
+        found.append(schema)
+    key, row = found
+    if key is not NONE and not has_order(key):
+        raise TypeError(
+            f"{where}: its keys have no order; use int, str, bytes, bool, UUID, date, time, datetime, timedelta, IntEnum "
+            "or StrEnum, tuples of these, or dataclasses with order=True which compare all their fields. Floats, "
+            "Decimals and unions cannot be keys, because two of them may not compare, or be equal with different bytes"
+        )
+    return key, row
 
 
 def _annotated(ancestor: type) -> Iterable[str]:
     return () if ancestor in (FSM, object) else vars(ancestor).get("__annotations__", ())
-
-
-def _has_order(hint: Any) -> bool:
-    """Can any two values of this type be compared, and are equal ones stored as equal bytes?"""
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
-    if hint in (int, str, bytes, bool, datetime):
-        return True
-    if origin in (tuple, Sequence):
-        return all(argument is Ellipsis or _has_order(argument) for argument in arguments)
-    if origin is Literal:
-        return len({type(argument) for argument in arguments}) == 1 and _has_order(type(arguments[0]))
-    kind = origin or hint
-    if isinstance(kind, type) and issubclass(kind, Enum):
-        return issubclass(kind, (int, str)) and kind.__eq__ in (int.__eq__, str.__eq__)
-    if isinstance(kind, type) and dataclasses.is_dataclass(kind):
-        is_ordered: bool = kind.__dataclass_params__.order  # type: ignore[attr-defined]
-        return (
-            is_ordered
-            and _is_generated(kind, "__eq__")
-            and _is_generated(kind, "__hash__")
-            and all(field.compare and _has_order(codec.hint) for field, codec in field_codecs(kind, arguments))
-        )
-    return False
-
-
-def _is_generated(kind: type, method: str) -> bool:
-    """Did ``dataclass`` write it? It leaves one that the class has itself. What it writes has no file."""
-    code = getattr(vars(kind).get(method), "__code__", None)
-    return code is not None and code.co_filename == "<string>"
 
 
 def _handlers_of(
@@ -535,6 +551,8 @@ def _handlers_of(
             if kind is None:
                 ended.append(function)
                 continue
+            if "fsm" in [field.name for field in message_schema(kind).fields] and kind.fsm != cls.fsm_name:
+                raise TypeError(f"{kind.__name__}.fsm: tauraft uses this attribute; give the field another name")
             if getattr(kind, "fsm", None) != cls.fsm_name:
                 raise TypeError(
                     f"{where}: {kind.__name__} belongs to {getattr(kind, 'fsm', None)!r}, not {cls.fsm_name!r}"
@@ -547,8 +565,7 @@ def _handlers_of(
             if other is not None and issubclass(other, owner):
                 continue  # a later version has another handler for it
             made_by[role, kind] = owner
-            message_codec(kind)
-            compile_codec(answer_hint(kind))
+            answer_schema(kind)
             found[role, kind] = function
             if (role, arguments) == ("answers", 2):
                 found[role, kind] = _without_context(function)
@@ -600,6 +617,15 @@ def _by_timer_alone(handler: Callable[[Any, Any, Context], Any]) -> Callable[[An
         return handler(fsm, command, context)
 
     return apply
+
+
+def answer_schema(kind: type[Message[Any]]) -> Schema:
+    """Return the schema of a message's answer. Raises ``TypeError`` if that type is missing or not supported."""
+    hint = answer_hint(kind)
+    try:
+        return schema_of(hint)
+    except TypeError as error:
+        raise TypeError(f"the answer of {kind.__name__}: {error}") from error
 
 
 def answer_hint(kind: type[Message[Any]]) -> Any:

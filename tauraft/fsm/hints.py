@@ -58,3 +58,10 @@ def parameters_of(function: Any) -> tuple[str, ...]:
         return tuple(inspect.signature(function).parameters)
     names: tuple[str, ...] = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     return names
+
+
+def is_generated(kind: type, method: str, *, may_inherit: bool = False) -> bool:
+    """Check whether ``dataclass`` generated this method of the class. Generated code has no source file."""
+    is_there = may_inherit or method in vars(kind)
+    code = getattr(getattr(kind, method), "__code__", None) if is_there else None
+    return code is not None and code.co_filename == "<string>"

@@ -1,42 +1,57 @@
 """Encodes messages and their answers, for clients and replicas.
 
-A payload is ``[fsm, tag, {field: value}]`` (docs/internals/log-and-disks.md); an answer is encoded by the type that its message
-declares. So a client needs only the message's class, neither the FSM's class nor the plugin.
+A payload is ``[fsm, tag, {field: value}]`` (docs/internals/log-and-disks.md). An answer is encoded with the type that its
+message declares. A client therefore needs only the message's class, and not the state machine.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import fields as dataclass_fields, is_dataclass, replace
-from enum import Enum
 from functools import lru_cache
-from typing import Any, cast, get_args, get_type_hints
+from typing import Any, cast
 
 from tauraft import errors
-from tauraft.fsm import Message, answer_hint
+from tauraft.fsm import Message, answer_schema
 from tauraft.fsm.checks import plain
-from tauraft.fsm.codec import ValueCodec, compile_codec, message_codec, pack_bytes
+from tauraft.fsm.codec import ValueCodec, codec_of, message_codec, message_schema
+from tauraft.fsm.legacy import BELOW_LEVEL_3
+from tauraft.fsm.packing import is_same, pack_bytes
+from tauraft.fsm.schema import HAS_CUSTOM, HAS_ENUM, MAY_ALTER
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES
 
 
 @lru_cache(maxsize=4096)
-def _packer(kind: Any) -> tuple[str, str, Callable[[Any], Any]]:
-    return kind.fsm, kind.tag, message_codec(kind).pack
+def _packer(kind: Any) -> tuple[str, str, Callable[[Any], Any], bool]:
+    """Return the message's state machine, tag and packing function, and whether its own code may alter it."""
+    if not isinstance(getattr(kind, "fsm", None), str) or not isinstance(kind.tag, str):
+        raise TypeError(
+            f"{kind.__name__} cannot be sent: it must subclass Command or Query with fsm=..., and have no field named "
+            "fsm or tag"
+        )
+    codec = message_codec(kind)
+    return kind.fsm, kind.tag, codec.pack, bool(codec.schema.traits & MAY_ALTER)
 
 
 @lru_cache(maxsize=4096)
 def _answers(kind: Any) -> ValueCodec:
-    return compile_codec(answer_hint(kind))
+    return codec_of(answer_schema(kind), restores=True)
 
 
 def encode_message(message: Message[Any]) -> bytes:
-    """Raises ``TypeError`` if a field has another type than declared, and ``TooLarge``."""
+    """Return the payload of a message.
+
+    Raises ``TypeError`` if a field does not have its declared type, or if the handler would get other values than the
+    sender has. Raises ``TooLarge`` if the message does not fit into a command.
+    """
     kind: Any = type(message)
-    fsm, tag, pack = _packer(kind)
+    fsm, tag, pack, may_alter = _packer(kind)
     try:
         fields = pack(message)
     except TypeError:
         fields = pack(_with_plain_fields(message))
+    if may_alter and not BELOW_LEVEL_3.get():
+        _check_arrives_unchanged(kind, fields)
     payload = pack_bytes([fsm, tag, fields])
     if len(payload) > MAX_COMMAND_BYTES:
         raise errors.TooLarge(
@@ -46,31 +61,38 @@ def encode_message(message: Message[Any]) -> bytes:
     return payload
 
 
+def _check_arrives_unchanged(kind: type, fields: dict[str, Any]) -> None:
+    """Decode the message as a replica will, which runs its ``__post_init__`` again, and compare the result."""
+    codec = message_codec(kind)
+    remedy = "make __post_init__ idempotent, or convert the value before creating the message; nothing was sent"
+    try:
+        arrived = codec.pack(codec.unpack(fields))
+    except (MemoryError, RecursionError):
+        raise
+    except Exception as error:
+        raise TypeError(f"{kind.__name__} cannot be rebuilt from its own fields ({error!r}); {remedy}") from error
+    if arrived != fields:
+        for name in (*fields, *arrived):
+            if name not in fields or name not in arrived or not is_same(fields[name], arrived[name]):
+                raise TypeError(f"{kind.__name__}.{name} would change when the message is decoded; {remedy}")
+
+
 def _with_plain_fields(message: Message[Any]) -> Message[Any]:
-    """The message with a plain str or int where a subclass of it was given (``checks.plain``). Fields that are declared as enums stay."""
-    given, kind = cast(Any, message), cast(Any, type(message))
-    changed: Message[Any] = replace(given, **{name: _plainly(getattr(given, name)) for name in _without_enums(kind)})
+    """Return the message with a plain str or int wherever a subclass of one was passed (``checks.plain``).
+
+    Fields that are declared with an enum or a registered type stay as they are.
+    """
+    given = cast(Any, message)
+    names = [one.name for one in message_schema(type(given)).fields if not one.schema.traits & (HAS_ENUM | HAS_CUSTOM)]
+    changed: Message[Any] = replace(given, **{name: _plainly(getattr(given, name)) for name in names})
     return changed
-
-
-@lru_cache(maxsize=4096)
-def _without_enums(kind: Any) -> tuple[str, ...]:
-    hints = get_type_hints(kind)
-    return tuple(field.name for field in dataclass_fields(kind) if not _has_enum(hints[field.name], set()))
-
-
-def _has_enum(hint: Any, seen: set[Any]) -> bool:
-    if isinstance(hint, type) and issubclass(hint, Enum):
-        return True
-    if is_dataclass(hint) and hint not in seen:
-        seen.add(hint)
-        return any(_has_enum(part, seen) for part in get_type_hints(hint).values())
-    return any(_has_enum(part, seen) for part in get_args(hint))
 
 
 def _plainly(value: Any) -> Any:
     if isinstance(value, tuple):
         return tuple(map(_plainly, value))
+    if isinstance(value, (set, frozenset)):
+        return frozenset(map(_plainly, value))
     if isinstance(value, Mapping):
         return {_plainly(name): _plainly(part) for name, part in value.items()}
     if is_dataclass(value) and not isinstance(value, type):
@@ -79,15 +101,16 @@ def _plainly(value: Any) -> Any:
 
 
 def encode_answer(message: Message[Any], value: Any) -> bytes:
-    """Raises ``TypeError`` if ``value`` is not of the type that ``message`` declares, and ``TooLarge``."""
+    """Return the bytes of an answer. Raises ``TypeError`` if it does not have the declared type, and ``TooLarge``."""
     kind: Any = type(message)
     data = pack_bytes(_answers(kind).pack(value))
     return data if len(data) <= MAX_ANSWER_BYTES else check_answer(data)
 
 
 def check_answer(data: bytes) -> bytes:
-    """Raises ``TooLarge`` if an answer does not fit into a message. It must be refused when it is made: once stored, it could never be sent
-    (SAFETY 38).
+    """Return ``data``, or raise ``TooLarge`` if the answer does not fit into a message.
+
+    It must be refused when it is made, because once it is stored it could never be sent (SAFETY 38).
     """
     if len(data) > MAX_ANSWER_BYTES:
         raise errors.TooLarge(
@@ -97,6 +120,6 @@ def check_answer(data: bytes) -> bytes:
 
 
 def decode_answer(message: Message[Any], data: bytes) -> Any:
-    """Raises ``CodecError`` if ``data`` is not of the type that ``message`` declares, because another version answered."""
+    """Decode an answer. Raises ``CodecError`` if another version of the plugin answered with another type."""
     kind: Any = type(message)
     return _answers(kind).decode(data)

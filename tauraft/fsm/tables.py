@@ -29,7 +29,10 @@ from weakref import WeakSet
 from sortedcontainers import SortedDict
 
 from tauraft.errors import TooLarge
-from tauraft.fsm.codec import ValueCodec, compile_codec, pack_bytes
+from tauraft.fsm.codec import CodecError, ValueCodec, codec_of, pack_bytes
+from tauraft.fsm.packing import is_same
+from tauraft.fsm.resolve import schema_of
+from tauraft.fsm.schema import HAS_CUSTOM, MAY_ALTER
 from tauraft.fsm.uncollected import untrack, untrack_row
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tauraft.records import dataclass
@@ -77,9 +80,9 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
     __slots__ = (
         "_is_torn",
+        "_may_alter",
         "_pack_key",
         "_pack_row",
-        "_runs_code",
         "_set",
         "digest",
         "key_codec",
@@ -94,11 +97,11 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     def __init__(self, owner: str, name: str, key_hint: Any, row_hint: Any) -> None:
         self.owner = owner
         self.name = f"{owner}/{name}"
-        self.key_codec: ValueCodec = compile_codec(key_hint)
-        self.row_codec: ValueCodec = compile_codec(row_hint)
+        self.key_codec: ValueCodec = codec_of(schema_of(key_hint))
+        self.row_codec: ValueCodec = codec_of(schema_of(row_hint), freezes=True)
         self._pack_key = self.key_codec.pack
         self._pack_row = self.row_codec.pack
-        self._runs_code = self.key_codec.runs_code or self.row_codec.runs_code
+        self._may_alter = bool((self.key_codec.schema.traits | self.row_codec.schema.traits) & MAY_ALTER)
         self.rows: Any = SortedDict()  # others only read it
         self._set: TableSet | None = None
         self.shape = 0  # changes whenever a key is added or removed
@@ -144,9 +147,9 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             key = self.key_codec.unpack(packed_key)
         if not self.row_codec.is_exact:
             row = self.row_codec.unpack(packed_row)
-        if self._runs_code and (self._pack_key(key), self._pack_row(row)) != (packed_key, packed_row):
+        if self._may_alter and not is_same([self._pack_key(key), self._pack_row(row)], [packed_key, packed_row]):
             raise TypeError(
-                f"a row of {self.name} would change whenever it is read: a __post_init__ must keep what it has made before"
+                f"a row of {self.name} would change whenever it is read: its __post_init__ must be idempotent"
             )
         old = self.rows.get(key, ABSENT)
         if old is ABSENT and len(pack_bytes(packed_key)) > MAX_KEY_BYTES:
@@ -426,7 +429,7 @@ def load_rows(tables: Iterable[Table[Any, Any]], rows: Iterable[tuple[str, bytes
     tenth of a second.
     """
     found: dict[str, tuple[Any, Callable[[bytes], Any], Callable[[bytes], Any]]] = {
-        table.name: (SortedDict(), table.key_codec.decode, table.row_codec.decode) for table in tables
+        table.name: (SortedDict(), _decoder(table.key_codec), _decoder(table.row_codec)) for table in tables
     }
     digests = dict.fromkeys(found, 0)
     for name, key, row in rows:
@@ -440,6 +443,20 @@ def load_rows(tables: Iterable[Table[Any, Any]], rows: Iterable[tuple[str, bytes
         {name: loaded for name, (loaded, _, _) in found.items()},
         {name: digest % MODULUS for name, digest in digests.items()},
     )
+
+
+def _decoder(codec: ValueCodec) -> Callable[[bytes], Any]:
+    """Return a function that decodes stored bytes, and raises ``CodecError`` if the plugin's code changes the value."""
+
+    def decode_unchanged(data: bytes) -> Any:
+        value = codec.decode(data)
+        if codec.encode_accepted(value) != data:
+            raise CodecError(
+                "the value changes when it is read, so its __post_init__ or its decode function was edited"
+            )
+        return value
+
+    return decode_unchanged if codec.schema.traits & (MAY_ALTER | HAS_CUSTOM) else codec.decode
 
 
 def _first_changes(journal: Sequence[Any]) -> Iterable[Sequence[Any]]:

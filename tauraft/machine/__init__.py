@@ -4,7 +4,7 @@ replica.
 
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Batch, BatchError, Item, decode_batch, encode_batch, pack_item, unpack_items
-from tauraft.machine.change_log import ChangeLog, RevisionChanges, weigh_value
+from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.divergence import Jury, Verdict, unpack_parts
 from tauraft.machine.handler_monitor import Handler, HandlerMonitor, handler_that_raised
 from tauraft.machine.image import SESSIONS, PreparedState, read_header, read_image
@@ -16,6 +16,7 @@ from tauraft.machine.tables import ReplicaRow, Trial
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.machine.trials import RunInWorker, Trials, TrialState, judge
 from tauraft.machine.unknown import AWAITED
+from tauraft.machine.weights import weigh_value
 
 __all__ = [
     "AT_ONCE", "AWAITED", "BETWEEN_WAITS_NS", "Batch", "BatchError", "ChangeLog", "Item", "Jury", "MAX_FIRED_PER_ENTRY", "Machine",

@@ -28,13 +28,16 @@ from tauraft.errors import (
     TooManyOutstanding,
 )
 from tauraft.fsm import FSM, Message
+from tauraft.fsm.attributes import own_tables, use_table
 from tauraft.fsm.codec import INT_MAX
+from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
 from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
 from tauraft.machine import levels
 from tauraft.machine.batch import Batch, decode_batch
 from tauraft.machine.change_log import RevisionChanges
 from tauraft.machine.divergence import Parts, digest_of, pack_parts
 from tauraft.machine.image import MachineView, PreparedState, read_image
+from tauraft.machine.plugin_schemas import after_describing
 from tauraft.machine.registry import Registry
 from tauraft.machine.session_runner import NO_SESSION, SessionRunner, wait_timer_key
 from tauraft.machine.sessions import (
@@ -49,6 +52,7 @@ from tauraft.machine.tables import (
     Decision,
     Ending,
     ReplicaRow,
+    StoredSchema,
     Trial,
     WallStep,
 )
@@ -61,6 +65,7 @@ from tauraft.protocol.system import (
     Activate,
     Announce,
     Close,
+    Describe,
     Dissolve,
     ExpireSession,
     Keep,
@@ -79,6 +84,7 @@ from tauraft.protocol.system import (
 
 _changes_of = attrgetter("changes")
 _ACTIVATES = Activate.tag.encode()  # an ``Activate`` has these bytes in its payload, and hardly any other command does
+_DESCRIBES = Describe.tag.encode()
 
 
 class Machine(SessionRunner):
@@ -95,6 +101,8 @@ class Machine(SessionRunner):
         self.on_changes: list[Callable[[Sequence[RevisionChanges]], object]] = []
         self.on_trial: Callable[[TryVersion], object] = lambda command: None  # called when its entry is applied
         self._reshaped: list[str] = []  # the plugins upgraded or retired in this entry, whose older rows no longer fit
+        self.watched_index = 0  # When this entry has been applied, ``on_watched_index`` is called.
+        self.on_watched_index: Callable[[], object] = lambda: None
         self.applied_bytes = 0  # of all entries so far: a measure of how much their changes hold
         for message in MESSAGES:
             registry.add_message(message)
@@ -135,6 +143,8 @@ class Machine(SessionRunner):
     def skip(self, index: int, term: int) -> None:
         """A NOOP or CONFIG entry was applied: no new revision."""
         self.applied_index, self.applied_term = index, term
+        if index == self.watched_index:
+            self.on_watched_index()
 
     def batch_of(self, entry: Entry) -> Batch:
         """The content of ``entry``."""
@@ -156,14 +166,18 @@ class Machine(SessionRunner):
 
         Raises ``PluginMissing`` before any of it took effect: this replica must stop before this entry (SAFETY 27).
         """
+        if self.level < levels.KEEPS_SCHEMAS and not BELOW_LEVEL_3.get():
+            with at_level(self.level):
+                return self.apply(entry, decoded)
         if self.system.endings.rows:
             self._outcomes, self._events, self._changes = [], [], []
             self.skip(entry.index, entry.term)
             return (), ()
         batch = self.batch_of(entry)
         for item in batch.items:
-            if not item[0] and _ACTIVATES in item[4]:
-                self._must_have_plugin(item[4])
+            if not item[0] and (_ACTIVATES in item[4] or _DESCRIBES in item[4]):
+                self._must_have_plugins(batch)
+                break
         messages = [self._read(item[4]) for item in batch.items] if decoded is None else decoded
         self.now_ns = max(self.now_ns, batch.now_ns)
         self.wall_ns = max(self.wall_ns, batch.wall_ns)
@@ -193,6 +207,8 @@ class Machine(SessionRunner):
             change_log.record(self._changes)
         if self.checkpoints.is_due(self.now_ns, sum(map(len, map(_changes_of, self._changes)))):
             self.checkpoints.add(entry.index, self.digests())
+        if entry.index == self.watched_index:
+            self.on_watched_index()
         if self._changes:
             for listener in self.on_changes:
                 listener(self._changes)
@@ -211,10 +227,7 @@ class Machine(SessionRunner):
         """Digests of all that must be equal on every replica at this index: for each plugin its rows and answers, and one for the system's
         part.
         """
-        self.tables.fold(self.tables.stale_rows)
-        sums = dict.fromkeys((SYSTEM, *self._fsms), 0)
-        for table in self.tables:
-            sums[table.owner] += table.digest
+        sums = self.row_digests()
         counted = [self.revision, self.now_ns, self.wall_ns, self.timers.order, self.user_commands]
         answers = self.checkpoints.answers
         return {
@@ -224,6 +237,14 @@ class Machine(SessionRunner):
             ).digest()
             for name, total in sums.items()
         }
+
+    def row_digests(self) -> dict[str, int]:
+        """Return a digest of the rows of each active plugin, and one of the system's rows."""
+        self.tables.fold(self.tables.stale_rows)
+        sums = dict.fromkeys((SYSTEM, *self._fsms), 0)
+        for table in self.tables:
+            sums[table.owner] += table.digest
+        return sums
 
     def fingerprint(self) -> bytes:
         """All ``digests`` as one."""
@@ -374,6 +395,8 @@ class Machine(SessionRunner):
                 self._withdraw(message)
             case Activate():
                 self._activate(message)
+            case Describe():
+                self._describe(message)
             case Suspend():
                 self._suspend(message)
             case Resume():
@@ -455,12 +478,28 @@ class Machine(SessionRunner):
 
     # The manifest.
 
-    def _must_have_plugin(self, payload: bytes) -> None:
-        command = self.registry.decode(payload)
-        if isinstance(command, Activate):
-            active = self.system.manifest.get(command.fsm_name)
-            if active is None or active.version < command.version:
+    def _must_have_plugins(self, batch: Batch) -> None:
+        """Raise ``PluginMissing`` unless this process has each version and each schema that the entry makes binding."""
+        versions = {name: row.version for name, row in self.system.manifest.items()}
+        schemas: dict[str, StoredSchema | None] = dict(self.system.schemas)
+        for session, _, _, _, payload, *_ in batch.items:
+            is_relevant = not session and (_ACTIVATES in payload or _DESCRIBES in payload)
+            command = self.registry.decode(payload) if is_relevant else None
+            if isinstance(command, Activate) and versions.get(command.fsm_name, 0) < command.version:
                 self.registry.must_run(command.fsm_name, command.version, command.digest, command.package)
+                versions[command.fsm_name] = command.version
+            elif isinstance(command, Describe) and versions.get(command.fsm_name) == command.version:
+                stored = schemas[command.fsm_name] = after_describing(schemas.get(command.fsm_name), command)
+                if stored is not None and not isinstance(self._fsms.get(command.fsm_name), Unknown):
+                    self.registry.must_match(command.fsm_name, stored)
+
+    def _describe(self, command: Describe) -> None:
+        name, schemas = command.fsm_name, self.system.schemas
+        active = self.system.manifest.get(name)
+        if active is not None and active.version == command.version:
+            row = after_describing(schemas.get(name), command)
+            if row is not None and row != schemas.get(name):
+                self._in_own_scope(lambda: schemas.__setitem__(name, row))
 
     def _activate(self, command: Activate) -> None:
         name = command.fsm_name
@@ -482,6 +521,7 @@ class Machine(SessionRunner):
         self.system.manifest[name] = ActiveVersion(command.version, command.digest, command.package)
         self.system.trials.pop(name, None)
         self.system.retired.pop(name, None)
+        self.system.schemas.pop(name, None)
         self._finish_scope(first)
         if old is not None:
             self._reshaped.append(name)
@@ -497,6 +537,11 @@ class Machine(SessionRunner):
         row = ActiveVersion(level, levels.DIGEST, "tauraft")
         self._in_own_scope(lambda: self.system.manifest.__setitem__(SYSTEM, row))
         self.level = level
+        if level >= levels.KEEPS_SCHEMAS:
+            BELOW_LEVEL_3.set(False)  # for the rest of this entry; ``apply`` restores it
+            for fsm in self._fsms.values():
+                for name, table in own_tables(fsm).items():
+                    use_table(fsm, name, table)  # Below level 3, a handler could replace it.
 
     def _note_failed(self, command: Activate, error: str) -> None:
         """Remember that this version failed, so that it is not proposed again until somebody asks for a new trial
@@ -538,6 +583,7 @@ class Machine(SessionRunner):
         def forget() -> None:
             system.manifest.pop(name, None)
             system.trials.pop(name, None)
+            system.schemas.pop(name, None)
             for place in [place for place, call in system.missed_calls.items() if call.fsm == name]:
                 del system.missed_calls[place]
             for owner, key in [place for place in system.timer_places if place[0] == name]:

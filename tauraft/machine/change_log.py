@@ -18,21 +18,18 @@ same, since later the frames alone keep them in memory.
 
 from __future__ import annotations
 
-import dataclasses
-import types
-import typing
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from heapq import merge
 from typing import Any, Final, NamedTuple
 
 from sortedcontainers import SortedDict
 
 from tauraft.errors import Compacted, InvalidCommand
-from tauraft.fsm.codec import field_codecs
 from tauraft.fsm.tables import ABSENT, Change, Table, TableSet
 from tauraft.fsm.uncollected import untrack
+from tauraft.machine.weights import Weigh, weigher
 from tauraft.names import SYSTEM
 
 MAX_BYTES: Final = 24 << 20
@@ -40,8 +37,6 @@ MAX_BYTES: Final = 24 << 20
 FRAME_BYTES: Final = 180
 CHANGE_BYTES: Final = 200
 KEPT_PASTS: Final = 4
-
-Weigh = Callable[[Any], int]
 
 
 # there is one for each command, and a frozen dataclass takes three times as long to make
@@ -164,7 +159,7 @@ class ChangeLog:
         if name.startswith(f"{SYSTEM}/"):
             return None
         table = self._tables[name]
-        return _weigher(table.key_codec.hint), _weigher(table.row_codec.hint)
+        return weigher(table.key_codec.schema), weigher(table.row_codec.schema)
 
     # ---- reading ----
 
@@ -259,80 +254,6 @@ def _last_revision(frame: RevisionChanges) -> int:
 
 def _first_revision(frame: RevisionChanges) -> int:
     return frame.first
-
-
-def _weigher(hint: Any) -> Weigh | None:
-    """Returns a function that gives the approximate size of such values in bytes; None: they are always small."""
-    if hint in (bytes, str):
-        return len
-    if hint in (int, float, bool, None, type(None)):
-        return None
-    origin = typing.get_origin(hint)
-    if origin in (typing.Union, types.UnionType):
-        heavy_members = {_weigher(member) for member in typing.get_args(hint)} - {None}
-        if heavy_members == {len} and type(None) in typing.get_args(hint) and len(typing.get_args(hint)) == 2:
-            return _weigh_text_or_none
-        return weigh_value if heavy_members else None
-    if origin is tuple and typing.get_args(hint)[1:] == (...,) and _weigher(typing.get_args(hint)[0]) is len:
-        return _weigh_texts
-    if origin is tuple and ... not in typing.get_args(hint):
-        return _weigher_of_tuple([_weigher(part) for part in typing.get_args(hint)])
-    if dataclasses.is_dataclass(origin):
-        hint = origin  # in ``Ticket[Grant]``, the grant is not part of the row
-    if isinstance(hint, type) and dataclasses.is_dataclass(hint):
-        parts = [(field.name, _weigher(codec.hint)) for field, codec in field_codecs(hint)]
-        heavy = [(name, weigh) for name, weigh in parts if weigh is not None]
-        if not heavy:
-            return None
-
-        def weigh_row(row: Any) -> int:
-            total = 0  # called for each row of each command, so no generator: it would cost as much as all the rest
-            for name, weigh in heavy:
-                value = getattr(row, name)
-                if value is not None:
-                    total += weigh(value)
-            return total
-
-        return weigh_row
-    return weigh_value
-
-
-def _weigher_of_tuple(parts: Sequence[Weigh | None]) -> Weigh:
-    heavy = [(place, weigh) for place, weigh in enumerate(parts) if weigh is not None]
-    least = 16 * len(parts) - 8 * len(heavy)
-
-    def weigh_tuple(value: tuple[Any, ...]) -> int:
-        total = least
-        for place, weigh in heavy:
-            total += weigh(value[place])
-        return total
-
-    return weigh_tuple
-
-
-def _weigh_text_or_none(value: Any) -> int:
-    return 0 if value is None else len(value)
-
-
-def _weigh_texts(values: tuple[Any, ...]) -> int:
-    return 8 * len(values) + sum(map(len, values))
-
-
-def weigh_value(value: Any) -> int:
-    """The approximate size of a key or row in bytes."""
-    kind = type(value)
-    if kind is bytes or kind is str:
-        return len(value)
-    if kind is tuple:
-        return 8 * len(value) + sum(map(weigh_value, value))
-    fields = getattr(kind, "__dataclass_fields__", None)
-    if fields is None:
-        return 8
-    total = 0
-    for name in fields:
-        part = getattr(value, name)
-        total += 8 if part is None or type(part) is int else weigh_value(part)
-    return total
 
 
 _UNCHANGED: Final[Any] = object()

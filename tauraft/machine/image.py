@@ -81,7 +81,9 @@ class MachineView:
              machine.user_commands, digest, active]
         )  # fmt: skip
         self.digest = digest
-        self._codecs = {table.name: (table.key_codec.encode, table.row_codec.encode) for table in machine.tables}
+        self._codecs = {
+            table.name: (table.key_codec.encode_accepted, table.row_codec.encode_accepted) for table in machine.tables
+        }
         self._tables = machine.tables.freeze()
         self._sessions = machine.sessions.freeze()
 
@@ -129,7 +131,7 @@ def read_image(
     tables = [table for fsm in fsms.values() for table in fsm.tables()]
     sessions: list[Session] = []
     owners = {table.name: table.owner for table in (*machine.system.tables(), *tables)}
-    last, hashes_left_out = "", 0
+    last, hashes_left_out, schemas = "", 0, machine.system.schemas
     undecoded: list[tuple[Unknown, str, bytes, bytes]] = []
 
     def of_tables() -> Iterator[tuple[str, bytes, bytes]]:
@@ -148,12 +150,17 @@ def read_image(
                 continue
             if table not in owners:
                 raise SnapshotCorrupt(f"the snapshot has rows of {table}, which there is not")
+            if table == schemas.name:
+                # The system's tables come first, so this is checked before any row of the plugin is decoded.
+                name, stored = schemas.key_codec.decode(key), schemas.row_codec.decode(row)
+                if name in fsms and not isinstance(fsms[name], Unknown):
+                    machine.registry.must_match(name, stored)
             last = table
             yield table, key, row
 
     try:
         loaded = load_rows([*machine.system.tables(), *tables], of_tables())
-    except (SnapshotCorrupt, MemoryError):
+    except (SnapshotCorrupt, PluginMissing, MemoryError):
         raise
     except BaseException as error:  # decoding a row runs code of the plugin: its class may refuse what it took before
         if owners.get(last, SYSTEM) == SYSTEM:

@@ -11,15 +11,21 @@ from hashlib import blake2b, sha256
 from typing import Any, cast
 
 from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing
-from tauraft.fsm import FSM, Command, Message, answer_hint, why_not_both
-from tauraft.fsm.codec import CodecError, ValueCodec, limit_elements, message_codec, optional_fields, unpack_bytes
+from tauraft.fsm import FSM, Command, Message, answer_schema, why_not_both
+from tauraft.fsm.attributes import watch_assignments
+from tauraft.fsm.codec import CodecError, ValueCodec, limit_elements, message_codec, message_schema, unpack_bytes
+from tauraft.fsm.compatibility import Incompatible
+from tauraft.fsm.flaws import flaws_of
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import encode_message
 from tauraft.fsm.shapes import shape, view_name
 from tauraft.limits import MAX_ELEMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import levels
+from tauraft.machine.plugin_schemas import after_describing, merged, schema_bytes
+from tauraft.machine.tables import StoredSchema
 from tauraft.names import SYSTEM
 from tauraft.plugin_finder import find_plugins
+from tauraft.protocol.system import Describe
 
 FIELD_BYTES = 8  # the length of a field's digest
 DIGEST_FORM = 4  # the digests of every release begin with it
@@ -40,11 +46,13 @@ class Registry:
         self._fsms: dict[tuple[str, int], type[FSM]] = {}
         self._messages: dict[tuple[str, str], tuple[type[Message[Any]], ValueCodec]] = {}
         self._digests: dict[tuple[str, int], bytes] = {}
+        self._schemas: dict[tuple[str, int], bytes] = {}
         self._views: dict[str, str] = {}  # tables by their names in SQL, where case does not count
         self.newest_level = levels.NEWEST
         # Plugins that a state is read without: their rows are left out, and their commands of the log fail.
         self.left_out: frozenset[str] = frozenset()
         self.keeps_unknown = False  # may a state have plugins that this process lacks (``machine.unknown``)?
+        self.flaws: dict[tuple[str, int], str] = {}  # by (name, version); see ``tauraft.fsm.flaws``
         self.hooks: Any = None
         self.packages: dict[str, str] = {}  # by top-level module: the distribution to install
         for fsm in fsms:
@@ -74,7 +82,10 @@ class Registry:
         for read in fsm.reads:
             if not any(name == read.fsm_name for name, _ in self._fsms):
                 self.add(read)
+        _check_constructor(fsm)
         self._digests[place] = _decides_results(fsm)
+        if flaws := flaws_of(fsm):
+            self.flaws[place] = "; and ".join(flaws)
 
     def add_message(self, kind: type[Message[Any]]) -> None:
         """Raises ``InvalidOption`` if another class has the same tag: handlers are found by class, so what that class decodes would have
@@ -91,7 +102,7 @@ class Registry:
         """The optional fields of all messages, as (FSM, tag, name) by a digest of that. Newer releases add only such fields."""
         found = {}
         for (fsm, tag), (kind, _) in self._messages.items():
-            for field in optional_fields(kind):
+            for field in [field.name for field in message_schema(kind).fields if field.has_default]:
                 found[blake2b(f"{fsm}/{tag}.{field}".encode(), digest_size=FIELD_BYTES).digest()] = (fsm, tag, field)
         return found
 
@@ -157,6 +168,32 @@ class Registry:
             package=package,
         )
 
+    def must_match(self, name: str, stored: StoredSchema) -> None:
+        """Raise ``PluginMissing`` if this process's package would misread data that has the cluster's schema."""
+        if name in self.left_out or not self.has(name, stored.version):
+            return
+        try:
+            merged(stored.schema, self._schema(name, stored.version))
+        except Incompatible as difference:
+            raise PluginMissing(
+                f"{name} version {stored.version} in this process would misread the cluster's data: {difference}. Restore "
+                f"the declaration and start again. To change a row, add a class with version={stored.version + 1} that "
+                "converts it in upgrade(); to change a command, add a new command",
+                package=self.package_of(name, stored.version),
+            ) from None
+
+    def addition_to(self, name: str, version: int, stored: StoredSchema | None) -> Describe | None:
+        """Return the command that adds this package's schema to the stored one, or None if there is nothing to add."""
+        if not self.has(name, version):
+            return None
+        command = Describe(name, version, self._schema(name, version))
+        return None if after_describing(stored, command) == stored else command
+
+    def _schema(self, name: str, version: int) -> bytes:
+        if (name, version) not in self._schemas:
+            self._schemas[name, version] = schema_bytes(self._fsms[name, version])
+        return self._schemas[name, version]
+
     def package_of(self, name: str, version: int) -> str:
         """What to install to get this plugin: a distribution, or its module if that is not known."""
         module = self._fsms[name, version].__module__.partition(".")[0]
@@ -166,7 +203,9 @@ class Registry:
         return self._fsms[name, version]
 
     def make(self, name: str, version: int) -> FSM:
-        return self._fsms[name, version]()
+        fsm = self._fsms[name, version]()
+        watch_assignments(fsm)
+        return fsm
 
     # Messages.
 
@@ -207,15 +246,31 @@ def decode_fields(said: bytes) -> frozenset[bytes]:
     return frozenset(said[at : at + FIELD_BYTES] for at in range(0, len(said), FIELD_BYTES))
 
 
+def _check_constructor(fsm: type[FSM]) -> None:
+    """Raise ``InvalidOption`` if the class could not be instantiated when the cluster activates it."""
+    if fsm.__init__ is FSM.__init__ and fsm.tables is FSM.tables:
+        return
+    try:
+        tables = [table.name for table in fsm().tables()]
+    except Exception as error:
+        raise InvalidOption(
+            f"{fsm.__name__} cannot be created ({type(error).__name__}: {error}); its __init__ must work without "
+            "arguments, and it must not override tables()",
+            option="plugins",
+        ) from error
+    if sorted(tables) != sorted(f"{fsm.fsm_name}/{table}" for table in fsm.table_hints):
+        raise InvalidOption(f"{fsm.__name__}.tables hides a method of FSM; give it another name", option="plugins")
+
+
 def _decides_results(fsm: type[FSM]) -> bytes:
     """A digest of all that two replicas must have in common to get the same results (SAFETY 13): shapes, not source
     text. What tauraft itself does with entries is not in it: the cluster's level is for that.
     """
     story = [DIGEST_FORM, fsm.fsm_name, fsm.version]
-    story += [f"{name}: {shape(key)} -> {shape(row)}" for name, (key, row) in fsm.table_hints.items()]
+    story += [f"{name}: {shape(key)} -> {shape(row)}" for name, (key, row) in fsm.table_schemas.items()]
     # also what a command is answered with: an answer of another type is an error, and undoes the command
     story += sorted(
-        f"{kind.tag} -> {shape(answer_hint(kind)) if issubclass(kind, Command) else ''}" for kind in fsm.messages()
+        f"{kind.tag} -> {shape(answer_schema(kind)) if issubclass(kind, Command) else ''}" for kind in fsm.messages()
     )
     story += [f"teardown {fsm.teardown}"]
     if issubclass(fsm, IssuesTokens) and not fsm.fsm_name.startswith("tauraft."):

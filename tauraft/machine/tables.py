@@ -45,6 +45,14 @@ class ActiveVersion:
 
 
 @dataclass(frozen=True, slots=True)
+class StoredSchema:
+    """The field names, defaults and enum members of a plugin's active version (``machine.plugin_schemas``)."""
+
+    version: int
+    schema: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class MissedCall:
     """What a suspended plugin was not told: that a session has ended or, with ``payload``, that its command was withdrawn."""
 
@@ -158,6 +166,7 @@ class System(FSM, name=SYSTEM, version=1):
     # Plugins that were retired, with their last version: not activated again until no member has them, or somebody resumes them.
     retired: Table[str, int]
     lasting_learners: Table[str, str]  # peers that never become voters by themselves, with the token that says so
+    schemas: Table[str, StoredSchema]  # by the plugin's name; empty below level 3
 
     @property
     def level(self) -> int:

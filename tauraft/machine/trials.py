@@ -18,11 +18,13 @@ from typing import Any, Final
 import trio
 
 from tauraft.core import Member
+from tauraft.fsm.legacy import at_level
 from tauraft.fsm.tables import FrozenView
 from tauraft.logs import get_logger
 from tauraft.machine.apply import Machine
 from tauraft.machine.tables import Trial
 from tauraft.machine.timers import TIMER_TABLES
+from tauraft.machine.upgrades import why_not_after
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import TryVersion, VersionTried
 
@@ -146,8 +148,11 @@ class _Copy:
         """(a digest of all that the upgrade changed, why it failed): one of them is empty."""
         self.add(rows)
         machine = self._machine
+        # This uses the newest rules at every level, because the result of a trial is proposed and never replayed.
+        why_not = why_not_after(machine.registry.class_of(self.name, self.version), type(machine.active_fsms()[0]))
         try:
-            error = machine.upgrade(self.name, self.version)
+            with at_level(machine.level):
+                error = TypeError(why_not) if why_not else machine.upgrade(self.name, self.version)
         except MemoryError as too_much:  # a copy that does not fit into memory must not stop the replica
             error = too_much
         if error is None:

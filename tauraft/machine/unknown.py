@@ -12,6 +12,7 @@ from typing import Any, Final
 from sortedcontainers import SortedDict
 
 from tauraft.fsm import FSM, Table
+from tauraft.fsm.attributes import own_tables
 from tauraft.fsm.tables import MODULUS, LoadedRows, row_hash
 
 AWAITED: Final = "its state was restored, and waits for its code"
@@ -25,7 +26,7 @@ class _Every(frozenset[str]):
 class _AsIs:
     """The codec of what is not decoded."""
 
-    def encode(self, value: bytes) -> bytes:
+    def encode_accepted(self, value: bytes) -> bytes:
         return value
 
 
@@ -34,17 +35,13 @@ class Unknown(FSM, name="tauraft.unknown"):
         super().__init__()
         self.fsm_name, self.version = name, version  # type: ignore[misc]
         self.tags = _Every()  # type: ignore[misc]
-        self._tables: dict[str, Table[Any, Any]] = {}
-
-    def tables(self) -> Any:
-        return iter(self._tables.values())
 
     def add(self, loaded: LoadedRows, table: str, key: bytes, row: bytes) -> None:
         """A row of ``table``, by its full name."""
-        if table not in self._tables:
+        if table not in own_tables(self):
             made: Any = Table(self.fsm_name, table.rpartition("/")[2], bytes, bytes)
             made.key_codec = made.row_codec = _AsIs()
-            self._tables[table] = made
+            own_tables(self)[table] = made
             loaded.rows[table], loaded.digests[table] = SortedDict(), 0
         loaded.rows[table][key] = row
         loaded.digests[table] = (loaded.digests[table] + row_hash(table, key, row)) % MODULUS

@@ -1,13 +1,38 @@
-"""Carries a plugin's rows over from one version of its state machine to the next."""
+"""Carries a plugin's rows over from one version of its state machine to the next, and says when that is not possible."""
 
 from __future__ import annotations
 
 from typing import Any, TypeAlias
 
 from tauraft.fsm import FSM, Table
-from tauraft.fsm.shapes import why_not_after
+from tauraft.fsm.attributes import own_tables, use_table
+from tauraft.fsm.compatibility import Incompatible, check_readable, describe
+from tauraft.fsm.schema import SINCE_LEVEL_3, Enumeration, Field, FixedTuple, OneOf, Record, Repeated, Schema, Union
+from tauraft.machine import levels
 
 Conversions: TypeAlias = list[tuple[Table[Any, Any], Table[Any, Any]]]
+
+
+def why_not_after(new: type[FSM], old: type[FSM], level: int = levels.NEWEST) -> str:
+    """Return why ``new`` cannot take over the rows of ``old``, or an empty string if it can."""
+    for table, before in old.table_schemas.items():
+        if table in new.drops:
+            continue
+        after = new.table_schemas.get(table)
+        if after is None:
+            return (
+                f"it lacks the table {table} of version {old.version}, whose rows would be lost; keep the table, or "
+                f"remove it explicitly with drops=({table!r},)"
+            )
+        try:
+            for path, one, other in zip((f"the key of {table}", table), before, after, strict=True):
+                _check_type(one, other, path, level)
+        except Incompatible as difference:
+            return (
+                f"its table {table} cannot read that of version {old.version}: {difference}; add fields only at the "
+                f"end and with defaults, or name the table in drops=({table!r},) and fill it in upgrade()"
+            )
+    return ""
 
 
 def share_tables(new: FSM, old: FSM, level: int) -> Conversions:
@@ -16,7 +41,7 @@ def share_tables(new: FSM, old: FSM, level: int) -> Conversions:
     Returns (old table, new table) for each table whose rows must be converted. Raises ``TypeError`` if ``new`` cannot
     read the rows of ``old``.
     """
-    why_not = why_not_after(type(new), type(old))
+    why_not = why_not_after(type(new), type(old), level)
     if why_not:
         raise TypeError(why_not)
     conversions = []
@@ -24,9 +49,9 @@ def share_tables(new: FSM, old: FSM, level: int) -> Conversions:
         if table not in old.table_hints or table in new.drops:
             continue
         if hints == old.table_hints[table]:
-            vars(new)[table] = getattr(old, table)
+            use_table(new, table, own_tables(old)[table])
         else:
-            conversions.append((getattr(old, table), getattr(new, table)))
+            conversions.append((own_tables(old)[table], own_tables(new)[table]))
     return conversions
 
 
@@ -37,3 +62,43 @@ def convert_rows(conversions: Conversions) -> None:
             after[after.key_codec.decode(before.key_codec.encode(key))] = after.row_codec.decode(
                 before.row_codec.encode(row)
             )
+
+
+def _check_type(old: Schema, new: Schema, path: str, level: int) -> None:
+    if level >= levels.KEEPS_SCHEMAS or (old.traits | new.traits) & SINCE_LEVEL_3:
+        check_readable(describe(old), describe(new), path)
+    elif not _fits_by_position(old, new):
+        raise Incompatible(f"the type of {path} has changed")
+
+
+def _fits_by_position(old: Schema, new: Schema) -> bool:
+    """Apply the rule of levels 1 and 2, which ignored the names of fields and enum members. Old logs replay with it."""
+    if old is new:
+        return True
+    if isinstance(old, Union) or isinstance(new, Union):
+        was, now = (one.parts if isinstance(one, Union) else (one,) for one in (old, new))
+        return all(any(_fits_by_position(before, after) for after in now) for before in was)
+    match old, new:
+        case OneOf() as one, OneOf() as other:
+            return set(one.values) <= set(other.values)
+        case Enumeration() as few, Enumeration() as more:
+            return {member.value for member in few.cls} <= {member.value for member in more.cls}
+        case FixedTuple() | Repeated(), FixedTuple() | Repeated():
+            has_ellipsis = {isinstance(one, Repeated) and one.spelling == "tuple" for one in (old, new)}
+            return (
+                len(has_ellipsis) == 1
+                and len(old.parts) == len(new.parts)
+                and all(map(_fits_by_position, old.parts, new.parts))
+            )
+        case Record(fields=before), Record(fields=after):
+            return (
+                len(before) <= len(after)
+                and all(map(_field_fits, before, after))
+                and all(field.has_default for field in after[len(before) :])
+            )
+    return False
+
+
+def _field_fits(old: Field, new: Field) -> bool:
+    before, after = ((field.declared.default, field.declared.default_factory) for field in (old, new))
+    return _fits_by_position(old.schema, new.schema) and (not old.has_default or before == after)

@@ -93,6 +93,15 @@ class Activate(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
+class Describe(Command[None], fsm=SYSTEM):
+    """Stores the schema of a plugin's active version, or adds to it (``machine.plugin_schemas``). Needs level 3."""
+
+    fsm_name: str
+    version: int
+    schema: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class Suspend(Command[None], fsm=SYSTEM):
     """Suspends the plugin ``fsm_name``, because replicas get different results with it. It ends with ``Resume``, or when its next version
     is activated.
@@ -215,6 +224,7 @@ UNATTENDED = (
     Tick,
     SetWall,
     Activate,
+    Describe,
     Suspend,
     Resume,
     Retire,

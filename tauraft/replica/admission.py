@@ -8,9 +8,10 @@ import msgpack
 
 from tauraft.errors import InvalidCommand
 from tauraft.fsm import Message
+from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
 from tauraft.keys import Rank
 from tauraft.limits import MAX_COMMAND_BYTES
-from tauraft.machine import Item, Machine, decode_fields
+from tauraft.machine import Item, Machine, decode_fields, levels
 from tauraft.protocol.system import UNATTENDED
 from tauraft.replica.authority import Authority, refusal, refused_to
 
@@ -33,6 +34,9 @@ class Admission:
         object. That object may have an int where a float is declared, or a dict that the caller goes on changing
         (SAFETY 39).
         """
+        if self._machine.level < levels.KEEPS_SCHEMAS and not BELOW_LEVEL_3.get():
+            with at_level(self._machine.level):
+                return self.admit(item)
         if len(item.payload) > MAX_COMMAND_BYTES:
             raise InvalidCommand(
                 f"the command has {len(item.payload)} bytes, but the limit is {MAX_COMMAND_BYTES}; nothing changed"

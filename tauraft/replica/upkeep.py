@@ -18,7 +18,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import AWAITED, Machine, ReplicaRow, Trials, TrialState, encode_fields, judge, levels
 from tauraft.names import SYSTEM
-from tauraft.protocol.system import Activate, Announce, Resume, TryVersion
+from tauraft.protocol.system import Activate, Announce, Describe, Resume, TryVersion
 from tauraft.records import dataclass
 from tauraft.replica.replacement import DeadVoters, Domain, Replacement
 
@@ -83,6 +83,7 @@ class Upkeep:
         self._proposed_at: dict[Message[Any], int] = {}
         self._announced: tuple[ReplicaRow, Whereabouts, int] | None = None  # the last row that was found to be right
         self._none_due_at: tuple[int, Membership, bool] | None = None  # the state in which nothing was to be activated
+        self._all_described_at: object = None  # the state in which no schema was to be stored
         self._awaits_plugins = False
         self._dead_voters: DeadVoters | None = None  # while leading, if there are learners
         self._looked_ns = 0  # when this leader last looked who is silent
@@ -111,6 +112,10 @@ class Upkeep:
             activations = self._due_activations()
             self._awaits_plugins |= any(isinstance(step, Activate | Resume) for step in activations)
             due += activations
+        descriptions = self._due_descriptions()
+        self._awaits_plugins |= bool(descriptions)
+        if descriptions and self._machine.applied_term == self._raft.term:  # Otherwise the log may have them already.
+            due += descriptions
         return self._patiently(due) if due else due
 
     def commands_while_stopped(self) -> list[Message[Any]]:
@@ -187,6 +192,25 @@ class Upkeep:
             self._none_due_at = looked_at
         return due
 
+    def _due_descriptions(self) -> list[Describe]:
+        """Return a command for each active plugin whose schema in this process adds something to the stored one.
+
+        Only the leader stores the first schema of a version, so that the members do not all send the same one.
+        """
+        machine, system = self._machine, self._machine.system
+        looked_at = machine.level, self._raft.is_leader, [*system.manifest.rows.values(), *system.schemas.rows.values()]
+        if machine.level < levels.KEEPS_SCHEMAS or looked_at == self._all_described_at:
+            return []
+        due = [
+            command
+            for name, active in system.manifest.items()
+            if self._raft.is_leader or name in system.schemas
+            if (command := self._registry.addition_to(name, active.version, system.schemas.get(name))) is not None
+        ]
+        if not due:
+            self._all_described_at = looked_at
+        return due
+
     def _due_level(self) -> list[Activate]:
         """Learners count too: one that could not run the level would serve its clients no more."""
         rows = [self._machine.system.replicas.get(m.peer_id) for m in self._raft.membership.all_members()]
@@ -208,6 +232,7 @@ class Upkeep:
             for name, (version, digest) in sorted(newest.items())
             if ((found := active.get(name)) is None or found.version < version)
             and self._registry.can_run(name, version, digest)
+            and (name, version) not in self._registry.flaws
         ]
         return [step for activation in wanted if (step := self._next_step(activation)) is not None]
 

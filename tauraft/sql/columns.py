@@ -1,15 +1,12 @@
-"""How a table's keys and rows look in SQL: type hints become columns, values become JSON text.
+"""Derives a table's SQL columns from its schema, and writes its keys and rows as JSON text.
 
-History and state hold keys and rows as JSON, with objects by field name. So rows of an older version of a plugin can be read with a newer
-one: a new field is NULL in them. ``describe_table`` gives the SELECT that turns them into typed columns: int BIGINT, float DOUBLE, bool
-BOOLEAN, str VARCHAR, bytes BLOB, datetime TIMESTAMPTZ, ``X | None`` as X, sequences X[], mappings MAP, dataclasses STRUCT, fixed tuples
-STRUCT(_0, _1...). What has no single type in SQL (other unions, Any) is JSON.
+History and state hold keys and rows as JSON, with objects keyed by field name. Rows of an older plugin version can
+therefore be read with a newer one, in which a new field is NULL. ``describe_table`` returns the SELECT that turns the JSON
+into typed columns. docs/writing-a-plugin.md lists the SQL type of each Python type.
 
-Bytes in JSON are written as DuckDB writes a BLOB as text: printable ASCII as it is, every other byte as ``\\xNN``. So casting that text to
-BLOB gives them back, wherever they are nested. A row's own field of more than ``LARGE_BYTES`` is in base64 instead, after ``\\b64:``, which
-takes a quarter of the room and of the time. Infinite floats and NaN are strings.
-
-Each dataclass gets a generated function, as in ``tauraft.fsm.codec``: a loop over its fields takes three times as long.
+Bytes are written as DuckDB writes a BLOB as text: printable ASCII as it is, and every other byte as ``\\xNN``. Casting that
+text to BLOB restores them, however deeply they are nested. A row's own field of more than ``LARGE_BYTES`` is written in
+base64 after ``\\b64:`` instead, which takes a quarter of the space and the time. Infinite floats and NaN are strings.
 """
 
 from __future__ import annotations
@@ -18,16 +15,18 @@ import dataclasses
 import enum
 import json
 import math
-import types
-import typing
 from binascii import b2a_base64
-from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from collections.abc import Callable, Iterable, Mapping
+from datetime import date, datetime, time, timedelta
 from functools import lru_cache
-from typing import Any, Final, Literal
+from operator import attrgetter, call
+from typing import Any, Final
 
-from tauraft.fsm.codec import field_codecs
+from tauraft.fsm.resolve import registered
+from tauraft.fsm.schema import Custom, Enumeration, FixedTuple, Map, OneOf, Record, Repeated, Scalar, Schema, Union
 from tauraft.fsm.shapes import view_name
+from tauraft.fsm.union_codec import member_finder
+from tauraft.fsm.unions import stored_value
 from tauraft.records import dataclass
 
 ToJSON = Callable[[Any], str]
@@ -35,13 +34,12 @@ _quote: Callable[[str], str] = json.encoder.encode_basestring
 
 LARGE_BYTES: Final = 16 << 10
 _BASE64: Final = r"\b64:"
+_DECIMAL: Final = "DECIMAL(38,18)"
 
 
 @dataclass(frozen=True, slots=True)
 class SqlType:
-    """``raw``: the type as which its JSON is read. ``name``: the type to which that is cast; it differs for bytes and
-    datetimes only.
-    """
+    """``raw``: the type as which the JSON is read. ``name``: the type to which that is then cast."""
 
     raw: str
     name: str
@@ -67,16 +65,16 @@ class TableShape:
         return [*parts, row] if self.row_fields is None else [*parts, *(getattr(row, name) for name in self.row_fields)]
 
 
-def describe_table(table: str, key_hint: Any, row_hint: Any) -> TableShape:
-    key, row = sql_type(key_hint), _row_type(row_hint)
+def describe_table(table: str, key_schema: Schema, row_schema: Schema) -> TableShape:
+    key, row = sql_type(key_schema), _row_type(row_schema)
     columns: list[tuple[str, str, str]] = []  # name, type, expression
-    has_key_parts = bool(key.fields) and not _is_dataclass(key_hint)
+    has_key_parts = bool(key.fields) and isinstance(key_schema, FixedTuple)
     if has_key_parts:
         columns += [(f"key_{place}", f.name, f"k._{place}") for place, (_, f) in enumerate(key.fields)]
     else:
         columns.append(("key", key.name, "k"))
     taken = {name for name, _, _ in columns}
-    is_spread = _is_dataclass(row_hint) and len({name.lower() for name, _ in row.fields}) == len(row.fields)
+    is_spread = isinstance(row_schema, Record) and len({name.lower() for name, _ in row.fields}) == len(row.fields)
     if is_spread:
         for name, field in row.fields:
             # Names in SQL ignore case, and the key's columns are in the same table.
@@ -88,7 +86,7 @@ def describe_table(table: str, key_hint: Any, row_hint: Any) -> TableShape:
     else:
         columns.append(("value", row.name, "v"))
     listed = ", ".join(
-        f"{_blob(e) if kind == 'BLOB' and e.startswith('v') else f'CAST({e} AS {kind})'} AS {identifier(name)}"
+        f"{_blob(e) if kind == 'BLOB' and e.startswith('v') else _cast(e, kind)} AS {identifier(name)}"
         for name, kind, e in columns
     )
     select = (
@@ -106,13 +104,15 @@ def _blob(text: str) -> str:
     return f"CASE WHEN starts_with({text}, {start}) THEN {decoded} ELSE CAST({text} AS BLOB) END"
 
 
-def _row_type(hint: Any) -> SqlType:
-    if not _is_dataclass(hint):
-        return _may_be_large(sql_type(hint))
-    kind, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
-    return _struct(
-        [(field.name, _may_be_large(sql_type(codec.hint))) for field, codec in field_codecs(kind, arguments)], kind
-    )
+def _cast(expression: str, kind: str) -> str:
+    # A Decimal that is too large for its column becomes NULL, so that one such row does not fail every query.
+    return f"{'TRY_CAST' if _DECIMAL in kind else 'CAST'}({expression} AS {kind})"
+
+
+def _row_type(schema: Schema) -> SqlType:
+    if not isinstance(schema, Record):
+        return _may_be_large(sql_type(schema))
+    return _record([(field.name, _may_be_large(sql_type(field.schema))) for field in schema.fields])
 
 
 def _may_be_large(kind: SqlType) -> SqlType:
@@ -142,34 +142,28 @@ def _read(column: str, kind: SqlType) -> str:
 
 
 @lru_cache(maxsize=4_096)
-def sql_type(hint: Any) -> SqlType:
-    """The SQL type of a type hint that ``tauraft.fsm.codec`` accepts."""
-    if hint in _SCALARS:
-        return _SCALARS[hint]
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
-    if origin in (typing.Union, types.UnionType):
-        return _union([a for a in arguments if a is not type(None)])
-    if origin is Literal:
-        return _same([type(a) for a in arguments])
-    if origin is tuple and not (len(arguments) == 2 and arguments[1] is Ellipsis):
-        return _struct([(f"_{place}", sql_type(a)) for place, a in enumerate(arguments) if a != ()], None)
-    if origin in (tuple, list, Sequence):
-        return _list(sql_type(arguments[0]))
-    if origin in (dict, Mapping):
-        return _map(sql_type(arguments[1]))
-    kind = origin or hint
-    if isinstance(kind, type) and issubclass(kind, enum.Enum):
-        inner = _same([type(member.value) for member in kind])
-        to_json = inner.to_json
-        return SqlType(inner.raw, inner.name, lambda value: to_json(value.value))
-    if _is_dataclass(hint):
-        return _struct([(field.name, sql_type(codec.hint)) for field, codec in field_codecs(kind, arguments)], kind)
-    return SqlType("JSON", "JSON", any_to_json)
-
-
-def _is_dataclass(hint: Any) -> bool:
-    kind = typing.get_origin(hint) or hint
-    return isinstance(kind, type) and dataclasses.is_dataclass(kind)
+def sql_type(schema: Schema) -> SqlType:
+    """Return the SQL type of a schema. A type that has no single counterpart in SQL is JSON."""
+    match schema:
+        case Scalar():
+            return _SCALARS[schema.name]
+        case Record():
+            return _record([(field.name, sql_type(field.schema)) for field in schema.fields])
+        case FixedTuple():
+            return _struct([(f"_{place}", sql_type(part)) for place, part in enumerate(schema.parts)], iter)
+        case Repeated():
+            return _list(sql_type(schema.item))
+        case Map():
+            return _map(sql_type(schema.value)) if schema.has_str_keys else _pairs(schema)
+        case Union():
+            return _union(schema)
+        case OneOf():
+            return _converted(_common_type(map(stored_value, schema.values)), stored_value)
+        case Enumeration():
+            return _converted(_common_type(schema.members.values()), stored_value)
+        case Custom():
+            return _converted(sql_type(schema.stored), schema.encode)
+    return _JSON
 
 
 def _float_to_json(value: float) -> str:
@@ -226,41 +220,90 @@ def any_to_json(value: Any) -> str:
             return _quote(value)
         case bytes():
             return bytes_to_json(value)
-        case datetime():
-            return f'"{value.isoformat()}"'
+        case date() | time():
+            return _iso_to_json(value)
+        case timedelta():
+            return _timedelta_to_json(value)
         case enum.Enum():
             return any_to_json(value.value)
-        case tuple() | list():
+        case tuple() | list() | frozenset():
             return "[" + ",".join(map(any_to_json, value)) + "]"
-        case Mapping():
+        case Mapping() if all(type(name) is str for name in value):
             return "{" + ",".join(f"{_quote(name)}:{any_to_json(value[name])}" for name in sorted(value)) + "}"
+        case Mapping():
+            return any_to_json([{"key": key, "value": item} for key, item in value.items()])
+    custom = registered(type(value))
+    if custom is not None:
+        return any_to_json(custom.encode(value))
+    if not dataclasses.is_dataclass(value):
+        return _text_to_json(value)
     named = ((field.name, getattr(value, field.name)) for field in dataclasses.fields(value))
     return "{" + ",".join(f"{_quote(name)}:{any_to_json(item)}" for name, item in named) + "}"
 
 
-_SCALARS: Mapping[Any, SqlType] = {
-    int: SqlType("BIGINT", "BIGINT", int.__repr__),
-    float: SqlType("DOUBLE", "DOUBLE", lambda value: _float_to_json(float(value))),
-    bool: SqlType("BOOLEAN", "BOOLEAN", lambda value: "true" if value else "false"),
-    str: SqlType("VARCHAR", "VARCHAR", _quote),
-    bytes: SqlType("VARCHAR", "BLOB", bytes_to_json),
-    datetime: SqlType("VARCHAR", "TIMESTAMPTZ", lambda value: f'"{value.isoformat()}"'),
-    None: SqlType("VARCHAR", "VARCHAR", lambda value: "null"),
-    type(None): SqlType("VARCHAR", "VARCHAR", lambda value: "null"),
+def _iso_to_json(value: date | datetime | time) -> str:
+    return f'"{value.isoformat()}"'
+
+
+def _timedelta_to_json(value: timedelta) -> str:
+    return f'"{value.days} days {value.seconds} seconds {value.microseconds} microseconds"'
+
+
+def _text_to_json(value: Any) -> str:
+    return _quote(str(value))
+
+
+_JSON: Final = SqlType("JSON", "JSON", any_to_json)
+_SCALARS: Final[Mapping[str, SqlType]] = {
+    "None": SqlType("VARCHAR", "VARCHAR", lambda value: "null"),
+    "bool": SqlType("BOOLEAN", "BOOLEAN", lambda value: "true" if value else "false"),
+    "int": SqlType("BIGINT", "BIGINT", int.__repr__),
+    "float": SqlType("DOUBLE", "DOUBLE", lambda value: _float_to_json(float(value))),
+    "str": SqlType("VARCHAR", "VARCHAR", _quote),
+    "bytes": SqlType("VARCHAR", "BLOB", bytes_to_json),
+    "datetime": SqlType("VARCHAR", "TIMESTAMPTZ", _iso_to_json),
+    "date": SqlType("VARCHAR", "DATE", _iso_to_json),
+    "time": SqlType("VARCHAR", "TIME", _iso_to_json),
+    "timedelta": SqlType("VARCHAR", "INTERVAL", _timedelta_to_json),
+    "Decimal": SqlType("VARCHAR", _DECIMAL, _text_to_json),
+    "UUID": SqlType("VARCHAR", "UUID", _text_to_json),
 }
 
 
-def _same(kinds: list[type]) -> SqlType:
-    """The SQL type of Literal values or enum members: theirs, if all have the same type; otherwise JSON."""
-    return sql_type(kinds[0]) if len(set(kinds)) == 1 else SqlType("JSON", "JSON", any_to_json)
+def _common_type(values: Iterable[Any]) -> SqlType:
+    """Return the SQL type that all these values of a Literal or an enum have, or JSON if they differ."""
+    present = [value for value in values if value is not None]
+    kinds = {type(value).__name__ for value in present}
+    if len(kinds) != 1:
+        return _JSON
+    if kinds == {"int"} and max(present) >= 1 << 63:
+        return _nullable(SqlType("HUGEINT", "HUGEINT", int.__repr__))
+    return _nullable(_SCALARS[kinds.pop()])
 
 
-def _union(members: list[Any]) -> SqlType:
-    if len(members) != 1:
-        return SqlType("JSON", "JSON", any_to_json)
-    inner = sql_type(members[0])
+def _converted(inner: SqlType, convert: Callable[[Any], Any]) -> SqlType:
+    to_json = inner.to_json
+    return SqlType(inner.raw, inner.name, lambda value: to_json(convert(value)))
+
+
+def _nullable(inner: SqlType) -> SqlType:
     to_json = inner.to_json
     return SqlType(inner.raw, inner.name, lambda value: "null" if value is None else to_json(value), inner.fields)
+
+
+def _union(schema: Union) -> SqlType:
+    if schema.optional is not None:
+        return _nullable(sql_type(schema.optional))
+    if schema.tags is None:
+        return _JSON
+    members = [(_quote(tag), sql_type(part).to_json) for tag, part in zip(schema.tags, schema.parts, strict=True)]
+    find = member_finder(schema, members)
+
+    def to_json(value: Any) -> str:
+        tag, member_to_json = find(value)
+        return f'{{"type":{tag},"value":{member_to_json(value)}}}'
+
+    return _nullable(SqlType("JSON", "JSON", to_json))
 
 
 def _list(inner: SqlType) -> SqlType:
@@ -277,21 +320,37 @@ def _map(inner: SqlType) -> SqlType:
     )
 
 
-def _struct(fields: list[tuple[str, SqlType]], kind: type | None) -> SqlType:
-    """``kind`` None: a tuple."""
+def _pairs(schema: Map) -> SqlType:
+    """Return the type of a mapping whose keys are not str: a MAP if the keys are simple, and otherwise a list of pairs."""
+    key, item = sql_type(schema.key), sql_type(schema.value)
+    # A MAP needs keys that are distinct in SQL, and never NULL.
+    if isinstance(schema.key, Scalar) and schema.key.name in ("int", "date", "time", "UUID"):
+
+        def to_json(value: Mapping[Any, Any]) -> str:
+            return "{" + ",".join(f'"{name}":{item.to_json(one)}' for name, one in value.items()) + "}"
+
+        return SqlType(f"MAP(VARCHAR, {item.raw})", f"MAP({key.name}, {item.name})", to_json)
+    return _converted(_list(_struct([("key", key), ("value", item)], iter)), lambda value: value.items())
+
+
+def _record(fields: list[tuple[str, SqlType]]) -> SqlType:
+    names = [name for name, _ in fields]
+    return _struct(fields, attrgetter(*names) if len(names) > 1 else lambda value: [getattr(value, names[0])])
+
+
+def _struct(fields: list[tuple[str, SqlType]], read: Callable[[Any], Iterable[Any]]) -> SqlType:
+    """Return the type of a dataclass or a fixed tuple. ``read`` returns a value's fields in order."""
     if not fields:
         return SqlType("JSON", "JSON", lambda value: "{}")
+    template = "{" + ",".join(f"{_quote(name)}:%s" for name, _ in fields) + "}"
+    converters = [field.to_json for _, field in fields]
+
+    def to_json(value: Any) -> str:
+        return template % tuple(map(call, converters, read(value)))
+
+    # SQL names ignore case, and a STRUCT with two equal names would make every query fail.
+    if len({name.lower() for name, _ in fields}) < len(fields):
+        return SqlType("JSON", "JSON", to_json, tuple(fields))
     raw = ", ".join(f"{identifier(name)} {field.raw}" for name, field in fields)
     final = ", ".join(f"{identifier(name)} {field.name}" for name, field in fields)
-    # Names in SQL ignore case: one such type would end all queries.
-    is_one_type = len({name.lower() for name, _ in fields}) == len(fields)
-    scope = {f"j{place}": field.to_json for place, (_, field) in enumerate(fields)}
-    parts = []
-    for place, (name, _) in enumerate(fields):
-        label = f"{_quote(name)}:".replace("{", "{{").replace("}", "}}")
-        parts.append(f"{label}{{j{place}(v[{place}])}}" if kind is None else f"{label}{{j{place}(v.{name})}}")
-    # The source consists of field names, which are identifiers.
-    to_json: ToJSON = eval(f"lambda v: f'{{{{{','.join(parts)}}}}}'", scope)
-    if not is_one_type:
-        return SqlType("JSON", "JSON", to_json, tuple(fields))
     return SqlType(f"STRUCT({raw})", f"STRUCT({final})", to_json, tuple(fields))

@@ -201,7 +201,7 @@ class Recorder:
             if table.owner != SYSTEM:
                 known = self._shapes.get(table.name)
                 if known is None or known[0] is not table:
-                    shape = describe_table(table.name, table.key_codec.hint, table.row_codec.hint)
+                    shape = describe_table(table.name, table.key_codec.schema, table.row_codec.schema)
                     known = (table, shape)
                 found[table.name] = known
         self._shapes = found

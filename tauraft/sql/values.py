@@ -32,7 +32,7 @@ def to_wire(value: Any) -> Any:
         aware = value if value.tzinfo is not None else value.replace(tzinfo=UTC)
         return {"datetime": (aware - _EPOCH) // _MICROSECOND}
     if isinstance(value, timedelta):
-        return {"timedelta": value // _MICROSECOND}
+        return {"timedelta": to_wire(value // _MICROSECOND)}
     if isinstance(value, Mapping):
         return {"map": [[to_wire(key), to_wire(item)] for key, item in value.items()]}
     for name, (type_, _) in _as_text().items():
@@ -51,7 +51,7 @@ def from_wire(value: Any) -> Any:
         case "datetime":
             return _EPOCH + timedelta(microseconds=told)
         case "timedelta":
-            return timedelta(microseconds=told)
+            return timedelta(microseconds=from_wire(told))
         case "map":
             return {from_wire(key): from_wire(item) for key, item in told}
         case "int":

@@ -114,7 +114,7 @@ class Basket:
     fruits: list[str]
 
 
-@pytest.mark.parametrize("row", [Basket, tuple[Basket, ...], Mapping[str, int], Basket | None])
+@pytest.mark.parametrize("row", [Basket, tuple[Basket, ...], dict[str, int], Mapping[str, list[int]], Basket | None])
 def test_a_row_with_something_in_it_that_can_change_is_refused_when_its_class_is_made(row: Any) -> None:
     with pytest.raises(TypeError, match="could change after it was stored"):
         types.new_class(

@@ -10,7 +10,9 @@ import pytest
 
 from tauraft.fsm import FSM, Table
 from tauraft.fsm.codec import compile_codec
-from tauraft.fsm.shapes import shape, why_not_after
+from tauraft.fsm.resolve import schema_of
+from tauraft.fsm.shapes import shape as shape_of_schema
+from tauraft.machine.upgrades import why_not_after
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +46,10 @@ class Few(Enum):
 class More(Enum):
     A = 1
     B = 2
+
+
+def shape(hint: Any) -> str:
+    return shape_of_schema(schema_of(hint))
 
 
 def version(number: int, drops: tuple[str, ...] = (), **tables: Any) -> type[FSM]:

@@ -13,7 +13,9 @@ import duckdb
 import pytest
 
 from tauraft.fsm import Ticket
-from tauraft.sql.columns import LARGE_BYTES, TableShape, describe_table
+from tauraft.fsm.resolve import schema_of
+from tauraft.sql import columns
+from tauraft.sql.columns import LARGE_BYTES, TableShape
 
 
 class Colour(enum.Enum):
@@ -58,6 +60,10 @@ class Empty:
 class Cased:
     x: int
     X: int
+
+
+def describe_table(table: str, key: Any, row: Any) -> TableShape:
+    return columns.describe_table(table, schema_of(key), schema_of(row))
 
 
 def rows_of(shape: TableShape, key: Any, row: Any) -> tuple[list[str], list[str], tuple[Any, ...]]:

@@ -1,0 +1,51 @@
+"""Keeps a state machine's tables attached to it, and notices state that it keeps anywhere else."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from tauraft.fsm.legacy import BELOW_LEVEL_3
+from tauraft.fsm.tables import Table
+from tauraft.logs import get_logger
+
+if TYPE_CHECKING:
+    from tauraft.fsm import FSM
+
+# These are keys in the instance's ``__dict__``. They are not identifiers, so no attribute of a plugin can collide.
+_TABLES: Final = "tauraft.tables"
+_WARNED: Final = "tauraft.warned"
+
+
+def own_tables(fsm: FSM) -> dict[str, Table[Any, Any]]:
+    """Return the tables of a state machine by their short names, in the order of their declaration."""
+    tables: dict[str, Table[Any, Any]] = vars(fsm).setdefault(_TABLES, {})
+    return tables
+
+
+def use_table(fsm: FSM, name: str, table: Table[Any, Any]) -> None:
+    """Make ``table`` the state machine's table of that name."""
+    own_tables(fsm)[name] = vars(fsm)[name] = table
+
+
+def watch_assignments(fsm: FSM) -> None:
+    """Warn from now on if the state machine sets an attribute. Call this after its ``__init__`` has returned."""
+    vars(fsm)[_WARNED] = set()
+
+
+def check_assignment(fsm: FSM, name: str, value: Any) -> None:
+    """Refuse to replace a table, and warn once for each other attribute that a running state machine sets."""
+    kind, table = type(fsm), own_tables(fsm).get(name)
+    if table is not None and value is not table and not BELOW_LEVEL_3.get():
+        raise AttributeError(
+            f"{kind.__name__}.{name} is a table and cannot be replaced or deleted; change its rows instead, for example "
+            f"with self.{name}.clear() or self.{name}.update(...)"
+        )
+    warned = vars(fsm).get(_WARNED)
+    if warned is not None and name not in warned:
+        warned.add(name)
+        get_logger("tauraft.plugins").warning(
+            "%s assigns to self.%s while it runs. Such a value is not replicated, is not undone when a command fails, "
+            "and is lost at a restart; keep all state in tables",
+            kind.fsm_name,
+            name,
+        )

@@ -1,0 +1,44 @@
+"""Finds declarations that earlier releases accepted although they lose or corrupt data.
+
+These cannot be refused when the class is defined, because a cluster may already run the plugin and needs it to open its
+data. Instead, a cluster does not activate a version that has a flaw, and warns about one that is already active.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from tauraft.fsm import FSM, Message, answer_schema
+from tauraft.fsm.codec import message_schema
+from tauraft.fsm.schema import FLAWED, Schema, walk
+
+_RESERVED_FIELDS: Final = frozenset(Message.__annotations__)
+
+
+def flaws_of(fsm: type[FSM]) -> list[str]:
+    """Return one sentence for each flaw of the state machine, with the field's name and the remedy."""
+    found = [
+        f"{fsm.__name__}.{name}: each FSM has its own {name!r}, which replaces this method; give it another name"
+        for name in fsm._lost_methods
+    ]
+    for table, (key, row) in fsm.table_schemas.items():
+        found += [*_in_schema(key, f"the key of {table}"), *_in_schema(row, table)]
+    for kind in fsm.messages():
+        schema = message_schema(kind)
+        found += [
+            *_in_schema(schema, kind.__name__),
+            *_in_schema(answer_schema(kind), f"the answer of {kind.__name__}"),
+        ]
+        found += [
+            f"{kind.__name__}.{field.name}: tauraft uses this attribute of every message; give the field another name"
+            for field in schema.fields
+            if field.name in _RESERVED_FIELDS
+        ]
+    return found
+
+
+def _in_schema(schema: Schema, where: str) -> Iterator[str]:
+    for path, node in walk(schema, where) if schema.traits & FLAWED else ():
+        if node.flaw:
+            yield f"{path}: {node.flaw}"

@@ -1,0 +1,230 @@
+"""Builds the codec of a frozen dataclass from the codecs of its fields.
+
+A dataclass is stored as an array of its fields, which ends at the last field that differs from its default. A message is
+stored as a map of the fields that differ from their defaults. In both forms, a reader that lacks a new field can read
+every value that does not use it, and equal values have equal bytes with and without it (docs/internals/releases.md).
+
+These loops run for every row and message. They recognise the scalars that need no conversion inline, because a function
+call for each field would cost more than the rest of the work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from typing import Any, Final
+
+from tauraft.fsm.legacy import BELOW_LEVEL_3
+from tauraft.fsm.packing import INT_MAX, INT_MIN, CodecError, pack_bytes
+from tauraft.fsm.scalars import Function, wrong_type
+from tauraft.fsm.schema import HAS_MAPPING, MUTABLE, RUNS_CODE, Field, Record, Scalar, Schema, Union
+from tauraft.fsm.value_codec import ValueCodec
+
+REQUIRED: Final[Any] = object()  # in place of the packed default of a field that must always be sent
+_UNCONVERTED: Final = (type(None), bool, int, float, str, bytes)
+_COMPARED_DIRECTLY: Final = (type(None), bool, int, str, bytes)
+
+
+def packed_default(field: Field, codec: ValueCodec) -> Any:
+    """Return the field's default in packed form, or ``REQUIRED`` if it has none or the default has the wrong type."""
+    if not field.has_default:
+        return REQUIRED
+    try:
+        return codec.pack(field.make_default())
+    except TypeError:
+        return REQUIRED
+
+
+def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool) -> ValueCodec:
+    """Return the codec that stores the dataclass as an array. See ``codec_of`` for ``restores``."""
+    name, count = schema.cls.__name__, len(codecs)
+    defaults = list(map(packed_default, schema.fields, codecs))
+    makers = list(map(_default_maker, schema.fields, codecs, defaults))
+    least = max((place for place, field in enumerate(schema.fields, 1) if not field.has_default), default=0)
+    always = max((place for place, default in enumerate(defaults, 1) if default is REQUIRED), default=0)
+    trailing = [(default, _comparer(default)) for default in reversed(defaults[always:])]
+    unpackers = [(place, _unconverted(codec.schema), codec.unpack) for place, codec in enumerate(codecs)]
+    converted = [(place, codec.pack_accepted) for place, codec in enumerate(codecs) if codec.pack_accepted is not None]
+    read, create = _reader(schema), _creator(schema, restores)
+
+    def pack_accepted(value: Any) -> list[Any]:
+        packed = [*read(value)]
+        for place, pack_field in converted:
+            packed[place] = pack_field(packed[place])
+        for default, equals in trailing:
+            last = packed[-1]
+            if not (last is default or (equals(last) if equals else type(last) is type(default) and last == default)):
+                break
+            del packed[-1]
+        return packed
+
+    def unpack(packed: Any) -> Any:
+        if type(packed) is not list or not least <= len(packed) <= count:
+            raise CodecError(f"expected the fields of {name}")
+        values = packed.copy()
+        for item, (place, unconverted, unpack_field) in zip(packed, unpackers, strict=False):
+            cls = type(item)
+            if cls not in unconverted or (cls is int and item > INT_MAX):
+                values[place] = unpack_field(item)
+        for make, default in makers[len(packed) :]:
+            values.append(default if make is None else make())
+        return create(*values)
+
+    pack = _verified(schema, _packer(schema, codecs, trailing), unpack, pack_accepted)
+    is_exact = all(codec.is_exact for codec in codecs) and not schema.traits & RUNS_CODE
+    return ValueCodec(schema, pack, unpack, pack_accepted, is_exact)
+
+
+def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
+    """Return the codec that stores the dataclass as a map by field name."""
+    name = schema.cls.__name__
+    defaults = list(map(packed_default, schema.fields, codecs))
+    pack_all, create = _packer(schema, codecs, ()), _creator(schema, restores=False)
+    places = list(enumerate(zip(schema.fields, defaults, strict=True)))
+    required = [(place, field.name) for place, (field, default) in places if default is REQUIRED]
+    optional = [
+        (at, field.name, default, _comparer(default)) for at, (field, default) in places if default is not REQUIRED
+    ]
+    unpackers = [
+        (field.name, _unconverted(codec.schema), codec.unpack, *_default_maker(field, codec, default))
+        for field, codec, default in zip(schema.fields, codecs, defaults, strict=True)
+    ]
+
+    def pack(value: Any) -> dict[str, Any]:
+        items, packed = pack_all(value), {}
+        for place, field in required:
+            packed[field] = items[place]
+        for place, field, default, equals in optional:
+            item = items[place]
+            if not (item is default or (equals(item) if equals else type(item) is type(default) and item == default)):
+                packed[field] = item
+        return packed
+
+    def unpack(packed: Any) -> Any:
+        if type(packed) is not dict:
+            raise CodecError("expected a map of fields")
+        values, unread = [], len(packed)
+        for field, unconverted, unpack_field, make, default in unpackers:
+            if field in packed:
+                item = packed[field]
+                unread -= 1
+                cls = type(item)
+                values.append(unpack_field(item) if cls not in unconverted or (cls is int and item > INT_MAX) else item)
+            elif default is REQUIRED:
+                raise CodecError(f"{name} lacks its field {field!r}")
+            else:
+                values.append(default if make is None else make())
+        if unread:
+            raise CodecError(f"{name} has unknown fields")
+        return create(*values)
+
+    return ValueCodec(schema, _verified(schema, pack, unpack, pack), unpack, pack)
+
+
+def _packer(
+    schema: Record, codecs: Sequence[ValueCodec], trailing: Sequence[tuple[Any, Function | None]]
+) -> Callable[[Any], list[Any]]:
+    """Return a function that checks and packs all fields, and then drops the ``trailing`` ones that have their default."""
+    kind, read = schema.cls, _reader(schema)
+    packers = [(place, _unconverted(codec.schema), codec.pack) for place, codec in enumerate(codecs)]
+
+    def pack(value: Any) -> list[Any]:
+        if type(value) is not kind:
+            raise wrong_type(kind.__name__, value)
+        packed = [*read(value)]
+        try:
+            for place, unconverted, pack_field in packers:
+                item = packed[place]
+                cls = type(item)
+                if (
+                    cls not in unconverted
+                    or (cls is int and not INT_MIN <= item <= INT_MAX)
+                    or (cls is str and not item.isascii())
+                ):
+                    packed[place] = pack_field(item)
+        except TypeError as error:
+            raise TypeError(f"{kind.__name__}.{schema.fields[place].name}: {error}") from None
+        for default, equals in trailing:
+            last = packed[-1]
+            if not (last is default or (equals(last) if equals else type(last) is type(default) and last == default)):
+                break
+            del packed[-1]
+        return packed
+
+    return pack
+
+
+def _verified(schema: Record, pack: Function, unpack: Function, pack_again: Function) -> Function:
+    """Make ``pack`` refuse a value that a hand-written constructor would change when it is read."""
+    if not schema.has_own_init:
+        return pack
+
+    def pack_verified(value: Any) -> Any:
+        packed = pack(value)
+        if not BELOW_LEVEL_3.get() and pack_bytes(pack_again(unpack(packed))) != pack_bytes(packed):
+            raise TypeError(
+                f"{schema.cls.__name__} would change when it is read, because its constructor modifies or reorders its "
+                "arguments; do the conversion in a classmethod instead"
+            )
+        return packed
+
+    return pack_verified
+
+
+def _reader(schema: Record) -> Callable[[Any], Sequence[Any]]:
+    names = [field.name for field in schema.fields]
+    if len(names) == 1:
+        return lambda value: (getattr(value, names[0]),)
+    return attrgetter(*names) if names else lambda value: ()
+
+
+def _creator(schema: Record, restores: bool) -> Callable[..., Any]:
+    kind, names = schema.cls, [field.name for field in schema.fields]
+
+    def create_by_name(*values: Any) -> Any:
+        return kind(**dict(zip(names, values, strict=True)))
+
+    create = create_by_name if any(field.declared.kw_only for field in schema.fields) else kind
+    if not restores:
+        return create
+
+    def create_and_restore(*values: Any) -> Any:
+        made = create(*values)
+        for name, value in zip(names, values, strict=True):
+            if getattr(made, name) != value:
+                object.__setattr__(made, name, value)
+        return made
+
+    return create_and_restore
+
+
+def _unconverted(schema: Schema) -> frozenset[type]:
+    """Return the classes whose values are stored as they are in a field of this type."""
+    members = schema.parts if isinstance(schema, Union) and schema.tags is None else (schema,)
+    return frozenset([one.cls for one in members if isinstance(one, Scalar) and one.cls in _UNCONVERTED])
+
+
+def _comparer(default: Any) -> Function | None:
+    """Return a function that checks whether a packed value has the bytes of ``default``.
+
+    Returns None if it is enough to compare the type and the value. It is not for floats (0.0 == -0.0) and containers
+    ([1] == [True]).
+    """
+    if type(default) in _COMPARED_DIRECTLY:
+        return None
+    if default == []:
+        return ([], ()).__contains__
+    encoded = pack_bytes(default)
+    return lambda item: pack_bytes(item) == encoded
+
+
+def _default_maker(field: Field, codec: ValueCodec, packed: Any) -> tuple[Callable[[], Any] | None, Any]:
+    """Return (a function that makes the value of an omitted field, None), or (None, the value) if it can be shared.
+
+    The value is what the reader would get if the default had been sent. It is ``REQUIRED`` if there is no default.
+    """
+    if packed is REQUIRED:
+        return (field.make_default, None) if field.has_default else (None, REQUIRED)
+    if field.schema.traits & (MUTABLE | HAS_MAPPING):
+        return lambda: codec.unpack(packed), None
+    return None, codec.unpack(packed)

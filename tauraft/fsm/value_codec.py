@@ -1,0 +1,43 @@
+"""The functions that encode and decode the values of one type."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tauraft.fsm.packing import pack_bytes, unpack_bytes
+from tauraft.fsm.scalars import Function
+from tauraft.fsm.schema import Schema
+from tauraft.records import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class ValueCodec:
+    """The codec of one schema.
+
+    ``pack`` checks a value and converts it to plain msgpack types, and ``unpack`` converts it back. ``encode`` and
+    ``decode`` do the same with bytes.
+
+    ``pack_accepted`` skips the checks, for an immutable value that ``pack`` has accepted before. It is None if msgpack
+    takes such a value as it is.
+
+    ``is_exact`` is true if ``unpack`` returns whatever ``pack`` accepted, with the same types. That is not the case where
+    an int is accepted as a float, or a list as a tuple.
+    """
+
+    schema: Schema
+    pack: Function
+    unpack: Function
+    pack_accepted: Function | None
+    is_exact: bool = False
+
+    def encode(self, value: Any) -> bytes:
+        """Return the bytes of ``value``. Raises ``TypeError`` if it does not have the codec's type."""
+        return pack_bytes(self.pack(value))
+
+    def encode_accepted(self, value: Any) -> bytes:
+        """Return the same bytes as ``encode``, for a value that was accepted before."""
+        return pack_bytes(value if self.pack_accepted is None else self.pack_accepted(value))
+
+    def decode(self, data: bytes) -> Any:
+        """Return the value that ``data`` encodes. Raises ``CodecError``."""
+        return self.unpack(unpack_bytes(data))

@@ -1,0 +1,54 @@
+"""The schema of each active plugin version, as the cluster stores it from level 3 on.
+
+A plugin's digest leaves out defaults, enum members and the fields of commands, so that packages can add these without a
+new version. The stored schema has them all. It is the union of what every package of that version has declared, and a
+process whose package contradicts it stops before it applies or serves anything.
+
+A stored schema is a msgpack map from "table NAME", "key of table NAME" and "command TAG" to the descriptions that
+``tauraft.fsm.compatibility`` defines.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Any, Final
+
+from tauraft.fsm import FSM, Command
+from tauraft.fsm.codec import message_schema
+from tauraft.fsm.compatibility import Incompatible, describe, describe_message, merge
+from tauraft.fsm.packing import pack_bytes, unpack_bytes
+from tauraft.machine.tables import StoredSchema
+from tauraft.protocol.system import Describe
+
+MAX_SCHEMA_BYTES: Final = 4 << 20  # It must fit into a command and into a row.
+
+
+def schema_bytes(fsm: type[FSM]) -> bytes:
+    """Return the schema of this process's class. Queries and answers are left out, because no row depends on them."""
+    parts = {}
+    for table, (key, row) in fsm.table_schemas.items():
+        parts[f"key of table {table}"], parts[f"table {table}"] = describe(key), describe(row)
+    for kind in fsm.messages():
+        if issubclass(kind, Command):
+            parts[f"command {kind.tag}"] = describe_message(message_schema(kind))
+    return pack_bytes(dict(sorted(parts.items())))
+
+
+@lru_cache(maxsize=256)
+def merged(stored: bytes, new: bytes) -> bytes:
+    """Return a schema that has the additions of both. Raises ``Incompatible`` if they contradict each other."""
+    if stored == new:
+        return stored
+    before: dict[str, Any] = unpack_bytes(stored)
+    after: dict[str, Any] = unpack_bytes(new)
+    both = {part: merge(before[part], after[part], part) for part in before if part in after}
+    return pack_bytes(dict(sorted((before | after | both).items())))
+
+
+def after_describing(row: StoredSchema | None, command: Describe) -> StoredSchema | None:
+    """Return the row that ``command`` leaves. If the command contradicts the stored schema, the row stays as it is."""
+    try:
+        schema = command.schema if row is None or row.version != command.version else merged(row.schema, command.schema)
+    except Incompatible:
+        return row
+    return StoredSchema(command.version, schema) if len(schema) <= MAX_SCHEMA_BYTES else row
