@@ -52,7 +52,7 @@ _log = get_logger("tauraft.node")
 
 @dataclass(slots=True)
 class _Wanted:
-    """A snapshot that the leader has offered."""
+    """A snapshot that the leader has offered, and the callback to run once it has been downloaded and loaded."""
 
     message: InstallSnapshot
     arrived: Callable[[InstallSnapshot], object]
@@ -96,7 +96,7 @@ class _Written:
 class SnapshotMover:
     """Takes, fetches and restores the snapshots of one replica. The module docstring describes the steps.
 
-    The synchronous methods are called from the replica's own processing, and slow work runs in a worker thread.
+    Its methods are called in the engine's event loop, and pass slow work to a worker thread.
     """
 
     def __init__(
