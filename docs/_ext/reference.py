@@ -1,9 +1,9 @@
-"""Directives whose content is read off the code while the pages are built, so that it cannot fall behind.
+"""Sphinx directives that generate reference pages from the code, so that they are always up to date.
 
-``api-reference MODULE...``: every public name of these modules with its signature and docstring. Of an async name and its sync version
-only the blocking one; ``tauraft`` itself goes first, and what stands there is not repeated.
-``cli-reference``: every command of `tauraft` with its arguments and options, as ``--help`` has them.
-``sql-views``: every view of the bundled plugins, with its columns and their types.
+``api-reference MODULE...`` lists the public names of the modules with their signatures and docstrings. It omits async
+classes that have a blocking counterpart, and names that an earlier module has already listed.
+``cli-reference`` lists every command of `tauraft` with the arguments and options that ``--help`` shows.
+``sql-views`` lists the views of the bundled plugins with their columns and types.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from sphinx.application import Sphinx
 
 
 def commands(group: click.Group, name: str) -> Iterator[tuple[str, click.Command]]:
-    """(full name, command) of all that can be run, depth first."""
+    """Yield the full name and the object of each runnable command, depth first."""
     context = click.Context(group, info_name=name)
     for short in group.list_commands(context):
         command = group.get_command(context, short)
-        assert command is not None, f"{name} {short} is listed, and is not there"
+        assert command is not None, f"{name} {short} is listed but does not exist"
         if isinstance(command, click.Group):
             yield from commands(command, f"{name} {short}")
         else:
@@ -122,7 +122,7 @@ def _described(anchor: str, name: str, value: Any) -> nodes.section:
 
 
 def _members(kind: type) -> Iterator[tuple[str, Any]]:
-    """Methods and properties, its own and those of the project's classes that it is made of, as they are written."""
+    """Yield the public methods and properties of a class and of its tauraft base classes, in source order."""
     known: dict[str, Any] = {}
     for base in kind.__mro__:
         if base.__module__.startswith("tauraft"):
@@ -134,7 +134,7 @@ def _members(kind: type) -> Iterator[tuple[str, Any]]:
 
 
 class _Unquoted(str):
-    """An annotation, as it is written in the source."""
+    """A string annotation that is displayed without quotes."""
 
     __slots__ = ()
 
@@ -186,9 +186,9 @@ class SqlViews(Directive):
                 columns = ", ".join(f"{name} {kind}" for name, kind in shape.columns)
                 tables.append((shape.view, columns))
         return [
-            nodes.rubric(text="Short names"),
-            _table(("view", "what it is"), sorted(short), literal=(0, 1)),
-            nodes.rubric(text="A view a table"),
+            nodes.rubric(text="Short views"),
+            _table(("view", "definition"), sorted(short), literal=(0, 1)),
+            nodes.rubric(text="Views of the tables"),
             _table(("view", "columns"), tables, literal=(0,)),
         ]
 

@@ -1,4 +1,4 @@
-"""``road``: draws how something travels between processes, from an outline that can be read as it stands.
+"""The Sphinx directive ``road`` draws a sequence diagram from an outline that is also readable as plain text.
 
     client
         Session.submit  tauraft/client/session.py
@@ -7,9 +7,9 @@
     leader
         ...
 
-A line without indentation is the process in which the next steps happen, or with ``-->`` what is sent to it; then come the
-functions with their files, and what each does.  Processes become columns, time runs down.  tests/docs/test_architecture_page.py
-looks whether the functions exist.
+An unindented line names the process in which the next steps happen, or, after ``-->``, the message sent to that process.
+Each step is a function with its file, followed by a description. Processes are drawn as columns, and time runs
+downwards. tests/docs/test_architecture_page.py checks that the functions exist.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Step:
 
 @dataclass(slots=True)
 class Stop:
-    """What happens in one process without leaving it. ``message``: what brought it there."""
+    """Consecutive steps in one process, and the ``message`` that started them."""
 
     process: str
     message: str
