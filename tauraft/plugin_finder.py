@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ENTRY_POINT_GROUP = "tauraft"
-# The bundled plugins. This list repeats tauraft's entry points, because reading package metadata is slow, and because
+# The bundled plugins. They are not looked up by entry point, because reading package metadata is slow, and because
 # frozen programs and copied folders have none.
 OWN_PLUGINS = {
     "barriers": "tauraft_plugins.barriers",

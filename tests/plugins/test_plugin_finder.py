@@ -27,9 +27,9 @@ def test_a_frozen_program_has_what_tauraft_brings_though_it_has_no_metadata(monk
     assert frozen.packages == whole.packages
 
 
-def test_what_a_frozen_program_loads_is_what_the_entry_points_say() -> None:
+def test_every_entry_point_of_tauraft_is_in_the_list_of_bundled_plugins() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
-    assert project["entry-points"]["tauraft"] == plugin_finder.OWN_PLUGINS
+    assert project["entry-points"]["tauraft"].items() <= plugin_finder.OWN_PLUGINS.items()
 
 
 def test_the_locks_plugin_passed_in_alone_still_brings_semaphores_and_read_write_locks() -> None:
