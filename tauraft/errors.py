@@ -481,11 +481,12 @@ def _let_python_raise(kind: Any) -> None:
 
 def _state_of(error: TauraftError) -> dict[str, Any]:
     state = dict(vars(error))
-    for kind in type(error).__mro__:
-        for name, slot in vars(kind).items() if "__slots__" in vars(kind) else ():
-            if isinstance(slot, MemberDescriptorType):
-                with suppress(AttributeError):  # the slot is empty
-                    state[name] = slot.__get__(error)
+    if hasattr(error, "__slots__"):
+        for kind in type(error).__mro__:
+            for name, slot in vars(kind).items() if "__slots__" in vars(kind) else ():
+                if isinstance(slot, MemberDescriptorType):
+                    with suppress(AttributeError):  # the slot is empty
+                        state[name] = slot.__get__(error)
     return state
 
 

@@ -66,7 +66,7 @@ class HandlerMonitor:
                 observer.entering(handler)
             return run(*arguments)
         except MemoryError as error:
-            vars(error).setdefault(_HANDLER, handler)
+            blame(error, handler)
             raise
         finally:
             self.running = outer
@@ -96,6 +96,11 @@ class HandlerMonitor:
                 *handler,
                 taken_ns / SECOND_NS,
             )
+
+
+def blame(error: MemoryError, handler: Handler) -> None:
+    """Attribute ``error`` to ``handler``, unless it is already attributed to a part of that handler."""
+    vars(error).setdefault(_HANDLER, handler)
 
 
 def handler_that_raised(error: MemoryError) -> Handler | None:

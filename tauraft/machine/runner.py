@@ -24,7 +24,7 @@ from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, M
 from tauraft.machine import levels
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.context import AnswerContext, CommandContext
-from tauraft.machine.handler_monitor import HandlerMonitor
+from tauraft.machine.handler_monitor import HandlerMonitor, blame
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Sessions
 from tauraft.machine.tables import System
@@ -192,7 +192,11 @@ class Runner:
     def _execute(self, message: Message[Any], session_id: int | None, sequence: int) -> _Result:
         """Run one command in its scope."""
         first, commands = self.revision + 1, self.user_commands
-        result = self._attempt(self._run_command, message, session_id, sequence)
+        try:
+            result = self._attempt(self._run_command, message, session_id, sequence)
+        except MemoryError as error:
+            blame(error, (message.fsm, message.tag))  # it may also come from encoding what the handler returned
+            raise
         if isinstance(result, Raised):
             # It takes one revision, wherever it failed: that must not influence later revisions.
             self.revision, self.user_commands = first, commands + (not message.declares)

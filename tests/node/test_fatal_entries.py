@@ -16,7 +16,9 @@ from tauraft.cli.main import root
 from tauraft.errors import CommandFailed, Shutdown, TauraftError
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine import Item
-from tauraft.node.fatal_entries import MARKER_FILE, CrashMarker, OfflineReplay
+from tauraft.node.fatal_entries import MARKER_FILE, CrashMarker, OfflineReplay, naming_out_of_memory
+from tauraft_plugins.kv.fsm import KeyValue
+from tauraft_primitives.kv.messages import Get, Put
 from tests.node import halls
 from tests.node.halls import NAME, NAMESPACE, Build, Built, Halls, node
 from tests.primitives.harness import Harness
@@ -88,9 +90,6 @@ def test_an_entry_that_kills_the_process_is_named_by_a_later_start(tmp_path: Pat
 
 
 def test_skipping_leaves_the_other_commands_of_the_entry_alone(tmp_path: Path) -> None:
-    from tauraft_plugins.kv.fsm import KeyValue
-    from tauraft_primitives.kv.messages import Get, Put
-
     replica = Harness(Halls, KeyValue)
     alice = replica.open()
     index = replica.machine.applied_index + 1
@@ -123,3 +122,11 @@ def test_a_handler_that_returned_is_not_blamed_for_a_later_death(tmp_path: Path)
     replica.open().run(Build("small"))
     marker.close()
     assert (tmp_path / MARKER_FILE).exists() and CrashMarker(str(tmp_path)).last_death is None
+
+
+def test_running_out_of_memory_while_encoding_an_answer_names_the_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = Harness(Halls)
+    alice = replica.open()
+    monkeypatch.setattr("tauraft.machine.runner.encode_answer", lambda message, value: halls.exhaust_memory())
+    with pytest.raises(Shutdown, match=f"{NAME}/Build"), naming_out_of_memory(replica.machine, NAMESPACE, None):
+        alice.run(Build("small"))
