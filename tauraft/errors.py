@@ -34,12 +34,16 @@ _LONGEST_TEXT = 10_000  # characters, for an error that would be too large
 
 
 class TauraftError(Exception):
-    """Base class of all errors. ``retry_after``: after how many seconds it makes sense to try again, if that is known."""
+    """The base class of all errors.
+
+    ``code`` identifies the kind of error. ``outcome`` is "not-applied" if the command had no effect, and "unknown" if
+    it may have had one. ``retry_after`` is the number of seconds after which a retry makes sense, or None.
+    """
 
     code: str = "tauraft-error"
     outcome: Outcome = "not-applied"
     retry_after: float | None = None
-    wire_attributes: ClassVar[tuple[str, ...]] = ()  # attributes that are sent besides the message
+    wire_attributes: ClassVar[tuple[str, ...]] = ()  # the attributes that every release sends and reads
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -63,43 +67,48 @@ class TauraftError(Exception):
 
 
 class InvalidArgument(TauraftError, ValueError):
-    """A wrong value, found before anything was sent. ``option``: the name of the argument."""
+    """An argument has an invalid value, and nothing was sent. ``option`` is the argument's name."""
 
     option: str = ""
     wire_attributes: ClassVar[tuple[str, ...]] = ("option",)
 
 
 class InvalidNamespace(InvalidArgument):
-    """Namespaces look like ``/raft/name``."""
+    """The namespace does not have the form ``/raft/name``."""
 
 
 class InvalidOption(InvalidArgument):
-    """An unknown or impossible option of a constructor, the environment or ``tauraft.toml``."""
+    """An option in a constructor, the environment or ``tauraft.toml`` is unknown or has an impossible value."""
 
 
 class InvalidTimeout(InvalidArgument):
-    """A time-out must be over 0 and at most 60 s for an operation; for a wait, 0 or more, or None for ever."""
+    """A timeout is out of range.
+
+    An operation's timeout must be above 0 and at most 60 s. A wait's timeout must be 0 or more, or None for no limit.
+    """
 
 
 class InvalidBarrier(InvalidArgument):
-    """The time-out of ``cluster.barrier`` must be over 0 and at most 30 s."""
+    """The timeout of ``cluster.barrier`` must be above 0 and at most 30 s."""
 
 
 class InvalidSpec(InvalidArgument):
-    """A wrong cron spec. ``field`` names the wrong part: "minute", "timezone", ..."""
+    """A cron spec is invalid. ``field`` names the wrong part, such as "minute" or "timezone"."""
 
     field: str = ""
     wire_attributes: ClassVar[tuple[str, ...]] = ("option", "field")
 
 
 class TooLarge(InvalidArgument):
-    """A name, value, row or answer above its limit. It was refused before it reached the log, or undone on every
-    replica.
-    """
+    """A name, value, row or answer exceeds its size limit. The command had no effect."""
 
 
 class Refused(TauraftError):
-    """The cluster's answer is no: nothing changed. Plugins raise ``Refused(code, message)``."""
+    """The cluster refused the command, and nothing changed.
+
+    A plugin's handler raises ``Refused(code, message, **attributes)``, or a subclass with any constructor. The caller
+    gets the same class, message and attributes.
+    """
 
     def __init__(self, code: str, message: str = "", **attributes: Any) -> None:
         super().__init__(message or code, **attributes)
@@ -107,68 +116,66 @@ class Refused(TauraftError):
 
 
 class _Coded(Refused):
-    """A ``Refused`` with a class of its own, which determines its code."""
+    """A ``Refused`` whose code is derived from its class name."""
 
     def __init__(self, message: str = "", **attributes: Any) -> None:
         super().__init__(type(self).code, message, **attributes)
 
 
 class InvalidCommand(_Coded):
-    """The command is not known or cannot be decoded; or it would have to wait inside a transaction."""
+    """The command is unknown, cannot be decoded, or would have to wait inside a transaction."""
 
 
 class CompareFailed(_Coded):
-    """The condition of ``put(if_revision=, if_absent=)`` was not met. ``entry``: the entry that is there."""
+    """The condition of ``put(if_revision=, if_absent=)`` was not met. ``entry`` is the current entry, or None."""
 
     entry: Any = None
     wire_attributes: ClassVar[tuple[str, ...]] = ("entry",)
 
 
 class Compacted(_Coded):
-    """That revision is no longer kept. ``oldest``: the first one that is."""
+    """The requested revision is no longer kept. ``oldest`` is the oldest revision that is still available."""
 
     oldest: int = 0
     wire_attributes: ClassVar[tuple[str, ...]] = ("oldest",)
 
 
 class NotHolder(_Coded):
-    """Somebody who does not hold the lock, or not any more, tried to release it, to write with its token, or to
-    announce something as leader.
-    """
+    """The caller does not hold the lock or the leadership that the command requires, or no longer does."""
 
 
 class StaleToken(NotHolder):
-    """A fencing token below the ``greatest`` one seen."""
+    """The fencing token is lower than ``greatest``, the highest one seen. Someone else holds the lock now."""
 
     greatest: int = 0
     wire_attributes: ClassVar[tuple[str, ...]] = ("greatest",)
 
 
 class StaleClaim(NotHolder):
-    """The claim has run out, and somebody else may have the item."""
+    """The claim on a queue item has expired, and another worker may have the item."""
 
 
 class QueueEmpty(_Coded):
-    """There is nothing to claim, pop or peek."""
+    """The queue has no item to claim, pop or peek at."""
 
 
 class Mismatch(_Coded):
-    """Permits, parties or count differ from those with which the name was first used."""
+    """The permits, parties or count differ from those that this name was first used with."""
 
 
 class UpgradeRefused(_Coded):
-    """Somebody who holds the read lock asked for the write lock: they would wait for themselves."""
+    """A holder of the read lock asked for the write lock, which would deadlock. Release the read lock first."""
 
 
 class Deadlock(_Coded):
-    """Waiting for this lock would never end. ``cycle``: the names of the locks whose holders wait for each other."""
+    """Waiting for this lock would deadlock. ``cycle`` names the locks whose holders would wait for each other."""
 
     cycle: tuple[str, ...] = ()
     wire_attributes: ClassVar[tuple[str, ...]] = ("cycle",)
 
 
 class NoCandidate(_Coded):
-    """A transfer named a session that is no candidate; the leader stays."""
+    """Leadership cannot be transferred to a session that is not a candidate. The leader is unchanged."""
 
 
 class MemberExists(_Coded):
@@ -176,8 +183,9 @@ class MemberExists(_Coded):
 
 
 class BrokenBarrier(_Coded):
-    """Somebody who was to arrive did not. ``who``: whose session was lost, or who gave up; None after abort() or
-    reset().
+    """A party will not arrive at the barrier.
+
+    ``who`` is the party that lost its session or gave up. It is None after ``abort()`` or ``reset()``.
     """
 
     who: Any = None
@@ -185,58 +193,62 @@ class BrokenBarrier(_Coded):
 
 
 class CommandFailed(TauraftError):
-    """A plugin's handler raised an unexpected error: the command was undone on every replica."""
+    """A plugin's handler raised an unexpected exception. The command was rolled back on every replica."""
 
 
 class WaitTimeout(TauraftError, TimeoutError):
-    """A wait has reached its time-out, and the cluster has confirmed its withdrawal: nothing is held."""
+    """A wait timed out. The cluster has confirmed that the request was withdrawn, so nothing is held."""
 
 
 class Unavailable(TauraftError):
-    """No answer in time; ``outcome`` says whether the command may take effect."""
+    """The cluster did not answer in time. ``outcome`` says whether the command may have taken effect."""
 
     outcome: Outcome = "unknown"
 
 
 class NoLeader(Unavailable):
-    """No leader is known."""
+    """No leader is known, because there is no quorum or an election is in progress."""
 
     outcome: Outcome = "not-applied"
 
 
 class NotLeader(Unavailable):
-    """Only with ``forward=False``. ``leader``: where to go, if known."""
+    """This node is not the leader, and ``forward=False`` was passed. ``leader`` is the leader, if it is known."""
 
     outcome: Outcome = "not-applied"
     leader: Any = None
 
 
 class Overloaded(Unavailable):
-    """A queue is full; nothing was taken. ``retry_after`` is set."""
+    """Too many requests are in flight, so this one was not accepted. Retry after ``retry_after`` seconds."""
 
     outcome: Outcome = "not-applied"
     retry_after: float | None = 0.1
 
 
 class TooManyOutstanding(Overloaded):
-    """The client has not acknowledged so many answers that the cluster keeps no more for this session. Nothing changed."""
+    """The cluster stores too many answers that this client has not acknowledged. The command had no effect."""
 
     retry_after: float | None = 0.25
 
 
 class SessionLost(Unavailable):
-    """The session expired or was closed: all it held is free, and unanswered commands may have taken effect."""
+    """The session expired or was closed.
+
+    Everything that it held was released. Commands that were not answered may have taken effect.
+    """
 
 
 class Suspended(Unavailable):
-    """The disk is full: the member serves only stale reads. It accepts commands again by itself when there is space."""
+    """The member's disk is full, so it serves only stale reads. It resumes by itself when there is space."""
 
     outcome: Outcome = "not-applied"
 
 
 class PluginSuspended(Suspended):
-    """The members got different results with ``plugin``, so it is suspended until it has a new version. Everything else
-    goes on.
+    """The members got different results from ``plugin``, so it is suspended. Other plugins continue.
+
+    The plugin runs again when a new version is active, or after ``resume_plugin``.
     """
 
     plugin: str = ""
@@ -245,49 +257,50 @@ class PluginSuspended(Suspended):
 
 
 class LockLost(TauraftError):
-    """A hold was lost: a lock, a permit, a lease. ``token``: its token, which is no longer valid."""
+    """A lock, permit or lease was lost. ``token`` is its fencing token, which is no longer valid."""
 
     token: int = 0
     wire_attributes: ClassVar[tuple[str, ...]] = ("token",)
 
 
 class LeadershipLost(LockLost):
-    """This candidate no longer leads."""
+    """This candidate is no longer the leader of the election."""
 
 
 class Shutdown(TauraftError):
-    """Closed, or not started yet."""
+    """The cluster object is closed or not started yet, or its node has stopped."""
 
 
 class AlreadyClosed(Shutdown):
-    """Used after ``close()``."""
+    """The object was used after ``close()``."""
 
 
 class ForkedProcess(Shutdown):
-    """An object of the parent process was used in a forked child: make a new one there."""
+    """A forked child used an object of its parent. Call ``start()`` in the child, or create a new object there."""
 
 
 class SplitBrain(TauraftError):
-    """Two clusters with the same name have data. ``clusters``: their ids."""
+    """Two clusters with the same name both have data. ``clusters`` has their ids."""
 
     clusters: tuple[str, ...] = ()
     wire_attributes: ClassVar[tuple[str, ...]] = ("clusters",)
 
 
 class PluginMissing(TauraftError):
-    """The cluster runs a plugin that this process lacks. ``package``: what to install."""
+    """The cluster runs a plugin that this process lacks. ``package`` is the package to install."""
 
     package: str = ""
     wire_attributes: ClassVar[tuple[str, ...]] = ("package",)
 
 
 class WrongKey(TauraftError):
-    """Both sides of a connection have an ``encryption_key``, and they differ."""
+    """Both sides of a connection have an ``encryption_key``, and the keys differ."""
 
 
 class DataDirectoryError(TauraftError):
-    """A data directory cannot be used: it belongs to another machine or user, has another format, is damaged, or cannot
-    be written to. Nothing in it was touched. ``path`` names it.
+    """The data directory at ``path`` cannot be used, and was not modified.
+
+    It belongs to another machine or user, has another format, is damaged, or is not writable.
     """
 
     path: str = ""
@@ -295,11 +308,11 @@ class DataDirectoryError(TauraftError):
 
 
 def to_wire(error: TauraftError) -> tuple[str, str, str, dict[str, Any]]:
-    """(code, message, outcome, attributes), to be sent; attributes are codec values."""
+    """Return the code, message, outcome and ``wire_attributes`` of an error."""
     attributes = {name: getattr(error, name) for name in error.wire_attributes}
     kind = _BY_CODE.get(error.code, Refused)
-    # A plugin may refuse with the code of one of our errors that is no ``Refused``. Only our own classes count, because all replicas must
-    # write the same bytes.
+    # A plugin may refuse with the code of one of our errors that is not a ``Refused``. Only this module's classes are
+    # considered, because all replicas must write the same bytes.
     if isinstance(error, Refused) and not issubclass(kind, Refused) and kind.__module__ == __name__:
         attributes[_IS_REFUSED] = True
     return error.code, str(error), error.outcome, attributes

@@ -175,7 +175,7 @@ class OfflineReplay:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Watch the entries that the block applies. A handler's ``MemoryError`` becomes a ``Shutdown`` that names it."""
+        """Watch the entries that the block applies, and name the handler if one runs out of memory."""
         self._marker.watch(self._machine)
         self._machine.monitor.observer = self
         try:
