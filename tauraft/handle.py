@@ -32,6 +32,7 @@ from tauraft.engine.bridge import Work
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_name
 from tauraft.fsm.payloads import decode_answer as decode_part, encode_message as encode_part
+from tauraft.fsm.uncollected import never_collect
 from tauraft.limits import MAX_DURATION_S
 from tauraft.records import dataclass
 from tauraft.types import Consistency, Owner
@@ -40,10 +41,12 @@ if TYPE_CHECKING:
     from types import TracebackType
 
 __all__ = [
-    "AsyncCalls", "AsyncHere", "AsyncHolder", "AsyncLossGuard", "AsyncReturned", "AsyncSignal", "AsyncSubmitter",
-    "AsyncTasks", "AsyncWatch", "AsyncWith", "Calls", "Frame", "Here", "Holder", "LossGuard", "RaftStanding", "Recall", "Returned", "RowChange",
-    "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch", "With", "Work", "as_bytes", "check_callback", "check_name", "check_patience",
-    "check_timeout", "check_ttl", "decode_part", "encode_part", "in_words", "must_have_run",
+    "AsyncCalls", "AsyncHere", "AsyncHolder", "AsyncLossGuard", "AsyncOpen", "AsyncOpening", "AsyncReturned",
+    "AsyncSignal", "AsyncSubmitter", "AsyncTasks", "AsyncWatch", "AsyncWith", "Calls", "Frame", "Here", "Holder",
+    "LossGuard", "MAX_TIMEOUT_S", "Open", "Opening", "RaftStanding", "Recall", "Reminder", "Returned", "RowChange",
+    "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch", "With", "Work", "as_bytes",
+    "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl", "decode_part", "encode_part",
+    "how_long_since", "in_words", "must_have_run", "never_collect",
 ]  # fmt: skip
 
 R = TypeVar("R")

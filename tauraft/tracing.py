@@ -32,8 +32,8 @@ def waiting(command: Command[Any]) -> Span:
     if trace is None:
         return _NOTHING
     # The first field of a command names its target: one lock, for example, or several.
-    named = getattr(command, fields(command)[0].name)  # type: ignore[arg-type]
-    name = ", ".join(named) if isinstance(named, tuple) else str(named)
+    named = next((getattr(command, field.name) for field in fields(command)), "")  # type: ignore[arg-type]
+    name = ", ".join(map(str, named)) if isinstance(named, tuple) else str(named)
     return _span(trace, f"{command.fsm}/{command.tag}", {"tauraft.name": name})
 
 

@@ -19,26 +19,30 @@ __all__ = ["Grant", "IssuesTokens", "QueuePosition", "WouldWait", "portion"]
 
 T = TypeVar("T")
 
-PORTION: Final = 100  # some 5 ms
-ENDS_IN_PORTIONS: Final = 2  # from this level of the cluster on
+PORTION: Final = 100  # items in a batch; releasing them takes about 5 ms
+ENDS_IN_PORTIONS: Final = 2  # below this cluster level, a ``@session_ended`` handler is called only once
 
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """``tokens``: one for each name asked for, in their order. ``waited``: it was not granted at once."""
+    """The answer to a command that acquires holds.
+
+    ``tokens`` has one fencing token for each resource that was asked for, in the same order. Set ``waited`` if the
+    caller had to wait for the grant: a hold with a ttl must then be confirmed before the caller relies on it.
+    """
 
     tokens: tuple[int, ...]
     waited: bool = False
 
     @property
     def token(self) -> int:
-        """The fencing token: greater than those of all holds before."""
+        """The first fencing token, which is the only one for a single resource."""
         return self.tokens[0]
 
 
 @dataclass(frozen=True, slots=True)
 class QueuePosition:
-    """The holder that a request waits for, and how many requests are ahead of it."""
+    """The holder that a request waits for, why and since when it holds, and how many requests are ahead in the queue."""
 
     holder: Owner | None
     reason: str | None
@@ -47,7 +51,10 @@ class QueuePosition:
 
 
 class WouldWait(Refused):
-    """The answer to a command with ``patience=0`` that would have to wait. Handles raise ``WaitTimeout``."""
+    """Refuses a command that would have to wait although its caller asked not to.
+
+    Raise it as ``WouldWait("would-wait", message)``. The helpers in ``tauraft.holds`` turn it into ``WaitTimeout``.
+    """
 
 
 class IssuesTokens:
@@ -83,7 +90,11 @@ class IssuesTokens:
 
 
 def portion(held: Iterable[T], context: Context) -> tuple[list[T], bool]:
-    """What a handler of ``@session_ended`` gives back now, and what it returns: whether there is more."""
+    """Split off the next batch of what an ended session held, for a ``@session_ended`` handler.
+
+    Return the batch and whether more is left. The handler releases the batch and returns that flag, so that it is
+    called again after other commands have run. A session with 10,000 locks then delays nobody for long.
+    """
     if context.level < ENDS_IN_PORTIONS:
         return list(held), False
     found = list(islice(held, PORTION + 1))

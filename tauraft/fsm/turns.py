@@ -1,7 +1,9 @@
-"""What several may hold at once, and get in turn: first come, first served. Semaphores and read-write locks are made of it.
+"""A first-come, first-served queue for resources that several sessions may hold at once.
 
-A caller gets it if there is room and nobody waits; else it waits behind the others. Room comes back by release, with its holder's
-session, or when a caller gave up before it learned of its grant; then those who are first get theirs in the same command.
+The bundled semaphores and read-write locks are built on it. A caller is granted a hold if there is capacity and nobody
+is waiting. Otherwise it joins the queue. Capacity is freed by a release, by the end of the holder's session, or when a
+caller gives up before it has learned of its grant. The same command then grants holds to the first callers in the
+queue.
 """
 
 from __future__ import annotations
@@ -18,8 +20,11 @@ if TYPE_CHECKING:
     from tauraft.types import Owner
 
 
+__all__ = ["Asked", "GivenInTurn", "Hold"]
+
+
 class Asked(Protocol):
-    """A row of ``waiters``."""
+    """The fields that a row of ``waiters`` must have."""
 
     @property
     def ticket(self) -> Ticket[Grant]: ...
@@ -30,7 +35,7 @@ class Asked(Protocol):
 
 
 class Hold(Protocol):
-    """A row of ``holds``."""
+    """The fields that a row of ``holds`` must have."""
 
     @property
     def token(self) -> int: ...
@@ -47,9 +52,17 @@ H = TypeVar("H", bound=Hold)
 
 
 class GivenInTurn(IssuesTokens, Generic[A, H]):
-    """A part of a state machine, which declares the tables."""
+    """A mixin for a state machine that grants holds in the order of the requests.
 
-    if TYPE_CHECKING:  # declared here in earnest, they would come before the machine's other tables, and be stored so
+    The state machine declares the tables ``holds``, ``waiters``, ``tokens`` and ``by_session``, and implements
+    ``_has_room`` and ``_grant``. It may override ``not_free``, ``_was_freed`` and ``_has_advanced``. Its handlers call
+    ``_ask``, ``_withdraw``, ``_give_back``, ``_free``, ``_advance`` and ``_position``. The mixin handles the end of a
+    session and fencing.
+    """
+
+    # Only for type checkers. Real declarations would put these tables before the state machine's own ones, and the
+    # order of tables is part of its digest.
+    if TYPE_CHECKING:
         holds: Table[tuple[str, int], H]  # (name, token)
         waiters: Table[tuple[str, int], A]  # (name, revision)
         tokens: Table[int, str]
@@ -60,17 +73,18 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
     not_free: ClassVar[str] = "it is not free"
 
     def _has_room(self, name: str, asked: A) -> bool:
+        """Return whether ``name`` has the capacity to grant this request now."""
         raise NotImplementedError
 
     def _grant(self, name: str, asked: A, context: Context, *, waited: bool = False) -> Grant:
-        """Writes down the hold, with ``_keep``."""
+        """Make a hold with a new token, store it with ``_keep``, and return its grant."""
         raise NotImplementedError
 
     def _was_freed(self, name: str, hold: H) -> None:
-        """The rows of ``_keep`` are gone; nobody has it in its place yet."""
+        """React to the removal of a hold. This is called before the next waiter is granted anything."""
 
     def _has_advanced(self, name: str, context: Context) -> None:
-        """Each waiter that could get it has it."""
+        """React to a change of the queue. This is called after all possible grants were made."""
 
     # ---- what is the same for all ----
 
@@ -86,6 +100,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         return has_more
 
     def _ask(self, name: str, asked: A, wait_timeout: float | None, context: Context) -> Grant | Ticket[Grant]:
+        """Grant the request, or queue it and return its ticket. With a timeout of 0, raise ``WouldWait`` instead."""
         if self._first(name) is None and self._has_room(name, asked):
             return self._grant(name, asked, context)
         if wait_timeout == 0:
@@ -94,7 +109,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         return asked.ticket
 
     def _withdraw(self, name: str, ticket: Ticket[Grant], context: Context) -> None:
-        """The caller gave up: it waits no more, or gives back what it did not learn of."""
+        """Remove a request from the queue, or release the grant that its caller never learned of."""
         asked = self.waiters.get((name, ticket.revision))
         if asked is not None and asked.ticket == ticket:
             del self.waiters[name, ticket.revision]
@@ -103,10 +118,12 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         self._free_where(ticket.session, name, lambda hold: hold.asked.ticket.sequence == ticket.sequence, context)
 
     def _give_back(self, name: str, attempt: int, context: Context) -> None:
+        """Release whatever this attempt of the calling session was granted."""
         if context.session is not None:
             self._free_where(context.session, name, lambda hold: hold.asked.attempt == attempt, context)
 
     def _position(self, name: str, session: int, attempt: int) -> QueuePosition | None:
+        """Return the place of an attempt in the queue, or None if it is not waiting."""
         for ahead, (_, asked) in enumerate(self.waiters.under(name)):
             if (asked.ticket.session, asked.attempt) == (session, attempt):
                 oldest = self._oldest(name)
@@ -127,6 +144,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         self.by_session[hold.session, hold.token] = name
 
     def _free(self, name: str, hold: H, context: Context) -> None:
+        """Remove a hold, and grant the freed capacity to the next waiters."""
         del self.holds[name, hold.token]
         del self.tokens[hold.token]
         del self.by_session[hold.session, hold.token]
@@ -139,6 +157,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
                 self._free(of, self.holds[of, token], context)
 
     def _advance(self, name: str, context: Context) -> None:
+        """Grant requests from the head of the queue for as long as there is capacity."""
         while (first := self._first(name)) is not None and self._has_room(name, first[1]):
             key, asked = first
             del self.waiters[key]

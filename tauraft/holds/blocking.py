@@ -1,23 +1,28 @@
 # Generated from tauraft.holds by `python -m tauraft.twin`; change that file, not this one.
-"""What all holds share, be it a lock, a permit or a leadership: how they are taken, kept and given back.
+"""Helpers for a handle that acquires and releases holds: locks, permits, leaderships and the like.
 
-``take`` acquires a hold. It waits for the grant, and confirms grants that came after a wait (SAFETY 2). If a cancellation, Ctrl-C or an
-error ends it early, nothing stays held. Each try has a number, its *attempt*, by which the cluster can take back a grant whose token never
-arrived.
+The bundled primitives are built from these, and a plugin's handle can be too. ``tauraft.fsm.holds`` has the matching
+helpers for the state machine.
 
-A hold has a *tenure* (``tauraft.handle``), which declares it lost in this process before the cluster gives it to another (SAFETY 2). A lost
-hold is not released, since ``lock_delay`` begins when a hold is lost.
+- ``acquire_hold`` waits for a grant. If a cancellation, Ctrl-C or an error ends it early, nothing stays held.
+- ``Hold`` is what the caller gets. Its tenure (``tauraft.handle.Tenure``) declares the hold lost in this process
+  before the cluster grants it to anybody else (SAFETY 2). A lost hold is not released, because the state machine may
+  treat a loss differently from a release, as locks do with ``lock_delay``.
+- ``Acquirable`` is the base class of a handle with ``acquire``, ``try_acquire`` and ``with``.
+  ``HoldBlock`` provides only the block.
 
-``HeldBlock`` is the ``with`` block: it takes the hold, cancels the body when the hold is lost (only), and gives it back at the end.
-Leaving the block does not wait for the cluster: the engine sends the release until it is accepted, before anything else that this process
-does (docs/internals/commands.md). ``release()`` waits.
+Leaving a block does not wait for the cluster. The engine sends the release until it is accepted, ahead of anything else
+that this process submits (docs/internals/commands.md). ``release()`` does wait.
 
-The sync version, ``tauraft.holds.blocking``, is generated from this file.
+Members whose names begin with an underscore are hidden from the users of a handle. Those that a class's docstring lists
+are a stable interface for subclasses.
+
+``tauraft.holds.blocking`` is the sync version, generated from ``tauraft.holds``. ``tauraft twin`` switches a handle
+over to it, provided that the handle imports names from the module and not the module itself.
 """
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable
 from itertools import count
@@ -43,25 +48,33 @@ from tauraft.handle import (
 from tauraft.records import dataclass
 from tauraft.types import Owner
 
+__all__ = [
+    "ELECTION_S", "REMIND_AFTER_S", "Acquirable", "Hold", "HoldBlock", "SingleHoldBlock", "Entered",
+    "acquire_hold", "next_attempt", "wait_for",
+]  # fmt: skip
+
 A = TypeVar("A")
 H = TypeVar("H")
 
-logger: Final = logging.getLogger("tauraft.locks")  # noqa: TID251 - never used on the engine's thread
-
-REMIND_AFTER_S: Final = 5.0
-ELECTION_S: Final = 3.0  # for so long a call may take more than its timeout, so that those who ask again and again do not notice an election
-# If the answer took more than this part of the ttl, the hold is renewed at once, as too little of its ttl would be left.
+REMIND_AFTER_S: Final = 5.0  # a wait that lasts this long is logged
+# A handle that polls may let a call exceed its timeout by this much, so that a leader election does not fail the call.
+ELECTION_S: Final = 3.0
+# If the grant took more than this fraction of the ttl to arrive, too little is left, and the hold is renewed at once.
 CONFIRM_AFTER: Final = 0.05
 
 _attempts: Final = count(1)
 
 
 def next_attempt() -> int:
-    """A number that no other acquire of this process has."""
+    """Return a number that identifies one acquire among all those of its session.
+
+    Send it with the command that acquires, and store it with the hold. The state machine can then release a grant whose
+    token never reached the caller.
+    """
     return next(_attempts)
 
 
-def take(
+def acquire_hold(
     holder: Holder,
     command: Command[Grant],
     give_back: Command[Any],
@@ -69,17 +82,30 @@ def take(
     *,
     wait_timeout: float | None,
     what: str,
-    ask: Callable[[int], Query[QueuePosition | None]],
+    ask: Callable[[int], Query[QueuePosition | None]] | None = None,
     ttl: float | None = None,
-    renewals: Callable[[Grant], list[Command[None]]] = lambda grant: [],
+    renewals: Callable[[Grant], list[Command[None]]] | None = None,
 ) -> H:
-    """Wait for the grant, and return the hold that ``build(grant, started)`` makes of it. Whatever it raises, nothing stays held. If the session
-    is lost meanwhile, it waits on in the next one, last in line.
+    """Submit ``command``, wait for its grant, and return the hold that ``build`` makes of it.
 
-    ``give_back``: the command that frees what ``command`` was granted. ``what``: what is waited for, for log and errors. ``ask``: the
-    question who is ahead.
+    Whatever this raises, nothing stays held. If the session is lost during the wait, the command is submitted again in
+    the next session, at the end of the queue.
+
+    - ``command`` is answered with a ``Grant``, at once or after a wait. Its state machine needs a ``@withdraws``
+      handler. If it refuses with ``WouldWait``, this raises ``WaitTimeout``.
+    - ``give_back`` releases whatever ``command`` was granted, by its attempt number. It must do nothing if nothing was
+      granted.
+    - ``build(grant, started)`` makes the hold. Pass ``started`` on to ``holder.tenure``.
+    - ``wait_timeout`` is in seconds. None waits forever.
+    - ``what`` names the resource in errors and in the log, such as ``"lock 'reports'"``.
+    - ``ask(session)`` makes a query for this attempt's place in the queue. If it is passed, a long wait logs who is
+      ahead.
+    - ``ttl`` is the hold's time to live, if it has one. A grant that arrives late is then confirmed with the commands
+      that ``renewals(grant)`` returns, so that the ttl counts from a moment that this process knows.
     """
-    reminder = reminder_of(what, ask)
+    if ttl is not None and renewals is None:
+        raise TypeError("acquire_hold() with a ttl needs renewals=, to confirm a grant that arrives late")
+    reminder = None if ask is None else reminder_of(what, ask)
     began = holder.now()
     is_granted = has_asked = False
     try:
@@ -90,8 +116,9 @@ def take(
                 with tracing.waiting(command):
                     grant = holder.submit(command, timeout=left, reminder=reminder)
             except errors.Deadlock as error:
-                # It waits for itself? Where the cluster had no room for our own release, that comes after this; a query waits for it.
-                if has_asked or len(error.cycle) != 1:
+                # A deadlock on a single lock may be false: if the cluster was overloaded, our earlier release is still
+                # being retried. A query is ordered after that release, so send one and then retry once.
+                if ask is None or has_asked or len(error.cycle) != 1:
                     raise
                 has_asked = True
                 holder.query(ask(0))
@@ -103,12 +130,13 @@ def take(
             is_granted = True
             try:
                 if ttl is not None and (grant.waited or holder.now() - started > ttl * CONFIRM_AFTER):
+                    assert renewals is not None
                     started = holder.now()
                     holder.transaction(*renewals(grant))
                 return build(grant, started)
             except (errors.NotHolder, errors.SessionLost):
-                # It ran out before it was confirmed, was broken, or ended with its session. Ask again, but first give back what this attempt
-                # still holds.
+                # The hold expired before it was confirmed, was broken, or ended with its session. Release whatever this
+                # attempt still holds, and ask again.
                 holder.submit(give_back)
                 is_granted = False
     except WouldWait:
@@ -122,7 +150,7 @@ def take(
 
 
 def _is_certain(error: BaseException) -> bool:
-    """Whether the command certainly has no effect, now or later."""
+    """Return whether the failed command is certain to have no effect, now or later."""
     return isinstance(error, errors.TauraftError) and error.outcome == "not-applied"
 
 
@@ -145,9 +173,11 @@ def wait_for(
     undo: Command[Any] | None = None,
     build: Callable[[Any], Any] = lambda answer: answer,
 ) -> Any:
-    """Wait for the answer, and return what ``build`` makes of it. Whatever it raises, nothing waits on or stays held.
+    """Submit a command that may wait, and return what ``build`` makes of its answer.
 
-    ``undo``: the command that gives back what ``command`` may have been granted.
+    Use this where the answer is not a ``Grant``, or where the loss of the session should raise ``SessionLost`` instead
+    of being retried. Whatever this raises, the command no longer waits. If the command may have been granted something
+    by then, ``undo`` is submitted to release it. ``WouldWait`` is raised as ``WaitTimeout``.
     """
     is_answered = False
     try:
@@ -171,7 +201,7 @@ def _name_owner(error: errors.Refused) -> None:
 
 
 def reminder_of(what: str, ask: Callable[[int], Query[QueuePosition | None]]) -> Reminder:
-    """If the wait lasts ``REMIND_AFTER_S``, log who holds ``what``, and how many are ahead."""
+    """Make a reminder that logs who holds ``what`` and how many are ahead, once a wait has lasted ``REMIND_AFTER_S``."""
 
     def tell(position: QueuePosition | None) -> str | None:
         return None if position is None else f"still waiting for {what}: {position_in_words(position)}"
@@ -180,7 +210,7 @@ def reminder_of(what: str, ask: Callable[[int], Query[QueuePosition | None]]) ->
 
 
 def position_in_words(position: QueuePosition) -> str:
-    """Like "held by worker-3@host2 pid 812 for 4 m ('backfill'); 2 ahead of you"."""
+    """Describe a place in a queue, as in "held by worker-3@host2 pid 812 for 4 m ('backfill'); 2 ahead of you"."""
     ahead = f"{position.ahead} ahead of you"
     if position.holder is None:
         return f"held by nobody now; {ahead}"
@@ -193,7 +223,16 @@ def position_in_words(position: QueuePosition) -> str:
 
 
 class Hold:
-    """A hold. Give its fencing ``token`` to whatever the lock protects."""
+    """Something that this process holds, such as a lock. Pass its fencing ``token`` to the resource that it protects.
+
+    A handle makes one in the ``build`` function of ``acquire_hold``. ``what`` and ``name`` describe it in errors, as in
+    "lock 'reports'". ``release`` is the command that releases it, and must refuse with ``NotHolder`` if the token holds
+    nothing. ``holds`` is the query behind ``verify``. ``ended(hold)`` is called when the hold is over, possibly more
+    than once.
+
+    A subclass may use ``_holder``, ``_tenure``, ``_what``, ``_release``, ``_holds``, ``_ended`` and ``_is_released``,
+    and may call or override ``_drop``, ``_end`` and ``_lost``.
+    """
 
     def __init__(
         self,
@@ -225,31 +264,44 @@ class Hold:
 
     @property
     def lost(self) -> Signal:
-        """Set when this process must consider it lost."""
+        """A signal that is set when this process must consider the hold lost."""
         return Signal(self._tenure.state)
 
     @property
     def deadline(self) -> float:
-        """When this process must consider it lost, in seconds of CLOCK_BOOTTIME. The cluster keeps it at least until then."""
+        """When the hold is lost unless it is renewed, in seconds of CLOCK_BOOTTIME. The cluster keeps it at least until
+        then.
+        """
         return self._tenure.deadline
 
     def remaining(self) -> float:
-        """Seconds until ``deadline``. 0 or less: it is lost."""
+        """Return the seconds until ``deadline``. Zero or less means that the hold is lost."""
         return self._tenure.remaining()
 
     def check(self) -> None:
-        """Local, no round trip. Raises ``LockLost``."""
+        """Raise ``LockLost`` if the hold is lost or released. This reads the local clock and does not ask the cluster."""
         if self._tenure.is_lost or self._is_released:
             raise self._lost()
 
     def verify(self) -> None:
-        """Ask the cluster. Raises ``LockLost`` when it knows another holder, or none."""
+        """Ask the cluster whether the hold is still in force, and raise ``LockLost`` if it is not."""
         self.check()
         if not self._holder.query(self._holds):
             raise self._lost()
 
+    def reenter(self) -> bool:
+        """Count one more acquire of this hold, which then needs one more release. Reentrant handles call this.
+
+        Return False if the hold was already released. Raise ``LockLost`` if it is lost.
+        """
+        if self._is_released:
+            return False
+        self.check()
+        self._depth += 1
+        return True
+
     def release(self) -> None:
-        """Give it back, or one level of a reentrant hold. Raises ``NotHolder`` if it was released before, or lost."""
+        """Release the hold, or one level of a reentrant hold. Raise ``NotHolder`` if it is already released or lost."""
         try:
             if self._tenure.is_lost or self._is_released:
                 self._end()
@@ -264,13 +316,14 @@ class Hold:
         except errors.Refused:
             raise
         except BaseException:
-            # Interrupted, or without an answer: the engine repeats the release, so that others need not wait until the session ends.
+            # The call was interrupted or got no answer. Let the engine repeat the release, so that others need not wait
+            # until the session ends.
             if self._depth == 1:
                 self._drop()
             raise
 
     def _drop(self) -> None:
-        """Give it back without waiting."""
+        """Release the hold without waiting for the cluster's answer."""
         try:
             self._end()
             self._holder.submit_soon(self._release)
@@ -312,11 +365,13 @@ class Hold:
             self._drop()
 
     def _end(self) -> None:
+        """Mark the hold as over in this process and stop renewing it. Nothing is sent."""
         self._is_released = True
         self._tenure.end()
         self._ended(self)
 
     def _lost(self) -> errors.LockLost:
+        """Make the error that reports the loss of this hold."""
         return errors.LockLost(
             f"{self._what} {self.name!r} with token {self.token} is lost: another may hold it now; stop what it protects",
             token=self.token,
@@ -325,7 +380,7 @@ class Hold:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Entered(Generic[H]):
-    """A ``with`` block that is running: the frame that it is in, and the task or thread (``scope``) that entered it."""
+    """A running block: its stack frame, the task or thread (``scope``) that entered it, and what it holds."""
 
     frame: FrameType
     scope: object
@@ -333,23 +388,32 @@ class Entered(Generic[H]):
     guard: LossGuard | None
 
 
-class HeldBlock(With, Generic[H]):
-    """``with``: takes a hold, cancels the body if it is lost, and gives it back. Several tasks may enter the same handle."""
+class HoldBlock(With, Generic[H]):
+    """The base class of a context manager that acquires holds on entry and releases them on exit.
 
-    _on_loss: Literal["cancel", "signal"] = "cancel"
+    Several tasks or threads may be inside the same object at once. If a hold is lost, the block raises ``LockLost``
+    when it ends. With ``on_loss="cancel"``, a body that runs in an event loop is also cancelled at once. With
+    ``"signal"``, it goes on and can look at ``hold.lost``.
 
-    def __init__(self) -> None:
+    A subclass implements ``_take`` and ``_parts``. It may extend ``_exit`` to act after the release.
+    """
+
+    def __init__(self, *, on_loss: Literal["cancel", "signal"] = "cancel") -> None:
+        if on_loss not in ("cancel", "signal"):
+            raise errors.InvalidArgument(f"on_loss is {on_loss!r}; it is cancel or signal", option="on_loss")
+        self._on_loss = on_loss
         self._entered: dict[Entered[H], None] = {}  # in order
 
     def _take(self) -> H:
+        """Acquire what the block holds, and return it as the target of ``as``."""
         raise NotImplementedError
 
     def _parts(self, held: H) -> tuple[Hold, ...]:
-        """Its holds. If one of them is lost, the body is cancelled."""
+        """Return the holds in what ``_take`` returned. The loss of any of them counts as the loss of the block."""
         raise NotImplementedError
 
     def _leave(self, held: H, kind: type[BaseException] | None) -> None:
-        """Release what was not released inside the block. Raises ``LockLost`` if the body ended well and a hold is lost."""
+        """Release what the body has not released. Raise ``LockLost`` if the body ended normally but a hold is lost."""
         lost: errors.LockLost | None = None
         for hold in self._parts(held):
             try:
@@ -435,11 +499,11 @@ class HeldBlock(With, Generic[H]):
         self._leave(held, None if swallowed else kind)
 
     def _left_here(self) -> Entered[H]:
-        """Which of the blocks that use this handle ``__aexit__`` was called for.
+        """Find the running block for which ``__aexit__`` was called.
 
-        It is found by its frame. Its task or thread would not do: a generator (a fixture, a dependency of a web framework) may end in
-        another one than it began in. An ``ExitStack`` enters and leaves from frames of its own. Then it is the last block of this task or
-        thread, or else the last of all.
+        The block is identified by its frame, because a generator (a fixture, or a dependency in a web framework) may
+        end in another task or thread than it began in. An ``ExitStack`` enters and leaves from frames of its own. In
+        that case this returns the newest block of this task or thread, or else the newest of all.
         """
         frame, here = sys._getframe(2), Here.scope()
         last_first = list(self._entered)[::-1]
@@ -449,29 +513,40 @@ class HeldBlock(With, Generic[H]):
         )
 
 
-class OneHeld(HeldBlock[H], Generic[H]):
-    """A block of one hold."""
+class SingleHoldBlock(HoldBlock[H], Generic[H]):
+    """A block whose ``_take`` returns a single ``Hold``."""
 
     def _parts(self, held: H) -> tuple[Hold, ...]:
         assert isinstance(held, Hold)
         return (held,)
 
 
-class ByName(OneHeld[H], Generic[H]):
-    """The base of handles for one name, with ``acquire``, ``try_acquire`` and ``with``. May be shared by tasks and threads."""
+class Acquirable(SingleHoldBlock[H], Generic[H]):
+    """The base class of a handle for a named resource, with ``acquire``, ``try_acquire`` and ``with``.
 
-    def __init__(self, holder: Holder, name: str, timeout: float | None) -> None:
-        super().__init__()
+    A subclass implements ``acquire``, for which it may use ``name``, ``_holder`` and ``_wait_timeout``. ``timeout`` is
+    the default for all waits. Tasks and threads may share a handle.
+    """
+
+    def __init__(
+        self,
+        holder: Holder,
+        name: str,
+        timeout: float | None = None,
+        *,
+        on_loss: Literal["cancel", "signal"] = "cancel",
+    ) -> None:
+        super().__init__(on_loss=on_loss)
         self.name = check_name(name)
         self._holder = holder
         self._timeout = check_patience(timeout)
 
     def acquire(self, timeout: float | None = None) -> H:
-        """Wait for it, first come first served. Raises ``WaitTimeout`` with nothing held. ``timeout`` None: the handle's own."""
+        """Wait for the hold. After ``timeout``, by default the handle's, raise ``WaitTimeout`` with nothing held."""
         raise NotImplementedError
 
     def try_acquire(self) -> H | None:
-        """The hold if it can be had at once, else None."""
+        """Return the hold if it is available at once, and None otherwise."""
         try:
             return self.acquire(timeout=0)
         except errors.WaitTimeout:
@@ -481,5 +556,6 @@ class ByName(OneHeld[H], Generic[H]):
         return self.acquire()
 
     def _wait_timeout(self, timeout: float | None) -> float | None:
+        """Validate the ``timeout`` of a call, and return it, or the handle's default if it is None."""
         wait_timeout = check_patience(timeout)
         return self._timeout if wait_timeout is None else wait_timeout

@@ -235,7 +235,7 @@ def test_the_walk_knows_every_handle_there_is() -> None:
                 for name, kind in vars(blocking_twin).items()
                 if inspect.isclass(kind) and kind.__module__ == blocking_twin.__name__ and not name.startswith("_")
             }
-    bases = {"HeldBlock", "OneHeld", "ByName", "Entered"}
+    bases = {"HoldBlock", "SingleHoldBlock", "Acquirable", "Entered"}
     met_otherwise = {
         "Batching",
         "Batch",

@@ -7,14 +7,16 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
 import pytest
 from opentelemetry import trace
 
-from tauraft import errors
+from tauraft import errors, tracing
 from tauraft.facade._blocking.primitives import Primitives
+from tauraft.fsm import Command
 from tauraft.testing import MemoryCluster
 from tauraft_primitives.queues.messages import MAX_HEADERS_BYTES
 from tests.facade.test_holds import InThread
@@ -165,3 +167,21 @@ assert not [name for name in sys.modules if name.startswith("opentelemetry")]
 
 def test_nothing_of_it_is_imported_where_the_program_does_not_use_it() -> None:
     subprocess.run([sys.executable, "-c", WITHOUT], check=True, timeout=60)
+
+
+@dataclass(frozen=True, slots=True)
+class TakeAny(Command[None], fsm="acme.seats"):
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class TakeThese(Command[None], fsm="acme.seats"):
+    seats: tuple[int, ...]
+
+
+@pytest.mark.parametrize(("command", "name"), [(TakeAny(), ""), (TakeThese((4, 5)), "4, 5")])
+def test_the_wait_of_a_plugin_is_traced_whatever_its_fields(command: Command[None], name: str, spans: Recorder) -> None:
+    with tracing.waiting(command):
+        pass
+    (span,) = spans.named(f"acme.seats/{command.tag}")
+    assert span.given["attributes"] == {"tauraft.name": name}

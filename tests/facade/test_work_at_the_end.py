@@ -12,7 +12,7 @@ import pytest
 
 from tauraft import errors
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.holds.blocking import HeldBlock
+from tauraft.holds.blocking import HoldBlock
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.locks.fsm import Locks
@@ -115,13 +115,13 @@ def test_what_other_threads_do_ends_and_is_reported_before_the_session_does(
 def test_a_block_that_has_ended_may_give_back_its_hold_before_the_session_ends(
     stays: Primitives, host: MachineHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    leave = HeldBlock._leave
+    leave = HoldBlock._leave
 
     def slowly(*arguments: Any) -> None:
         time.sleep(0.3)
         leave(*arguments)
 
-    monkeypatch.setattr(HeldBlock, "_leave", slowly)
+    monkeypatch.setattr(HoldBlock, "_leave", slowly)
     cluster, body = blocking(host).start(), Body()
     working, results = in_thread(lambda: lead(cluster, body))
     assert body.began.wait(5)

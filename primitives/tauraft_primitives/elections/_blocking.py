@@ -38,7 +38,7 @@ from tauraft.handle import (
     check_patience,
     must_have_run,
 )
-from tauraft.holds.blocking import Hold, OneHeld, Entered, next_attempt, take
+from tauraft.holds.blocking import Hold, SingleHoldBlock, Entered, acquire_hold, next_attempt
 from tauraft.types import Bytes, instant
 from tauraft_primitives.elections.messages import (
     TERMS,
@@ -141,7 +141,7 @@ class Term(Hold):
         )
 
 
-class Leading(OneHeld[Term]):
+class Leading(SingleHoldBlock[Term]):
     """``with election.leadership() as term``: waits to be elected, resigns at its end. May be entered again."""
 
     def __init__(self, campaign: Callable[[], Returned[Term]]) -> None:
@@ -225,7 +225,7 @@ class Election:
                 must_have_run(self._on_elected(term))
             return term
 
-        return take(
+        return acquire_hold(
             self._holder,
             command,
             GiveBackTerm(self.name, attempt),

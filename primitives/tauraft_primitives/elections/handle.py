@@ -37,7 +37,7 @@ from tauraft.handle import (
     check_patience,
     must_have_run,
 )
-from tauraft.holds import AsyncHold, AsyncOneHeld, Entered, next_attempt, take
+from tauraft.holds import AsyncHold, AsyncSingleHoldBlock, Entered, acquire_hold, next_attempt
 from tauraft.types import Bytes, instant
 from tauraft_primitives.elections.messages import (
     TERMS,
@@ -140,7 +140,7 @@ class AsyncTerm(AsyncHold):
         )
 
 
-class AsyncLeading(AsyncOneHeld[AsyncTerm]):
+class AsyncLeading(AsyncSingleHoldBlock[AsyncTerm]):
     """``async with election.leadership() as term``: waits to be elected, resigns at its end. May be entered again."""
 
     def __init__(self, campaign: Callable[[], AsyncReturned[AsyncTerm]]) -> None:
@@ -224,7 +224,7 @@ class AsyncElection:
                 must_have_run(self._on_elected(term))
             return term
 
-        return await take(
+        return await acquire_hold(
             self._holder,
             command,
             GiveBackTerm(self.name, attempt),

@@ -8,9 +8,11 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+import logging
 import math
 from bisect import bisect_left
 from collections.abc import Iterator
+from typing import Final
 
 from tauraft import errors
 from tauraft.fsm.checks import check_value
@@ -27,7 +29,7 @@ from tauraft.handle import (
     check_patience,
     how_long_since,
 )
-from tauraft.holds.blocking import ELECTION_S, REMIND_AFTER_S, Hold, logger, next_attempt, wait_for
+from tauraft.holds.blocking import ELECTION_S, REMIND_AFTER_S, Hold, next_attempt, wait_for
 from tauraft.types import Bytes
 from tauraft_primitives.groups.messages import (
     MAX_METADATA_BYTES,
@@ -44,6 +46,9 @@ from tauraft_primitives.groups.messages import (
     UpdateMember,
     members_of,
 )
+
+# Long waits for all kinds of holds are reported under this name.
+logger: Final = logging.getLogger("tauraft.locks")  # noqa: TID251 - never used on the engine's thread
 
 
 class Membership(Hold):

@@ -7,9 +7,11 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+import logging
 import math
 from bisect import bisect_left
 from collections.abc import Iterator
+from typing import Final
 
 from tauraft import errors
 from tauraft.fsm.checks import check_value
@@ -26,7 +28,7 @@ from tauraft.handle import (
     check_patience,
     how_long_since,
 )
-from tauraft.holds import ELECTION_S, REMIND_AFTER_S, AsyncHold, logger, next_attempt, wait_for
+from tauraft.holds import ELECTION_S, REMIND_AFTER_S, AsyncHold, next_attempt, wait_for
 from tauraft.types import Bytes
 from tauraft_primitives.groups.messages import (
     MAX_METADATA_BYTES,
@@ -43,6 +45,9 @@ from tauraft_primitives.groups.messages import (
     UpdateMember,
     members_of,
 )
+
+# Long waits for all kinds of holds are reported under this name.
+logger: Final = logging.getLogger("tauraft.locks")  # noqa: TID251 - never used on the engine's thread
 
 
 class AsyncMembership(AsyncHold):

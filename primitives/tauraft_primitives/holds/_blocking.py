@@ -1,6 +1,14 @@
 # Generated from tauraft_primitives.holds.handle by `python -m tauraft.twin`; change that file, not this one.
 """Keeps handles working that were written against releases up to 0.3. New code imports ``tauraft.holds``."""
 
-from tauraft.holds.blocking import ByName, HeldBlock, Hold, OneHeld, next_attempt, take, wait_for
+from tauraft.holds.blocking import (
+    Acquirable as ByName,
+    Hold,
+    HoldBlock as HeldBlock,
+    SingleHoldBlock as OneHeld,
+    acquire_hold as take,
+    next_attempt,
+    wait_for,
+)
 
 __all__ = ["ByName", "HeldBlock", "Hold", "OneHeld", "next_attempt", "take", "wait_for"]

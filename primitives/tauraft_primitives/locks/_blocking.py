@@ -21,14 +21,13 @@ from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.fsm.uncollected import never_collect
-from tauraft.handle import Calls, Here, Holder, Recall, check_patience
+from tauraft.handle import Calls, Here, Holder, Recall, check_patience, never_collect
 from tauraft.holds.blocking import (
-    ByName,
-    HeldBlock,
+    Acquirable,
     Hold,
+    HoldBlock,
+    acquire_hold,
     next_attempt,
-    take,
 )
 from tauraft_primitives.locks.messages import (
     Acquire,
@@ -51,7 +50,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _reentrant: WeakKeyDictionary[object, dict[tuple[str, str, object], Hold]] = WeakKeyDictionary()
 
 
-class Lock(ByName[Hold]):
+class Lock(Acquirable[Hold]):
     """A lock by name. Made without I/O; may be shared by tasks and threads."""
 
     def __init__(
@@ -68,20 +67,17 @@ class Lock(ByName[Hold]):
         reason: str | None = None,
         on_loss: Literal["cancel", "signal"] = "cancel",
     ) -> None:
-        super().__init__(holder, name, timeout)
+        super().__init__(holder, name, timeout, on_loss=on_loss)
         if type(renew) is not bool:
             raise TypeError(f"renew must be bool, not {type(renew).__name__}")
         if reentrant not in (None, "task", "thread", "session"):
             raise errors.InvalidArgument(
                 f"reentrant is {reentrant!r}; it is task, thread or session", option="reentrant"
             )
-        if on_loss not in ("cancel", "signal"):
-            raise errors.InvalidArgument(f"on_loss is {on_loss!r}; it is cancel or signal", option="on_loss")
         renews = ttl is not None and renew
         self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)
         never_collect(self._command)
         self._reentrant = reentrant
-        self._on_loss = on_loss
         self._held: dict[Hold, object] = {}  # and in which task or thread it was taken
 
     def acquire(self, timeout: float | None = None, blocking: bool = True) -> Hold:
@@ -153,7 +149,7 @@ class Lock(ByName[Hold]):
                 _reentrant.setdefault(self._holder, {})[self._key()] = hold
             return hold
 
-        return take(
+        return acquire_hold(
             self._holder,
             command,
             GiveBack((self.name,), attempt),
@@ -173,11 +169,7 @@ class Lock(ByName[Hold]):
         if self._reentrant is None:
             return None
         hold = _reentrant.get(self._holder, {}).get(self._key())
-        if hold is None or hold._is_released:
-            return None
-        hold.check()
-        hold._depth += 1
-        return hold
+        return hold if hold is not None and hold.reenter() else None
 
     def _forget(self, hold: Hold) -> None:
         self._held.pop(hold, None)
@@ -186,7 +178,7 @@ class Lock(ByName[Hold]):
             del known[key]
 
 
-class LockAll(HeldBlock[Mapping[str, Hold]]):
+class LockAll(HoldBlock[Mapping[str, Hold]]):
     """Several locks, all or none. If all locks are only taken in this way, there are no deadlocks, whatever the order of the names."""
 
     def __init__(
@@ -220,7 +212,7 @@ class LockAll(HeldBlock[Mapping[str, Hold]]):
             )
 
         what = f"locks {', '.join(map(repr, self.names))}"
-        return take(
+        return acquire_hold(
             self._holder,
             command,
             GiveBack(self.names, attempt),

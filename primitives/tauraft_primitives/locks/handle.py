@@ -20,14 +20,13 @@ from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.fsm.uncollected import never_collect
-from tauraft.handle import AsyncCalls, AsyncHere, AsyncHolder, Recall, check_patience
+from tauraft.handle import AsyncCalls, AsyncHere, AsyncHolder, Recall, check_patience, never_collect
 from tauraft.holds import (
-    AsyncByName,
-    AsyncHeldBlock,
+    AsyncAcquirable,
     AsyncHold,
+    AsyncHoldBlock,
+    acquire_hold,
     next_attempt,
-    take,
 )
 from tauraft_primitives.locks.messages import (
     Acquire,
@@ -50,7 +49,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _reentrant: WeakKeyDictionary[object, dict[tuple[str, str, object], AsyncHold]] = WeakKeyDictionary()
 
 
-class AsyncLock(AsyncByName[AsyncHold]):
+class AsyncLock(AsyncAcquirable[AsyncHold]):
     """A lock by name. Made without I/O; may be shared by tasks and threads."""
 
     def __init__(
@@ -67,20 +66,17 @@ class AsyncLock(AsyncByName[AsyncHold]):
         reason: str | None = None,
         on_loss: Literal["cancel", "signal"] = "cancel",
     ) -> None:
-        super().__init__(holder, name, timeout)
+        super().__init__(holder, name, timeout, on_loss=on_loss)
         if type(renew) is not bool:
             raise TypeError(f"renew must be bool, not {type(renew).__name__}")
         if reentrant not in (None, "task", "thread", "session"):
             raise errors.InvalidArgument(
                 f"reentrant is {reentrant!r}; it is task, thread or session", option="reentrant"
             )
-        if on_loss not in ("cancel", "signal"):
-            raise errors.InvalidArgument(f"on_loss is {on_loss!r}; it is cancel or signal", option="on_loss")
         renews = ttl is not None and renew
         self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)
         never_collect(self._command)
         self._reentrant = reentrant
-        self._on_loss = on_loss
         self._held: dict[AsyncHold, object] = {}  # and in which task or thread it was taken
 
     async def acquire(self, timeout: float | None = None, blocking: bool = True) -> AsyncHold:
@@ -152,7 +148,7 @@ class AsyncLock(AsyncByName[AsyncHold]):
                 _reentrant.setdefault(self._holder, {})[self._key()] = hold
             return hold
 
-        return await take(
+        return await acquire_hold(
             self._holder,
             command,
             GiveBack((self.name,), attempt),
@@ -172,11 +168,7 @@ class AsyncLock(AsyncByName[AsyncHold]):
         if self._reentrant is None:
             return None
         hold = _reentrant.get(self._holder, {}).get(self._key())
-        if hold is None or hold._is_released:
-            return None
-        hold.check()
-        hold._depth += 1
-        return hold
+        return hold if hold is not None and hold.reenter() else None
 
     def _forget(self, hold: AsyncHold) -> None:
         self._held.pop(hold, None)
@@ -185,7 +177,7 @@ class AsyncLock(AsyncByName[AsyncHold]):
             del known[key]
 
 
-class AsyncLockAll(AsyncHeldBlock[Mapping[str, AsyncHold]]):
+class AsyncLockAll(AsyncHoldBlock[Mapping[str, AsyncHold]]):
     """Several locks, all or none. If all locks are only taken in this way, there are no deadlocks, whatever the order of the names."""
 
     def __init__(
@@ -219,7 +211,7 @@ class AsyncLockAll(AsyncHeldBlock[Mapping[str, AsyncHold]]):
             )
 
         what = f"locks {', '.join(map(repr, self.names))}"
-        return await take(
+        return await acquire_hold(
             self._holder,
             command,
             GiveBack(self.names, attempt),

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import Calls, Holder, Returned, as_bytes, check_name, check_patience
-from tauraft.holds.blocking import Hold, OneHeld, next_attempt, wait_for
+from tauraft.holds.blocking import Hold, SingleHoldBlock, next_attempt, wait_for
 from tauraft.types import Bytes
 from tauraft_primitives.once.messages import (
     AskOnce,
@@ -90,7 +90,7 @@ class Once:
         return self._holder.submit(ForgetOnce(self.name))
 
 
-class _AsyncOneTurn(OneHeld[Turn]):
+class _AsyncOneTurn(SingleHoldBlock[Turn]):
     def __init__(self, holder: Holder, name: str, wait_timeout: float | None) -> None:
         super().__init__()
         self._holder = holder

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import AsyncCalls, AsyncHolder, AsyncReturned, as_bytes, check_name, check_patience
-from tauraft.holds import AsyncHold, AsyncOneHeld, next_attempt, wait_for
+from tauraft.holds import AsyncHold, AsyncSingleHoldBlock, next_attempt, wait_for
 from tauraft.types import Bytes
 from tauraft_primitives.once.messages import (
     AskOnce,
@@ -89,7 +89,7 @@ class AsyncOnce:
         return await self._holder.submit(ForgetOnce(self.name))
 
 
-class _AsyncOneTurn(AsyncOneHeld[AsyncTurn]):
+class _AsyncOneTurn(AsyncSingleHoldBlock[AsyncTurn]):
     def __init__(self, holder: AsyncHolder, name: str, wait_timeout: float | None) -> None:
         super().__init__()
         self._holder = holder

@@ -13,7 +13,7 @@ from typing import Literal
 from tauraft import errors
 from tauraft.fsm.holds import Grant
 from tauraft.handle import Here, Holder, check_name
-from tauraft.holds.blocking import ByName, Hold, next_attempt, take
+from tauraft.holds.blocking import Acquirable, Hold, acquire_hold, next_attempt
 from tauraft_primitives.rwlocks.messages import (
     AcquireRw,
     Downgrade,
@@ -37,7 +37,7 @@ class RwHold(Hold):
         self._holder.submit(Downgrade(self.name, self.token))
 
 
-class RwMode(ByName[RwHold]):
+class RwMode(Acquirable[RwHold]):
     """One way of holding it. May be shared by tasks and threads."""
 
     def __init__(
@@ -64,7 +64,7 @@ class RwMode(ByName[RwHold]):
                 holds=HoldsRw(self.name, grant.token),
             )
 
-        return take(
+        return acquire_hold(
             self._holder,
             command,
             GiveBackRw(self.name, attempt),

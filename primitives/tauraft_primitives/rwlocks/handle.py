@@ -12,7 +12,7 @@ from typing import Literal
 from tauraft import errors
 from tauraft.fsm.holds import Grant
 from tauraft.handle import AsyncHere, AsyncHolder, check_name
-from tauraft.holds import AsyncByName, AsyncHold, next_attempt, take
+from tauraft.holds import AsyncAcquirable, AsyncHold, acquire_hold, next_attempt
 from tauraft_primitives.rwlocks.messages import (
     AcquireRw,
     Downgrade,
@@ -36,7 +36,7 @@ class AsyncRwHold(AsyncHold):
         await self._holder.submit(Downgrade(self.name, self.token))
 
 
-class AsyncRwMode(AsyncByName[AsyncRwHold]):
+class AsyncRwMode(AsyncAcquirable[AsyncRwHold]):
     """One way of holding it. May be shared by tasks and threads."""
 
     def __init__(
@@ -63,7 +63,7 @@ class AsyncRwMode(AsyncByName[AsyncRwHold]):
                 holds=HoldsRw(self.name, grant.token),
             )
 
-        return await take(
+        return await acquire_hold(
             self._holder,
             command,
             GiveBackRw(self.name, attempt),

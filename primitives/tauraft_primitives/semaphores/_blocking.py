@@ -12,7 +12,7 @@ from tauraft import errors
 from tauraft.fsm.checks import check_count
 from tauraft.fsm.holds import Grant
 from tauraft.handle import Holder
-from tauraft.holds.blocking import ByName, Hold, next_attempt, take
+from tauraft.holds.blocking import Acquirable, Hold, acquire_hold, next_attempt
 from tauraft_primitives.semaphores.messages import (
     MAX_PERMITS,
     AcquirePermits,
@@ -26,7 +26,7 @@ from tauraft_primitives.semaphores.messages import (
 )
 
 
-class Semaphore(ByName[Hold]):
+class Semaphore(Acquirable[Hold]):
     """``permits`` in all. Made without I/O; may be shared by tasks and threads."""
 
     def __init__(self, holder: Holder, name: str, permits: int, *, timeout: float | None = None) -> None:
@@ -52,7 +52,7 @@ class Semaphore(ByName[Hold]):
                 holds=HoldsPermits(self.name, grant.token),
             )
 
-        return take(
+        return acquire_hold(
             self._holder,
             command,
             GiveBackPermits(self.name, attempt),

@@ -11,7 +11,7 @@ from tauraft import errors
 from tauraft.fsm.checks import check_count
 from tauraft.fsm.holds import Grant
 from tauraft.handle import AsyncHolder
-from tauraft.holds import AsyncByName, AsyncHold, next_attempt, take
+from tauraft.holds import AsyncAcquirable, AsyncHold, acquire_hold, next_attempt
 from tauraft_primitives.semaphores.messages import (
     MAX_PERMITS,
     AcquirePermits,
@@ -25,7 +25,7 @@ from tauraft_primitives.semaphores.messages import (
 )
 
 
-class AsyncSemaphore(AsyncByName[AsyncHold]):
+class AsyncSemaphore(AsyncAcquirable[AsyncHold]):
     """``permits`` in all. Made without I/O; may be shared by tasks and threads."""
 
     def __init__(self, holder: AsyncHolder, name: str, permits: int, *, timeout: float | None = None) -> None:
@@ -51,7 +51,7 @@ class AsyncSemaphore(AsyncByName[AsyncHold]):
                 holds=HoldsPermits(self.name, grant.token),
             )
 
-        return await take(
+        return await acquire_hold(
             self._holder,
             command,
             GiveBackPermits(self.name, attempt),
