@@ -293,6 +293,7 @@ class AsyncHold:
 
         Return False if the hold was already released. Raise ``LockLost`` if it is lost.
         """
+        self._tenure.state.must_be_own()  # raises ``ForkedProcess`` in a forked child
         if self._is_released:
             return False
         self.check()
