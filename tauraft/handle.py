@@ -22,7 +22,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Protocol, Self, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar, overload
 
 from tauraft import errors
 from tauraft.client.watch import Frame, RowChange, State, Subscription, WatchRequest, decode_arrived
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from types import TracebackType
 
 __all__ = [
-    "AsyncCalls", "AsyncHere", "AsyncHolder", "AsyncLossGuard", "AsyncOpen", "AsyncOpening", "AsyncReturned",
-    "AsyncSignal", "AsyncSubmitter", "AsyncTasks", "AsyncWatch", "AsyncWith", "Calls", "Frame", "Here", "Holder",
-    "LossGuard", "MAX_TIMEOUT_S", "Open", "Opening", "RaftStanding", "Recall", "Reminder", "Returned", "RowChange",
-    "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch", "With", "Work", "as_bytes",
-    "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl", "decode_part", "encode_part",
-    "how_long_since", "in_words", "must_have_run", "never_collect",
+    "AsyncBackgroundWork", "AsyncCalls", "AsyncHere", "AsyncHolder", "AsyncLossGuard", "AsyncOpen", "AsyncOpening",
+    "AsyncReturned", "AsyncSignal", "AsyncSubmitter", "AsyncTasks", "AsyncWatch", "AsyncWith", "BackgroundWork",
+    "Calls", "Frame", "Here", "Holder", "LossGuard", "MAX_TIMEOUT_S", "Open", "Opening", "RaftStanding", "Recall",
+    "Reminder", "Returned", "RowChange", "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch",
+    "With", "Work", "as_bytes", "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl",
+    "decode_part", "encode_part", "how_long_since", "in_words", "must_have_run", "never_collect",
 ]  # fmt: skip
 
 R = TypeVar("R")
@@ -57,6 +57,8 @@ A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
 T = TypeVar("T")
+AsyncW = TypeVar("AsyncW", bound="AsyncBackgroundWork")
+W = TypeVar("W", bound="BackgroundWork")
 
 MAX_TIMEOUT_S: Final = 60.0
 
@@ -286,11 +288,78 @@ class AsyncHolder(AsyncSubmitter, _TenureMaker, Protocol):
         self, command: Command[R], *, timeout: float | None = None, reminder: Reminder | None = None
     ) -> R: ...
 
+    @overload
+    def background(self, kind: type[AsyncW], *, create: Literal[True] = True) -> AsyncW: ...
+    @overload
+    def background(self, kind: type[AsyncW], *, create: bool) -> AsyncW | None: ...
+
 
 class Holder(Submitter, _TenureMaker, Protocol):
     """The sync version of ``AsyncHolder``."""
 
     def submit(self, command: Command[R], *, timeout: float | None = None, reminder: Reminder | None = None) -> R: ...
+
+    @overload
+    def background(self, kind: type[W], *, create: Literal[True] = True) -> W: ...
+    @overload
+    def background(self, kind: type[W], *, create: bool) -> W | None: ...
+
+
+class _BackgroundWork:
+    def on_closing(self) -> None:
+        """Stop taking new work. This is called when ``close()`` begins, while commands can still be submitted.
+
+        It must not block, so use ``holder.submit_soon``. Work under ``holder.begin_work()`` then gets time to finish.
+        """
+
+    def on_stop(self) -> None:
+        """Stop whatever runs outside ``tasks``. This is called just before the session ends, and must not block."""
+
+
+class AsyncBackgroundWork(_BackgroundWork):
+    """The base class of work that starts and stops with a cluster object, as the functions of ``cluster.cron`` do.
+
+    ``cluster.background(MyWork)`` returns the one instance that the cluster object has of a subclass. Override
+    ``on_start`` and run long work with ``self.tasks.start(function)``. Closing the cluster object cancels those tasks and
+    waits for them. Threads cannot be cancelled, so in the sync version they must check ``tasks.is_closed``.
+
+    Each hook is called at most once for each start of the cluster object, and each start has new ``tasks``.
+    ``on_closing`` and ``on_stop`` may be called although ``on_start`` has not completed. Their exceptions are logged, and
+    the close goes on. If the interpreter exits without a ``close()``, they are not called.
+    """
+
+    def __init__(self, holder: AsyncHolder) -> None:
+        self.holder = holder
+        self.tasks = AsyncTasks()
+
+    async def on_start(self) -> None:
+        """Begin the work. This is called once the cluster object can serve, and an exception fails its ``start()``.
+
+        If the cluster object is running already, ``cluster.background`` starts this as a task. An exception is then
+        logged, and ``await work.tasks.settled()`` waits until the start is over.
+        """
+
+    async def wait_stopped(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for the stopped work to end. This is called after the session has ended."""
+        await self.tasks.wait(timeout)
+
+
+class BackgroundWork(_BackgroundWork):
+    """The sync version of ``AsyncBackgroundWork``, whose ``tasks`` are threads."""
+
+    def __init__(self, holder: Holder) -> None:
+        self.holder = holder
+        self.tasks = Tasks()
+
+    def on_start(self) -> None:
+        """Begin the work. This is called once the cluster object can serve, and an exception fails its ``start()``.
+
+        If the cluster object is running already, ``cluster.background`` calls this and raises its exception.
+        """
+
+    def wait_stopped(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for the stopped work to end. This is called after the session has ended."""
+        self.tasks.wait(timeout)
 
 
 class _Signal:

@@ -37,6 +37,7 @@ _SOURCES: Final = _ROOT / "primitives" if (_ROOT / "primitives" / "tauraft_primi
 _PRIMITIVES: Final = sorted(path.parent.name for path in _SOURCES.glob("tauraft_primitives/*/handle.py"))
 # Our modules that have a twin, and where it is. Those who generate twins of their own modules name these themselves.
 TWINS: Final = (
+    ("tauraft.facade.background", "tauraft.facade._blocking.background"),
     ("tauraft.facade.caller", "tauraft.facade._blocking.caller"),
     ("tauraft.facade.primitives", "tauraft.facade._blocking.primitives"),
     ("tauraft.facade.cluster", "tauraft.facade._blocking.cluster"),

@@ -14,12 +14,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, overload
+from typing import Any, Final, Literal, Self, TypeVar, overload
 
 import tauraft
 from tauraft import errors
 from tauraft.client.watch import Frame, State, watch_request
 from tauraft.engine.bridge import Work, run_apart
+from tauraft.facade.background import AsyncBackground
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.caller_core import check_consistency
 from tauraft.facade.sigterm import AsyncSigtermGuard
@@ -28,6 +29,7 @@ from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
 from tauraft.handle import (
+    AsyncBackgroundWork,
     AsyncSignal,
     AsyncWatch,
     AsyncWith,
@@ -44,9 +46,6 @@ from tauraft.protocol.system import Barrier
 from tauraft.sql.values import to_wire, unpack_rows
 from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
 
-if TYPE_CHECKING:
-    from tauraft_primitives.cron.handle import AsyncCron
-
 R = TypeVar("R")
 F = TypeVar("F", bound="Callable[[tauraft.AsyncTick], Any]")
 K = TypeVar("K")
@@ -54,6 +53,7 @@ V = TypeVar("V")
 A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
+W = TypeVar("W", bound=AsyncBackgroundWork)
 
 MAX_BARRIER_S = 30.0
 CUT_OFF_S: Final = 2.0  # at the end, for work that had no time left and was told to stop
@@ -120,9 +120,7 @@ class AsyncPrimitives(AsyncWith):
             check_callback(on_session, "on_session", ["session"])
             caller.on_session = lambda: run_apart(lambda: on_session(self.session))
         self._kv: tauraft.AsyncKV | None = None
-        self._made: dict[str, AsyncCron] = {}
-        self._cron: AsyncCron | None = None
-        self._has_started = False
+        self._background = AsyncBackground()
         self._heeds_signals = signals
         self._sigterm: AsyncSigtermGuard | None = None
 
@@ -142,9 +140,7 @@ class AsyncPrimitives(AsyncWith):
         self._begin_anew()
         await self._caller.start(check_patience(timeout))
         try:
-            self._has_started = True
-            if self._cron is not None:
-                await self._cron.begin()
+            await self._background.start()
         except BaseException:
             await self.close()
             raise
@@ -154,6 +150,7 @@ class AsyncPrimitives(AsyncWith):
         """If this has been started and closed before, get it ready for the next time."""
         if not self._caller.may_follow:
             return False
+        self._background.reset()
         self._caller = self._caller.successor()
         return True
 
@@ -165,20 +162,17 @@ class AsyncPrimitives(AsyncWith):
         get it.
         """
         wait_timeout = check_patience(timeout)
-        cron, has_ended = self._cron, False
-        if cron is not None:
-            cron.take_no_more()
+        has_ended = False
+        self._background.drain()
         try:
             has_ended = await self._caller.rest(wait_timeout)
             await self._leave()
         finally:  # also if this task is cancelled
-            if cron is not None:
-                cron.stop()
+            self._background.stop()
             await self._caller.close(
                 wait_timeout if has_ended or wait_timeout is None else min(wait_timeout, CUT_OFF_S)
             )
-        if cron is not None:
-            await cron.ended(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
+        await self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
     async def _leave(self) -> None:
         """Called before the session ends, when no work is left."""
@@ -291,6 +285,19 @@ class AsyncPrimitives(AsyncWith):
         """For handles: ``submit`` without waiting for the answer."""
         self._caller.submit_soon(command)
 
+    @overload
+    def background(self, kind: type[W], *, create: Literal[True] = True) -> W: ...
+    @overload
+    def background(self, kind: type[W], *, create: bool) -> W | None: ...
+
+    def background(self, kind: type[W], *, create: bool = True) -> W | None:
+        """Return this object's one instance of ``kind``, a subclass of ``tauraft.handle.AsyncBackgroundWork``.
+
+        The instance is made by the first call, before or after ``start()``. From then on it starts and stops with this
+        object. With ``create=False``, return None if there is no instance yet.
+        """
+        return self._background.get(kind, self, create=create)
+
     # ---- primitives ----
 
     @property
@@ -347,7 +354,7 @@ class AsyncPrimitives(AsyncWith):
     @property
     def schedules(self) -> tauraft.AsyncSchedules:
         """The jobs of the cluster, and the ledger of their ticks."""
-        return tauraft.AsyncSchedules(self, self._cron_of_this_process())
+        return tauraft.AsyncSchedules(self)
 
     def cron(
         self,
@@ -382,21 +389,13 @@ class AsyncPrimitives(AsyncWith):
         of a function that raised, after ``backoff`` seconds, doubled each time.  ``timeout``: seconds after which it has failed.
         ``jitter``: up to so many seconds late, the same for each tick whoever runs it.  ``gap``, ``repeat``: daylight saving.
         """
+        from tauraft_primitives.cron.handle import AsyncCron
         from tauraft_primitives.cron.messages import Policy
 
         policy = Policy(
             run_on, delivery, misfire, grace, overlap, retries, backoff, timeout, jitter, gap, repeat
         )  # fmt: skip
-        return self._cron_of_this_process().job(spec, name, timezone, policy)
-
-    def _cron_of_this_process(self) -> AsyncCron:
-        if self._cron is None:
-            from tauraft_primitives.cron.handle import AsyncCron
-
-            # Two threads may ask for it at once, and another one may be starting this facade.
-            self._cron = self._made.setdefault("cron", AsyncCron(self))
-            self._cron.has_begun |= self._has_started
-        return self._cron
+        return self.background(AsyncCron).job(spec, name, timezone, policy)
 
     def counter(self, name: str) -> tauraft.AsyncCounter:
         """A counter by name."""

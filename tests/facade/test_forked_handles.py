@@ -44,7 +44,7 @@ EXACTLY: dict[tuple[str, str], tuple[Any, ...]] = {
 LOCAL = {("Batch", "put"), ("Batch", "delete")}
 # Those of a facade that make a handle; the handles are walked themselves. Those that end what is a copy do just that.
 MAKERS = {
-    "as_of", "barrier", "counter", "cron", "cyclic_barrier", "double_barrier", "election", "fenced", "gate", "group", "ids", "latch",
+    "as_of", "background", "barrier", "counter", "cron", "cyclic_barrier", "double_barrier", "election", "fenced", "gate", "group", "ids", "latch",
     "leadership", "lock", "lock_all", "once", "partitioner", "queue", "raft_leadership", "rate_limit", "rwlock", "semaphore",
     "close", "start", "submit_soon", "tenure", "place",
 }  # fmt: skip

@@ -10,7 +10,7 @@ Each run has a *tenure* (``tauraft.handle``). It is declared lost with the sessi
 the cluster gives the tick to another. ``Tick.lost`` is set then, and a coroutine is cancelled. Whether a function returned because it
 was told so cannot be known, so a run that ends after its loss is never reported as done.
 
-When the facade closes, it takes no more ticks (``take_no_more``), and lets what runs end and be reported while its session still lasts.
+When the facade closes, it takes no more ticks (``on_closing``), and lets what runs end and be reported while its session still lasts.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -26,6 +26,7 @@ from tauraft import errors, tracing
 from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import check_count
 from tauraft.handle import (
+    BackgroundWork,
     Calls,
     Here,
     Holder,
@@ -101,14 +102,10 @@ class Tick:
 
 
 class Schedules:
-    """The jobs of a cluster, and what became of their ticks. Made without I/O; may be shared by tasks and threads.
+    """The jobs of a cluster, and what became of their ticks. Made without I/O; may be shared by tasks and threads."""
 
-    ``cron``: the functions of the same facade, whose declarations come first.
-    """
-
-    def __init__(self, holder: Holder, cron: Cron | None = None) -> None:
+    def __init__(self, holder: Holder) -> None:
         self._holder = holder
-        self._cron = cron
 
     def put(
         self,
@@ -143,8 +140,7 @@ class Schedules:
 
     def list(self) -> Sequence[JobInfo]:
         """All jobs, by name."""
-        if self._cron is not None:
-            self._cron.settled()
+        self._after_declarations()
         return _all_jobs(self._holder)
 
     def pause(self, name: str) -> None:
@@ -180,29 +176,32 @@ class Schedules:
             before = _micros(found[-1].scheduled_at)
 
     def _do(self, command: Command[R]) -> R:
-        if self._cron is not None:
-            self._cron.settled()
+        self._after_declarations()
         return self._holder.submit(command)
 
     def _ask(self, query: Query[R]) -> R:
-        if self._cron is not None:
-            self._cron.settled()
+        self._after_declarations()
         return self._holder.query(query)
 
+    def _after_declarations(self) -> None:
+        """Wait until the jobs that ``cluster.cron`` has just added are declared, so that this call sees them."""
+        cron = self._holder.background(Cron, create=False)
+        if cron is not None:
+            cron.tasks.settled()
 
-class Cron:
+
+class Cron(BackgroundWork):
     """The cron functions of one facade, and what runs them."""
 
     def __init__(self, holder: Holder) -> None:
-        self._holder = holder
+        super().__init__(holder)
         self._functions: dict[str, Callable[..., Any]] = {}
         self._declares: dict[str, Declare | None] = {}
         self._undeclared: dict[str, Declare | None] = {}
         self._live: dict[Tenure, int] = {}  # and the task or thread that runs it
-        self._tasks = Tasks()
         self._runs = Tasks()
         self._is_closing = False
-        self.has_begun = False  # the facade has started
+        self._has_begun = False  # the facade has started
         self._serves = False
 
     def job(self, spec: str | datetime | None, name: str, timezone: str, policy: Policy) -> Callable[[F], F]:
@@ -227,9 +226,9 @@ class Cron:
                 )
             self._functions[name] = function
             self._declares[name] = self._undeclared[name] = declare
-            if self.has_begun:
+            if self._has_begun:
                 try:
-                    self._tasks.soon(self._join)
+                    self.tasks.soon(self._join)
                 except BaseException:
                     del self._functions[name], self._declares[name]
                     raise
@@ -237,31 +236,23 @@ class Cron:
 
         return decorate
 
-    def begin(self) -> None:
-        """The facade has started. Raises what a declaration is refused with."""
-        self.has_begun = True
+    def on_start(self) -> None:
+        """Declare the jobs and begin to ask for ticks. Raise the error with which a declaration is refused."""
+        self._has_begun = True
         if self._is_closing:  # it was closed before
-            self._tasks, self._runs, self._is_closing, self._serves = Tasks(), Tasks(), False, False
+            self._runs, self._is_closing, self._serves = Tasks(), False, False
             self._undeclared = dict(self._declares)
         if self._functions:
             self._join()
 
-    def settled(self) -> None:
-        """What was added after the start is declared."""
-        self._tasks.settled()
-
-    def take_no_more(self) -> None:
-        """The facade is about to close: others get the ticks from now on."""
+    def on_closing(self) -> None:
+        """Unregister, so that other processes get the ticks from now on."""
         self._is_closing = True
-        if self._serves and not self._tasks.is_closed:
-            try:
-                self._holder.submit_soon(Register((), self._holder.whoami()))
-            except errors.Shutdown:
-                pass  # closed already, or in a forked child
+        if self._serves and not self.tasks.is_closed:
+            self.holder.submit_soon(Register((), self.holder.whoami()))
 
-    def stop(self) -> None:
-        """The facade closes: those that still run are told."""
-        self._tasks.stop()
+    def on_stop(self) -> None:
+        """Tell the functions that are still running that their runs are lost."""
         self._runs.stop()
         here = Here.scope()
         for tenure, where in list(self._live.items()):
@@ -271,16 +262,16 @@ class Cron:
             except errors.Shutdown:
                 pass  # closed already, or in a forked child
 
-    def ended(self, wait_timeout: float) -> None:
-        """The facade has closed: wait for what still runs."""
-        self._runs.wait(wait_timeout)
-        self._tasks.wait(wait_timeout)
+    def wait_stopped(self, timeout: float) -> None:
+        """Wait for the functions that are still running."""
+        self._runs.wait(timeout)
+        super().wait_stopped(timeout)
 
     def _join(self) -> None:
         """Declare what was not yet, and say what this process runs from now on."""
         if only_reloads():
             return  # the process that serves has the functions as they are now
-        holder = self._holder
+        holder = self.holder
         undeclared, self._undeclared = self._undeclared, {}
         declares = [declare for declare in undeclared.values() if declare is not None]
         before = {job.name: job for job in _all_jobs(holder)} if declares else {}
@@ -298,20 +289,20 @@ class Cron:
             holder.submit(Register(jobs, holder.whoami()))
         if not self._serves:
             self._serves = True
-            self._tasks.start(self._serve)
+            self.tasks.start(self._serve)
 
     def _serve(self) -> None:
         has_joined = True
-        while not self._tasks.is_closed:
+        while not self.tasks.is_closed:
             if self._runs.count >= MAX_AT_ONCE:
-                self._tasks.pause(PAUSE_S)
+                self.tasks.pause(PAUSE_S)
                 continue
             try:
                 if not has_joined:  # this session may have followed a lost one
-                    self._holder.submit(Register(tuple(sorted(self._functions)), self._holder.whoami()))
+                    self.holder.submit(Register(tuple(sorted(self._functions)), self.holder.whoami()))
                     has_joined = True
-                replica, is_own = self._holder.place()
-                assigned = self._holder.submit(Serve(replica, is_own))
+                replica, is_own = self.holder.place()
+                assigned = self.holder.submit(Serve(replica, is_own))
             except errors.Shutdown:
                 return
             except errors.TauraftError as error:
@@ -319,23 +310,23 @@ class Cron:
                     return
                 has_joined = False
                 logger.warning("cannot ask for ticks at this moment: %s", error)
-                self._tasks.pause(RETRY_S)
+                self.tasks.pause(RETRY_S)
                 continue
             self._runs.start(self._run, assigned)
 
     def _run(self, assigned: Assigned) -> None:
         # Before it looks whether this closes, which is said before others look for work.
-        work = self._holder.begin_work()
+        work = self.holder.begin_work()
         try:
             if self._is_closing:
-                self._holder.submit_soon(GiveBack(assigned.token))
+                self.holder.submit_soon(GiveBack(assigned.token))
             else:
                 self._run_tick(assigned)
         finally:
             work.ended()
 
     def _run_tick(self, assigned: Assigned) -> None:
-        holder, token = self._holder, assigned.token
+        holder, token = self.holder, assigned.token
         started = holder.now()
         try:
             holder.submit(Start(token))
@@ -361,7 +352,7 @@ class Cron:
         finally:
             del self._live[tenure]
             tenure.end()
-        if self._tasks.is_closed:
+        if self.tasks.is_closed:
             return  # cut off by the end of the session, with which the cluster ends the run
         self._report(assigned, Finish(token, failure))
 
@@ -378,13 +369,13 @@ class Cron:
             return in_words(error, MAX_ERROR_BYTES)
         if error is None and not tenure.is_lost:
             return None
-        if assigned.timeout is not None and self._holder.now() >= tenure.deadline:
+        if assigned.timeout is not None and self.holder.now() >= tenure.deadline:
             return f"TimeoutError: it ran longer than {assigned.timeout:g} s"
         return "LockLost: it no longer counted, and was cut off"
 
     def _report(self, assigned: Assigned, finish: Finish) -> None:
         try:
-            self._holder.submit(finish)
+            self.holder.submit(finish)
         except errors.Refused as refused:
             logger.warning("how a run of job %r ended does not count: %s", assigned.job, refused)
         except errors.SessionLost:
@@ -392,7 +383,7 @@ class Cron:
         except errors.Shutdown:
             pass
         except errors.TauraftError:
-            self._holder.submit_soon(finish)
+            self.holder.submit_soon(finish)
 
 
 def _all_jobs(holder: Holder) -> list[JobInfo]:

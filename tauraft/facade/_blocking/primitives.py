@@ -15,12 +15,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, overload
+from typing import Any, Final, Literal, Self, TypeVar, overload
 
 import tauraft
 from tauraft import errors
 from tauraft.client.watch import Frame, State, watch_request
 from tauraft.engine.bridge import Work, run_apart
+from tauraft.facade._blocking.background import Background
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller_core import check_consistency
 from tauraft.facade.sigterm import SigtermGuard
@@ -29,6 +30,7 @@ from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
 from tauraft.handle import (
+    BackgroundWork,
     Signal,
     Watch,
     With,
@@ -45,9 +47,6 @@ from tauraft.protocol.system import Barrier
 from tauraft.sql.values import to_wire, unpack_rows
 from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
 
-if TYPE_CHECKING:
-    from tauraft_primitives.cron._blocking import Cron
-
 R = TypeVar("R")
 F = TypeVar("F", bound="Callable[[tauraft.Tick], Any]")
 K = TypeVar("K")
@@ -55,6 +54,7 @@ V = TypeVar("V")
 A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
+W = TypeVar("W", bound=BackgroundWork)
 
 MAX_BARRIER_S = 30.0
 CUT_OFF_S: Final = 2.0  # at the end, for work that had no time left and was told to stop
@@ -121,9 +121,7 @@ class Primitives(With):
             check_callback(on_session, "on_session", ["session"])
             caller.on_session = lambda: run_apart(lambda: on_session(self.session))
         self._kv: tauraft.KV | None = None
-        self._made: dict[str, Cron] = {}
-        self._cron: Cron | None = None
-        self._has_started = False
+        self._background = Background()
         self._heeds_signals = signals
         self._sigterm: SigtermGuard | None = None
 
@@ -143,9 +141,7 @@ class Primitives(With):
         self._begin_anew()
         self._caller.start(check_patience(timeout))
         try:
-            self._has_started = True
-            if self._cron is not None:
-                self._cron.begin()
+            self._background.start()
         except BaseException:
             self.close()
             raise
@@ -155,6 +151,7 @@ class Primitives(With):
         """If this has been started and closed before, get it ready for the next time."""
         if not self._caller.may_follow:
             return False
+        self._background.reset()
         self._caller = self._caller.successor()
         return True
 
@@ -166,20 +163,17 @@ class Primitives(With):
         get it.
         """
         wait_timeout = check_patience(timeout)
-        cron, has_ended = self._cron, False
-        if cron is not None:
-            cron.take_no_more()
+        has_ended = False
+        self._background.drain()
         try:
             has_ended = self._caller.rest(wait_timeout)
             self._leave()
         finally:  # also if this task is cancelled
-            if cron is not None:
-                cron.stop()
+            self._background.stop()
             self._caller.close(
                 wait_timeout if has_ended or wait_timeout is None else min(wait_timeout, CUT_OFF_S)
             )
-        if cron is not None:
-            cron.ended(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
+        self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
     def _leave(self) -> None:
         """Called before the session ends, when no work is left."""
@@ -292,6 +286,19 @@ class Primitives(With):
         """For handles: ``submit`` without waiting for the answer."""
         self._caller.submit_soon(command)
 
+    @overload
+    def background(self, kind: type[W], *, create: Literal[True] = True) -> W: ...
+    @overload
+    def background(self, kind: type[W], *, create: bool) -> W | None: ...
+
+    def background(self, kind: type[W], *, create: bool = True) -> W | None:
+        """Return this object's one instance of ``kind``, a subclass of ``tauraft.handle.BackgroundWork``.
+
+        The instance is made by the first call, before or after ``start()``. From then on it starts and stops with this
+        object. With ``create=False``, return None if there is no instance yet.
+        """
+        return self._background.get(kind, self, create=create)
+
     # ---- primitives ----
 
     @property
@@ -348,7 +355,7 @@ class Primitives(With):
     @property
     def schedules(self) -> tauraft.Schedules:
         """The jobs of the cluster, and the ledger of their ticks."""
-        return tauraft.Schedules(self, self._cron_of_this_process())
+        return tauraft.Schedules(self)
 
     def cron(
         self,
@@ -383,21 +390,13 @@ class Primitives(With):
         of a function that raised, after ``backoff`` seconds, doubled each time.  ``timeout``: seconds after which it has failed.
         ``jitter``: up to so many seconds late, the same for each tick whoever runs it.  ``gap``, ``repeat``: daylight saving.
         """
+        from tauraft_primitives.cron._blocking import Cron
         from tauraft_primitives.cron.messages import Policy
 
         policy = Policy(
             run_on, delivery, misfire, grace, overlap, retries, backoff, timeout, jitter, gap, repeat
         )  # fmt: skip
-        return self._cron_of_this_process().job(spec, name, timezone, policy)
-
-    def _cron_of_this_process(self) -> Cron:
-        if self._cron is None:
-            from tauraft_primitives.cron._blocking import Cron
-
-            # Two threads may ask for it at once, and another one may be starting this facade.
-            self._cron = self._made.setdefault("cron", Cron(self))
-            self._cron.has_begun |= self._has_started
-        return self._cron
+        return self.background(Cron).job(spec, name, timezone, policy)
 
     def counter(self, name: str) -> tauraft.Counter:
         """A counter by name."""

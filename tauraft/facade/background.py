@@ -1,0 +1,114 @@
+"""Starts and stops the background work of one cluster object (``tauraft.handle.AsyncBackgroundWork``).
+
+Any thread, and a signal handler, may start or close the cluster object or ask for background work. So this module takes
+no lock: each step is claimed with one atomic ``dict.setdefault``, and runs at most once for each start.
+
+The sync version, ``tauraft/facade/_blocking/background.py``, is generated from this file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Literal, TypeVar
+
+from tauraft import errors
+from tauraft.handle import AsyncBackgroundWork, AsyncHolder, AsyncTasks
+from tauraft.logs import get_logger
+
+W = TypeVar("W", bound=AsyncBackgroundWork)
+
+logger: Final = get_logger("tauraft.background")
+
+
+class AsyncBackground:
+    """The background work of one cluster object, with one instance for each class."""
+
+    def __init__(self) -> None:
+        self._instances: dict[type[Any], Any] = {}
+        self._claims: dict[tuple[type[Any], str], object] = {}  # the steps that were taken since the last start
+        self._phase: Literal["new", "running", "closing"] = "new"
+
+    def get(self, kind: type[W], holder: AsyncHolder, *, create: bool) -> W | None:
+        """Return the instance of ``kind``. A new one is started at once if the cluster object is running."""
+        if not (isinstance(kind, type) and issubclass(kind, AsyncBackgroundWork)):
+            raise TypeError(f"expected a subclass of tauraft.handle.AsyncBackgroundWork, got {kind!r}")
+        work: W | None = self._instances.get(kind)
+        if work is not None or not create:
+            return work
+        work = self._instances.setdefault(kind, kind(holder))
+        assert work is not None
+        if self._phase == "running" and self._begin(work):
+            try:
+                work.tasks.soon(work.on_start)
+            except BaseException:
+                # Forget it, so that the next call tries again with a new instance.
+                self._stop(work)
+                del self._instances[kind]
+                self._claims.pop((kind, "start"), None)
+                self._claims.pop((kind, "stop"), None)
+                raise
+        return work
+
+    def reset(self) -> None:
+        """Prepare for another start of a cluster object that was closed."""
+        self._claims, self._phase = {}, "new"
+
+    async def start(self) -> None:
+        """Start all work in the order in which it was added. The first exception ends the start."""
+        if self._phase == "new":
+            self._phase = "running"
+        for work in list(self._instances.values()):
+            if self._begin(work):
+                await work.on_start()
+
+    def drain(self) -> None:
+        """Tell all work that the cluster object is about to close."""
+        self._phase = "closing"
+        for work in self._started():
+            if self._claim(work, "drain"):
+                _call_logged(work.on_closing)
+
+    def stop(self) -> None:
+        """Stop all work, without waiting for it."""
+        for work in self._started():
+            self._stop(work)
+
+    async def wait(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for each piece of stopped work to end."""
+        for work in self._started():
+            try:
+                await work.wait_stopped(timeout)
+            except Exception:
+                logger.exception("%s.wait_stopped failed", type(work).__qualname__)
+
+    def _begin(self, work: AsyncBackgroundWork) -> bool:
+        """Return whether the caller is the one to call ``on_start``."""
+        if not self._claim(work, "start"):
+            return False
+        if work.tasks.is_closed:
+            work.tasks = AsyncTasks()
+        # Checked last: either a concurrent close sees the claim and stops the new tasks, or this sees the close.
+        return self._phase == "running"
+
+    def _stop(self, work: AsyncBackgroundWork) -> None:
+        work.tasks.stop()
+        if self._claim(work, "stop"):
+            _call_logged(work.on_stop)
+
+    def _claim(self, work: AsyncBackgroundWork, step: str) -> bool:
+        mine = object()
+        return self._claims.setdefault((type(work), step), mine) is mine
+
+    def _started(self) -> list[AsyncBackgroundWork]:
+        """Return the work whose start was attempted, newest first, because it may depend on older work."""
+        return [work for kind, work in list(self._instances.items())[::-1] if (kind, "start") in self._claims]
+
+
+def _call_logged(hook: Callable[[], None]) -> None:
+    """Call a hook. Its failure must not keep the cluster object, or other work, from closing."""
+    try:
+        hook()
+    except errors.Shutdown:
+        pass  # the cluster object has stopped by itself, or this is its copy in a forked child
+    except Exception:
+        logger.exception("%s failed", getattr(hook, "__qualname__", hook))

@@ -1,0 +1,197 @@
+"""``cluster.background``: a plugin's own work starts and stops with the cluster object."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import anyio
+import pytest
+
+from tauraft import errors
+from tauraft.handle import AsyncBackgroundWork, AsyncHolder, BackgroundWork, Holder
+from tauraft.testing import AsyncMemoryCluster, MemoryCluster
+from tauraft_primitives.kv.messages import Get, Put
+
+WHOLE_LIFE = ["start", "closing", "stop", "wait"]
+
+
+class Recorder(BackgroundWork):
+    """Records its hooks, and raises in the one that ``fails_in`` names."""
+
+    fails_in = ""
+
+    def __init__(self, holder: Holder) -> None:
+        super().__init__(holder)
+        self.calls: list[str] = []
+        self.threads: list[threading.Thread] = []
+
+    def on_start(self) -> None:
+        self.holder.submit(Put("started", b""))
+        self.tasks.start(self.tasks.pause, 60)
+        self.threads += [thread for thread in threading.enumerate() if thread.name.endswith("Tasks.pause")]
+        self._record("start")
+
+    def on_closing(self) -> None:
+        self.holder.now()  # raises if the cluster object is closed already
+        self._record("closing")
+
+    def on_stop(self) -> None:
+        self._record("stop")
+
+    def wait_stopped(self, timeout: float) -> None:
+        super().wait_stopped(timeout)
+        self._record("wait")
+
+    def _record(self, hook: str) -> None:
+        self.calls.append(hook)
+        if hook == self.fails_in:
+            raise KeyError(hook)
+
+
+def failing_in(hook: str) -> type[Recorder]:
+    return type("Failing", (Recorder,), {"fails_in": hook})
+
+
+def test_work_that_is_added_before_the_start_runs_until_the_close() -> None:
+    cluster = MemoryCluster()
+    work = cluster.background(Recorder)
+    assert work.calls == []
+    with cluster:
+        assert cluster.get("started") == b""
+        assert [thread.is_alive() for thread in work.threads] == [True]
+    assert work.calls == WHOLE_LIFE
+    assert not work.threads[0].is_alive()
+
+
+def test_work_that_is_added_to_a_running_cluster_starts_at_once_and_only_once() -> None:
+    with MemoryCluster() as cluster:
+        assert cluster.background(Recorder, create=False) is None
+        work = cluster.background(Recorder)
+        assert cluster.background(Recorder) is cluster.background(Recorder, create=False) is work
+        assert work.calls == ["start"]
+    assert work.calls == WHOLE_LIFE
+
+
+def test_a_second_close_does_not_stop_the_work_again() -> None:
+    with MemoryCluster() as cluster:
+        work = cluster.background(Recorder)
+    cluster.close()
+    assert (work.calls.count("closing"), work.calls.count("stop")) == (1, 1)
+
+
+def test_work_starts_again_with_the_cluster_object() -> None:
+    cluster = MemoryCluster()
+    work = cluster.background(Recorder)
+    for _ in range(2):
+        with cluster:
+            assert work.tasks.count == 1
+    assert work.calls == WHOLE_LIFE * 2
+
+
+def test_work_that_is_added_after_the_close_waits_for_the_next_start() -> None:
+    with MemoryCluster() as cluster:
+        pass
+    work = cluster.background(Recorder)
+    assert work.calls == []
+    with cluster:
+        assert work.calls == ["start"]
+
+
+def test_a_failed_on_start_fails_the_start_and_stops_what_was_started() -> None:
+    cluster = MemoryCluster()
+    before, failing = cluster.background(Recorder), cluster.background(failing_in("start"))
+    after = cluster.background(failing_in("nothing"))
+    with pytest.raises(KeyError):
+        cluster.start()
+    assert (before.calls, failing.calls, after.calls) == (WHOLE_LIFE, WHOLE_LIFE, [])
+    with pytest.raises(errors.AlreadyClosed):
+        cluster.get("started")
+
+
+def test_work_that_fails_to_start_on_a_running_cluster_can_be_tried_again() -> None:
+    kind = failing_in("start")
+    with MemoryCluster() as cluster:
+        with pytest.raises(KeyError):
+            cluster.background(kind)
+        kind.fails_in = ""
+        work = cluster.background(kind)
+    assert work.calls == WHOLE_LIFE
+    assert not any(thread.is_alive() for thread in work.threads)
+
+
+@pytest.mark.parametrize("hook", WHOLE_LIFE[1:])
+def test_a_failure_during_the_close_is_logged_and_affects_nothing_else(
+    hook: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with MemoryCluster() as cluster:
+        other, failing = cluster.background(Recorder), cluster.background(failing_in(hook))
+    assert other.calls == failing.calls == WHOLE_LIFE
+    assert f"KeyError: '{hook}'" in caplog.text
+
+
+def test_work_that_has_begun_can_finish_during_a_graceful_close() -> None:
+    class Finisher(BackgroundWork):
+        revision = 0
+
+        def on_start(self) -> None:
+            self.has_begun, self.is_closing = threading.Event(), threading.Event()
+            self.tasks.start(self.run)
+
+        def run(self) -> None:
+            work = self.holder.begin_work()
+            self.has_begun.set()
+            self.is_closing.wait(10)
+            self.revision = self.holder.submit(Put("done", b""))
+            work.ended()
+
+        def on_closing(self) -> None:
+            self.is_closing.set()
+
+    with MemoryCluster() as cluster:
+        finisher = cluster.background(Finisher)
+        assert finisher.has_begun.wait(10)
+    assert finisher.revision > 0
+
+
+class AsyncSleeper(AsyncBackgroundWork):
+    def __init__(self, holder: AsyncHolder) -> None:
+        super().__init__(holder)
+        self.is_asleep = anyio.Event()
+        self.was_cancelled = False
+
+    async def on_start(self) -> None:
+        await self.holder.submit(Put("started", b""))
+        self.tasks.start(self.sleep)
+
+    async def sleep(self) -> None:
+        try:
+            self.is_asleep.set()
+            await anyio.sleep_forever()
+        finally:
+            self.was_cancelled = True
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+@pytest.mark.parametrize("is_added_first", [True, False])
+def test_the_tasks_of_async_work_are_cancelled_by_the_close(backend: str, is_added_first: bool) -> None:
+    async def main() -> None:
+        cluster = AsyncMemoryCluster()
+        if is_added_first:
+            cluster.background(AsyncSleeper)
+        async with cluster:
+            work = cluster.background(AsyncSleeper)
+            await work.tasks.settled()
+            assert await cluster.query(Get("started")) is not None
+            await work.is_asleep.wait()
+            assert not work.was_cancelled
+        assert work.was_cancelled
+
+    anyio.run(main, backend=backend)
+
+
+@pytest.mark.parametrize(("make", "kind"), [(MemoryCluster, AsyncSleeper), (AsyncMemoryCluster, Recorder)])
+def test_work_of_the_other_form_is_refused(make: Callable[[], Any], kind: type[Any]) -> None:
+    with pytest.raises(TypeError, match=r"expected a subclass of tauraft\.handle\..*BackgroundWork"):
+        make().background(kind)
