@@ -35,6 +35,7 @@ from tauraft.fsm.payloads import decode_answer as decode_part, encode_message as
 from tauraft.fsm.uncollected import never_collect
 from tauraft.limits import MAX_DURATION_S
 from tauraft.records import dataclass
+from tauraft.typed import clean as clean_text, seconds as parse_seconds
 from tauraft.types import Consistency, Owner
 
 if TYPE_CHECKING:
@@ -46,7 +47,8 @@ __all__ = [
     "Calls", "Frame", "Here", "Holder", "LossGuard", "MAX_TIMEOUT_S", "Open", "Opening", "RaftStanding", "Recall",
     "Reminder", "Returned", "RowChange", "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch",
     "With", "Work", "as_bytes", "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl",
-    "decode_part", "encode_part", "how_long_since", "in_words", "must_have_run", "never_collect",
+    "clean_text", "decode_part", "encode_part", "how_long_since", "in_words", "must_have_run", "never_collect",
+    "parse_seconds",
 ]  # fmt: skip
 
 R = TypeVar("R")

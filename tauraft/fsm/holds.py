@@ -7,17 +7,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
+from functools import partial
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeAlias, TypeVar
 
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context
+from tauraft.fsm.checks import check_count
 from tauraft.records import dataclass
 from tauraft.types import Owner
 
-__all__ = ["Grant", "IssuesTokens", "QueuePosition", "WouldWait", "portion"]
+__all__ = ["MAX_PRIORITY", "Grant", "IssuesTokens", "Priority", "QueuePosition", "WouldWait", "portion"]
 
 T = TypeVar("T")
+
+MAX_PRIORITY: Final = 1 << 31
+# The type of a waiter's priority in a ``Checked`` message.
+Priority: TypeAlias = Annotated[int, partial(check_count, most=MAX_PRIORITY, least=-MAX_PRIORITY)]
 
 PORTION: Final = 100  # items in a batch; releasing them takes about 5 ms
 ENDS_IN_PORTIONS: Final = 2  # below this cluster level, a ``@session_ended`` handler is called only once

@@ -27,7 +27,7 @@ from tauraft_plugins.cron.doctor import jobs_without_process
 if TYPE_CHECKING:
     from tauraft import Client
     from tauraft.handle import Frame
-    from tauraft.types import JobInfo, TickRow
+    from tauraft_primitives.cron.messages import JobInfo, TickRow
 
 
 @click.group()

@@ -86,8 +86,8 @@ def watch(target: Target, name: str, since: int | None) -> None:
 
     Goes on through reconnects; to go on in another run, give --since the last revision printed.
     """
-    from tauraft.types import Leader, instant
-    from tauraft_primitives.elections.messages import TERMS, TermRow
+    from tauraft.types import instant
+    from tauraft_primitives.elections.messages import TERMS, Leader, TermRow
 
     def line_of(revision: int, term: TermRow | None) -> Line:
         leader = None if term is None else Leader(term.owner, term.value, term.token, instant(term.since_ns))

@@ -24,7 +24,7 @@ from tauraft.cli import (
     to_json,
     watch_table,
 )
-from tauraft.types import LockInfo
+from tauraft_primitives.locks.messages import LockInfo
 
 if TYPE_CHECKING:
     from tauraft import Client

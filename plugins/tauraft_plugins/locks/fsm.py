@@ -27,12 +27,11 @@ from typing import ClassVar
 
 from tauraft.errors import Deadlock, NotHolder
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
-from tauraft.fsm.holds import Grant, IssuesTokens, QueuePosition, WouldWait, portion
+from tauraft.fsm.holds import MAX_PRIORITY, Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.types import Sample, instant
 from tauraft_plugins.locks.deadlock import Edge, find_cycle
 from tauraft_primitives.locks.messages import (
     LOCKS,
-    MAX_PRIORITY,
     Acquire,
     AcquireAll,
     AskStanding,

@@ -28,8 +28,7 @@ from tauraft.cli import (
 if TYPE_CHECKING:
     from tauraft import Client
     from tauraft.handle import Frame, State
-    from tauraft.types import Item
-    from tauraft_primitives.queues.messages import ItemRow
+    from tauraft_primitives.queues.messages import Item, ItemRow
 
 PRESENT = ("ready", "delayed", "claimed", "dead")
 

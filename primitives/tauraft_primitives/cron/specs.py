@@ -15,9 +15,9 @@ from importlib.resources import files
 from string import ascii_letters
 from typing import Any, Final
 
-from tauraft import typed
 from tauraft.errors import InvalidSpec
 from tauraft.fsm.checks import check_name
+from tauraft.handle import clean_text, parse_seconds
 from tauraft_primitives.cron.messages import (
     LAST,
     LAST_WEEKDAY,
@@ -55,7 +55,7 @@ def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
     if not isinstance(spec, str):
         raise TypeError(f"spec is a str or a datetime, not {type(spec).__name__}")
     check_name(spec, "spec")
-    text = typed.clean(spec)
+    text = clean_text(spec)
     if text.lower().startswith("@every"):
         return Schedule(text, every_us=_interval(text), timezone=timezone)
     line = text
@@ -100,7 +100,7 @@ def _interval(text: str) -> int:
     try:
         if text[-1] not in ascii_letters or not text[len("@every")].isspace():
             raise ValueError("no unit, or no blank")
-        interval = round(typed.seconds(text[len("@every") :]) * SECOND_US)
+        interval = round(parse_seconds(text[len("@every") :]) * SECOND_US)
     except (ValueError, OverflowError, IndexError):
         raise _invalid("every", f"{text!r} is not like '@every 30s', '@every 1h30m', '@every 1d'") from None
     if interval < SECOND_US:

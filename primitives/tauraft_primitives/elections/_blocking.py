@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 from tauraft import errors
 from tauraft.fsm import Command
 from tauraft.fsm.checks import check_count, check_id, check_seconds, check_value
-from tauraft.fsm.holds import Grant
+from tauraft.fsm.holds import MAX_PRIORITY, Grant
 from tauraft.handle import (
     Calls,
     Here,
@@ -55,7 +55,6 @@ from tauraft_primitives.elections.messages import (
     TermRow,
     Transfer,
 )
-from tauraft_primitives.locks.messages import MAX_PRIORITY
 
 R = TypeVar("R")
 

@@ -9,10 +9,9 @@ from typing import Final
 
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import Checked, Id, Name, Seconds, Value
-from tauraft.fsm.holds import Grant, QueuePosition
+from tauraft.fsm.holds import Grant, Priority, QueuePosition
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
-from tauraft_primitives.locks.messages import Priority
 
 ELECTIONS: Final = "tauraft.elections"
 MAX_LISTED: Final = 1_000

@@ -13,15 +13,14 @@ from typing import Annotated, Final, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query, TableName, Ticket
-from tauraft.fsm.checks import Checked, Name, Seconds, check_count, check_name, check_seconds, check_text
-from tauraft.fsm.holds import Grant as Grant, QueuePosition as QueuePosition, WouldWait as WouldWait
+from tauraft.fsm.checks import Checked, Name, Seconds, check_name, check_seconds, check_text
+from tauraft.fsm.holds import Grant as Grant, Priority, QueuePosition as QueuePosition, WouldWait as WouldWait
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
 LOCKS: Final = "tauraft.locks"
 MAX_NAMES: Final = 256  # of one lock_all
 MAX_REASON_BYTES: Final = 4_096
-MAX_PRIORITY: Final = 1 << 31
 MIN_TTL_S: Final = 0.5
 
 
@@ -52,7 +51,6 @@ class LockInfo:
 
 
 Reason: TypeAlias = Annotated[str, partial(check_text, most=MAX_REASON_BYTES)]
-Priority: TypeAlias = Annotated[int, partial(check_count, most=MAX_PRIORITY, least=-MAX_PRIORITY)]
 Ttl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_TTL_S)]
 
 
