@@ -1,14 +1,15 @@
-"""Several replicas in one process, on a network and disks in memory that can be hurt: for tests of what survives.
+"""``SimulatedCluster``: several replicas in one process, for testing how an application or a plugin survives faults.
 
-The real node, log, Raft and sessions, as in the simulator; only sockets, disks and clocks are others.  Time passes while a call
-waits for its answer and in ``advance``, never between: a test of one thread is the same story each time, and hours take seconds.
-A ``seed`` decides delays, elections and what a kill leaves undone.
+It runs the real log, Raft and session code; only sockets, disks and clocks are simulated. Time passes only in
+``advance`` and while a call waits for its answer. A single-threaded test therefore runs the same way each time, and
+hours of cluster time take seconds. The seed determines message delays and elections.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from random import Random
 from types import TracebackType
 from typing import Any, Self
@@ -22,29 +23,38 @@ from tauraft.engine.engine import Engine
 from tauraft.facade._blocking.cluster import Client
 from tauraft.protocol import LeaderIs
 from tauraft.simulator.world import SimulatedNode, World, deterministic_scheduling, reseed_scheduling
+from tauraft.testing.rolling_upgrade import active_version, restart_with, wait_for_activation
 from tauraft.testing.stepped_engine import SteppedEngine
 from tauraft.transport.transport import MessageStream, PeerUnreachable
 
-TIMEOUT_S = 60.0  # of cluster time: how long a leader may take to be there
+TIMEOUT_S = 60.0  # of simulated time, for the first election
 
 
 class SimulatedCluster:
-    """Replicas are 0, 1, 2, ...; ``with`` starts them and waits for a leader.
+    """A cluster on a simulated network, whose replicas a test can kill, partition and upgrade.
 
-    with SimulatedCluster() as cluster:
-        client = cluster.client()
-        client.kv.put("k", b"v")
-        cluster.kill(cluster.leader)
-        assert client.kv.get("k").value == b"v"
+    Replicas are numbered from 0. Entering the ``with`` block starts them and waits for a leader::
 
-    Raises what a replica stopped with, from the next call on.  Not for several threads.
+        with SimulatedCluster() as cluster:
+            client = cluster.client()
+            client.kv.put("k", b"v")
+            cluster.kill(cluster.leader)
+            assert client.kv.get("k").value == b"v"
+
+    If a replica crashes with an exception, the next call raises that exception. Use the cluster from one thread only.
+
+    Args:
+        replicas: The number of replicas. All of them vote.
+        seed: The seed for message delays and elections. The same seed gives the same run.
+        namespace: The name of the cluster.
+        plugins: Plugins to load in addition to the installed ones.
     """
 
     def __init__(
         self, *, replicas: int = 3, seed: int = 0, namespace: str = "/raft/test", plugins: Sequence[object] = ()
     ) -> None:
         if replicas < 1:
-            raise errors.InvalidArgument(f"replicas={replicas}: at least one is needed", option="replicas")
+            raise errors.InvalidArgument(f"replicas must be at least 1, got {replicas}", option="replicas")
         self.namespace = namespace
         self._replicas, self._seed, self._plugins = replicas, seed, tuple(plugins)
         self._random = Random(seed)
@@ -58,7 +68,7 @@ class SimulatedCluster:
 
     def __enter__(self) -> Self:
         if self._engine is not None:
-            raise errors.Shutdown("a SimulatedCluster runs once; make a new one")
+            raise errors.Shutdown("a SimulatedCluster can be started only once; create a new one")
         self._scheduling.__enter__()
         self._engine = SteppedEngine(passes_in_calls=True, entropy=self._random.randbytes)
         self._engine.start()
@@ -80,7 +90,7 @@ class SimulatedCluster:
 
     @property
     def leader(self) -> int | None:
-        """Who leads, in the highest term; None while nobody does."""
+        """The number of the leader with the highest term, or None if there is no leader."""
 
         async def look() -> int | None:
             leader = self._world.leader
@@ -90,9 +100,9 @@ class SimulatedCluster:
         return found
 
     def client(self, replica: int | None = None) -> Client:
-        """A started client with a session of its own, closed with the cluster at the latest.
+        """Return a started client with its own session. The cluster closes it on exit, if it is still open.
 
-        ``replica``: the one it always talks to; None: any that answers, by preference the leader.
+        The client connects only to ``replica``. By default it connects to any replica, and prefers the leader.
         """
         node = None if replica is None else self._node(replica)
         client = _Client(self, node, self._running(), self._random.getrandbits(64))
@@ -100,15 +110,15 @@ class SimulatedCluster:
         return client.start()
 
     def advance(self, seconds: float) -> None:
-        """Let ``seconds`` pass. Everything due on the way happens before it returns."""
+        """Let ``seconds`` pass. Everything that becomes due in that time happens before the call returns."""
         self._running().advance(seconds)
 
     def kill(self, replica: int) -> None:
-        """As kill -9: what it wrote stays on its disk. Killing one that is down does nothing."""
+        """Stop a replica abruptly, like ``kill -9``. Its disk keeps what it wrote. Does nothing if it is down."""
         self._do(self._node(replica).kill)
 
     def restart(self, replica: int) -> None:
-        """Up again, from its disk; one that runs is killed first."""
+        """Start a replica again from its disk. If it is running, it is killed first."""
         node = self._node(replica)
 
         async def again() -> None:
@@ -118,7 +128,11 @@ class SimulatedCluster:
         self._do(again)
 
     def partition(self, *groups: set[int]) -> None:
-        """Replicas of different groups do not hear each other; those in no group are one more. Clients reach all."""
+        """Split the network so that replicas in different groups cannot reach each other.
+
+        The replicas that are not listed form one more group. Clients can still reach every replica. The new partition
+        replaces any earlier one.
+        """
         named = [sorted(self._node(one).peer_id for one in group) for group in groups]
         rest = [node.peer_id for node in self._world.nodes if not any(node.peer_id in group for group in named)]
 
@@ -129,26 +143,65 @@ class SimulatedCluster:
         self._do(cut)
 
     def heal(self) -> None:
+        """Remove the partition."""
+
         async def heal() -> None:
             self._world.network.heal()
 
         self._do(heal)
 
-    # ---- the rest ----
+    def upgrade(
+        self,
+        plugins: Sequence[object],
+        *,
+        replicas: Iterable[int] | None = None,
+        after_each: Callable[[int], object] | None = None,
+    ) -> None:
+        """Play a rolling upgrade: restart the replicas one at a time, each with ``plugins`` instead of its current ones.
+
+        Each replica catches up before the next one stops. The call returns when the newest plugin versions that all
+        replicas have installed are active. To roll back a failed upgrade, call it again with the old plugins.
+
+        Args:
+            plugins: Everything that the new release installs. That includes the version that the cluster runs now.
+            replicas: The replicas to upgrade, in order. The default is all of them, with the leader last.
+            after_each: Called with each replica's number once it has rejoined. It may use clients and inject faults.
+
+        Raises:
+            UpgradeFailed: A replica cannot run the cluster's state with ``plugins`` or did not catch up, or the new
+                version was not activated, for example because its ``upgrade()`` raised.
+        """
+        leader, installed = self.leader, tuple(plugins)
+        order = sorted(range(self._replicas), key=lambda one: one == leader) if replicas is None else replicas
+        for node in [self._node(replica) for replica in order]:
+            self._running().do(partial(restart_with, node, installed), passes=True)
+            if after_each is not None:
+                after_each(node.number)
+        self._running().do(partial(wait_for_activation, self._world), passes=True)
+
+    def active_version(self, fsm_name: str) -> int | None:
+        """Return the version of a state machine that the cluster runs, or None if no running replica has one active."""
+
+        async def newest() -> int | None:
+            versions = [active_version(node.replica, fsm_name) for node in self._world.nodes if node.replica]
+            return max(filter(None, versions), default=None)
+
+        found: int | None = self._do(newest)
+        return found
 
     def _node(self, replica: int) -> SimulatedNode:
         self._running()
         if type(replica) is not int:
-            raise TypeError(f"a replica is a number, not {replica!r}")
+            raise TypeError(f"replica must be an int, got {replica!r}")
         if not 0 <= replica < self._replicas:
             raise errors.InvalidArgument(
-                f"there are replicas 0 to {self._replicas - 1}, not {replica}", option="replica"
+                f"replica must be between 0 and {self._replicas - 1}, got {replica}", option="replica"
             )
         return self._world.nodes[replica]
 
     def _running(self) -> SteppedEngine:
         if self._engine is None:
-            raise errors.Shutdown("not started yet: use `with`")
+            raise errors.Shutdown("the SimulatedCluster has not been started; use it in a `with` block")
         if self._failure is not None:
             raise self._failure
         return self._engine
@@ -157,7 +210,7 @@ class SimulatedCluster:
         return self._running().do(task)
 
     async def _begin(self) -> None:
-        # How the engine's own tasks came up is real threads' doing: the story begins here.
+        # Real threads determined the order in which the engine's own tasks started. The deterministic run begins here.
         await trio.testing.wait_all_tasks_blocked()
         reseed_scheduling(self._seed)
         self._has_begun, self._is_over = trio.Event(), trio.Event()
@@ -183,7 +236,7 @@ class SimulatedCluster:
 
     @property
     def world(self) -> World:
-        """The simulator underneath, for what this face does not offer. Touch it in the engine's thread only."""
+        """The underlying simulator, for faults that this class does not offer. Use it only in the engine's thread."""
         return self._world
 
 
@@ -196,7 +249,7 @@ class _Host:
 
 
 class _Client(Client):
-    """A client on the memory network."""
+    """A client on the simulated network."""
 
     def __init__(self, cluster: SimulatedCluster, node: SimulatedNode | None, engine: SteppedEngine, seed: int) -> None:
         super().__init__(cluster.namespace, ["/ip4/127.0.0.1/tcp/1"], _open_host=self._enter)
@@ -215,7 +268,7 @@ class _Client(Client):
                 self._random.shuffle(nodes)
                 if leader is not None:
                     nodes.sort(key=lambda node: node.peer_id != leader.peer_id)
-                failure = PeerUnreachable("no replica runs")
+                failure = PeerUnreachable("no replica is running")
                 for node in nodes:
                     try:
                         stream: MessageStream = await transport.connect(

@@ -1,0 +1,98 @@
+"""The steps of ``SimulatedCluster.upgrade``: restart one member with other plugins, and wait for new versions.
+
+These functions run in the engine's thread, on simulated time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import trio
+
+from tauraft.administration import report
+from tauraft.machine import TrialState, judge
+from tauraft.replica import Replica
+from tauraft.simulator.world import SimulatedNode, World
+
+TIMEOUT_S: Final = 60.0
+POLL_S: Final = 0.1
+# A restarted member asks for a failed trial to be repeated. A failure is final once nobody has done so for this long.
+RETRY_S: Final = 5.0
+
+
+class UpgradeFailed(AssertionError):
+    """A rolling upgrade of a ``SimulatedCluster`` did not complete. The cluster keeps running, so a test can go on.
+
+    Attributes:
+        reason: Why it failed, in the words that an operator would see.
+        replica: The replica that could not rejoin, or None if the new version could not be activated.
+    """
+
+    def __init__(self, reason: str, replica: int | None = None) -> None:
+        super().__init__(reason if replica is None else f"replica {replica} did not rejoin: {reason}")
+        self.reason, self.replica = reason, replica
+
+
+async def restart_with(node: SimulatedNode, plugins: Sequence[object]) -> None:
+    """Restart ``node`` with ``plugins`` and wait until it has caught up. Raises ``UpgradeFailed``."""
+    node.world.registry(plugins)  # if they cannot be loaded, raise before the member is stopped
+    await node.kill()
+    node.plugins, node.stopped_by = plugins, None
+    node.start()
+    node.is_doomed = True  # a refusal to start must fail the upgrade, and not the whole simulation
+    with trio.move_on_after(TIMEOUT_S):
+        while node.is_running and not (node.replica and (node.replica.missing_plugin or _has_rejoined(node.replica))):
+            await trio.sleep(POLL_S)
+    node.is_doomed = False
+    error = node.stopped_by if node.replica is None else node.replica.missing_plugin
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    if error is not None:
+        raise UpgradeFailed(str(error), node.number) from error
+    if node.replica is None or not _has_rejoined(node.replica):
+        reason = f"it did not catch up within {TIMEOUT_S:g} s; check that it can reach a majority of the replicas"
+        raise UpgradeFailed(reason, node.number)
+
+
+def _has_rejoined(replica: Replica) -> bool:
+    """Check that the replica is up to date, and that the cluster knows which plugins it has now."""
+    row = replica.machine.system.replicas.get(replica.me.peer_id)
+    return (
+        replica.upkeep.caught_up_at >= 0
+        and row is not None
+        and row.supported == replica.upkeep.announcement().supported
+    )
+
+
+async def wait_for_activation(world: World) -> None:
+    """Wait until each plugin runs the newest version that every member has installed. Raises ``UpgradeFailed``."""
+    installed = [
+        {(name, version) for name, version, _ in world.registry(node.plugins).supported()} for node in world.nodes
+    ]
+    for name, version in dict(sorted(set.intersection(*installed))).items():
+        await _wait_for_version(world, name, version)
+
+
+async def _wait_for_version(world: World, name: str, version: int) -> None:
+    failed_since: dict[int, float] = {}  # by the number of the trial
+    with trio.move_on_after(TIMEOUT_S):
+        while any((active_version(node.replica, name) or 0) < version for node in world.nodes if node.replica):
+            leader = world.leader and world.leader.replica
+            trial = None if leader is None else leader.machine.system.trials.get(name)
+            if leader and trial and judge(trial, leader.raft.membership.voters) is TrialState.FAILED:
+                since = failed_since.setdefault(trial.number, trio.current_time())
+                if trio.current_time() - since > RETRY_S:
+                    break
+            await trio.sleep(POLL_S)
+        else:
+            return
+    leader = world.leader and world.leader.replica
+    warnings = ["the cluster has no leader"] if leader is None else report.warnings(leader)
+    reasons = [warning for warning in warnings if name in warning]
+    raise UpgradeFailed("; ".join(reasons or [f"{name} version {version} was not activated", *warnings]))
+
+
+def active_version(replica: Replica, name: str) -> int | None:
+    row = replica.machine.system.manifest.get(name)
+    return None if row is None else row.version
