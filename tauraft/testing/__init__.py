@@ -1,8 +1,12 @@
-"""For tests of applications and plugins: clusters whose time you move, checks of what you plug in.
+"""Tools for testing applications and plugins.
 
-``check_fsm``, ``check_log_store`` and ``check_transport`` hold a state machine, a log or a transport to what tauraft relies on.
-``MemoryCluster`` (the pytest fixture ``tauraft_cluster``), with its async version ``AsyncMemoryCluster``, is a cluster of one in memory,
-``SimulatedCluster`` three replicas on a network and on disks that can be hurt; in both, time moves only when told.  Loaded when first used.
+- ``MemoryCluster`` and ``AsyncMemoryCluster`` are single-member clusters in memory, whose time the test controls. The
+  pytest fixture ``tauraft_cluster`` provides one.
+- ``SimulatedCluster`` runs several replicas on a simulated network. A test can kill, partition and upgrade them.
+- ``check_fsm`` checks that a state machine is deterministic.
+- ``check_log_store`` and ``check_transport`` check a custom log store or transport against tauraft's requirements.
+
+Each name is imported when it is first used.
 """
 
 from __future__ import annotations
@@ -12,17 +16,23 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from tauraft.testing._blocking import MemoryCluster as MemoryCluster
-    from tauraft.testing.fsm_check import FSMViolation as FSMViolation, check_fsm as check_fsm
+    from tauraft.testing.fsm_check import FSMViolation as FSMViolation, Scenario as Scenario, check_fsm as check_fsm
+    from tauraft.testing.fsm_coverage import FSMReport as FSMReport
     from tauraft.testing.log_store_suite import check_log_store as check_log_store
     from tauraft.testing.memory_cluster import AsyncMemoryCluster as AsyncMemoryCluster
+    from tauraft.testing.rolling_upgrade import UpgradeFailed as UpgradeFailed
     from tauraft.testing.simulated_cluster import SimulatedCluster as SimulatedCluster
     from tauraft.testing.transport_suite import check_transport as check_transport
 
+_REPORT_PREFIX = "check_fsm: "  # starts each line that check_fsm prints, so that the pytest plugin can find it
 _HOMES = {
     "AsyncMemoryCluster": "memory_cluster",
+    "FSMReport": "fsm_coverage",
     "FSMViolation": "fsm_check",
     "MemoryCluster": "_blocking",
+    "Scenario": "fsm_check",
     "SimulatedCluster": "simulated_cluster",
+    "UpgradeFailed": "rolling_upgrade",
     "check_fsm": "fsm_check",
     "check_log_store": "log_store_suite",
     "check_transport": "transport_suite",
@@ -30,9 +40,12 @@ _HOMES = {
 
 __all__ = [
     "AsyncMemoryCluster",
+    "FSMReport",
     "FSMViolation",
     "MemoryCluster",
+    "Scenario",
     "SimulatedCluster",
+    "UpgradeFailed",
     "check_fsm",
     "check_log_store",
     "check_transport",

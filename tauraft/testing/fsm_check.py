@@ -1,474 +1,368 @@
-"""``check_fsm``: plays random commands on a state machine and finds what would make replicas differ.
+"""``check_fsm``: runs generated commands on a state machine and finds what would make its replicas differ.
 
-Hypothesis makes sequences of an FSM's own commands from the types of their fields, of several sessions, with waits that
-are withdrawn, sessions that end, and time that passes.  Each sequence runs on the real apply engine, and again: on a second replica
-from the same bytes, and on replicas restored from a snapshot after every command.  What each rule finds:
+This module decides which steps to play, and shortens a sequence that fails. The search is guided by coverage: a
+sequence that reaches new code is kept, and later sequences continue from it. It uses a fixed seed, so a check that
+passes on one machine passes on the next.
 
-    clock, random, io   a handler called what reads a clock, chance or the world; seen by a profile hook, as it happens
-    state               something besides the tables remembers: the instance, its class, or the globals of its handlers
-    undo                a wait that was withdrawn left its ticket in a row
-    determinism         a second replica answered otherwise, or holds other rows
-    snapshot            so did one that went on from a snapshot
-    hash-order          so did a fresh process with other hashes (PYTHONHASHSEED), or in another local time zone
-
-What is not seen: C extensions that read a clock by themselves, and what the random commands never reach.
+``fsm_values`` generates the messages, ``fsm_player`` runs the steps, ``fsm_rules`` and ``hash_order`` judge them, and
+``fsm_coverage`` records what they reached.
 """
 
 from __future__ import annotations
 
-import copy
 import dataclasses
-import enum
-import random
 import sys
-import types
-import typing
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
-from functools import partial
-from hashlib import sha256
-from typing import Any, Literal, Union
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, islice
+from random import Random
+from typing import Any, Final, Literal, TypeVar, cast
 
-from tauraft.core import Entry, EntryKind, SnapshotMeta
-from tauraft.fsm import FSM, Command, Message, Ticket
-from tauraft.fsm.codec import field_codecs
+from tauraft.fsm import FSM, Command, Message, Query
 from tauraft.limits import SECOND_NS
-from tauraft.machine import Item, Machine, Registry, encode_batch
-from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import Activate, Close, Open, Tick, Withdraw
+from tauraft.machine import Registry
 from tauraft.records import dataclass
+from tauraft.testing import _REPORT_PREFIX
+from tauraft.testing.fsm_coverage import Coverage, FSMReport
+from tauraft.testing.fsm_player import (
+    Advance,
+    Effects,
+    GiveUp,
+    Input,
+    Leave,
+    ObservedRegistry,
+    Player,
+    Send,
+    Step,
+    Upgrade,
+)
+from tauraft.testing.fsm_rules import FSMViolation as FSMViolation, Referee, violation
+from tauraft.testing.fsm_values import Fact, Facts, Generator, Samples, constants_in, facts_in
+from tauraft.testing.hash_order import first_difference
 
-MAX_COMMANDS = 12
-SESSIONS = 3
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-WALL_START_NS = 1_700_000_000 * SECOND_NS
+NEW_STEPS: Final = 10  # that each sequence adds to its starting point
+MAX_KEPT_STEPS: Final = 30  # a longer sequence is not continued, apart from its scenario
+MAX_FACTS: Final = 100  # that one step offers to later steps
+MAX_ATTEMPTS: Final = 20  # to generate a message that its class accepts
+HASH_ORDER_ROUNDS: Final = 6  # of shortening; each round starts new processes
+MAX_PRINTED_FUNCTIONS: Final = 8  # with lines that never ran
+SESSIONS: Final = 3
 
-
-class FSMViolation(AssertionError):
-    """``rule``: clock, random, io, hash-order, state, undo, snapshot or determinism."""
-
-    def __init__(self, rule: str, message: str) -> None:
-        super().__init__(f"{rule}: {message}")
-        self.rule = rule
-
-
-@dataclass(frozen=True, slots=True)
-class Do:
-    """``session`` sends ``command``."""
-
-    session: int
-    command: Command[Any]
-
-
-@dataclass(frozen=True, slots=True)
-class GiveUp:
-    """``session`` withdraws what it sent last."""
-
-    session: int
-
-
-@dataclass(frozen=True, slots=True)
-class Leave:
-    session: int
+R = TypeVar("R")
 
 
-@dataclass(frozen=True, slots=True)
-class Pass:
-    seconds: int
+def check_fsm(
+    fsm: type[FSM],
+    *,
+    examples: int = 100,
+    scenario: Iterable[Command[Any]] | Callable[[Scenario], object] = (),
+    samples: Mapping[Any, Iterable[Any]] | None = None,
+    upgrade_from: type[FSM] | None = None,
+    unreached: Literal["report", "raise", "ignore"] = "report",
+) -> FSMReport:
+    """Run generated commands and queries on a state machine, and check that its replicas cannot differ.
+
+    Several sessions send messages, give up on waits and end, while time passes and timers fire. Later messages reuse
+    values from earlier messages, answers and rows. The check finds handlers that read a clock, draw random numbers, do
+    I/O, keep state outside the tables, depend on the order of a set or on the local time zone, or leave a withdrawn
+    ticket in a row. It cannot see what a C extension does internally.
+
+    Args:
+        fsm: The state machine's class. It must be defined at module level, because other processes import it.
+        examples: How many sequences of steps to run.
+        scenario: The steps that every sequence starts with, to reach a state that random commands do not. Pass a list
+            of commands, or a function that takes a ``Scenario``.
+        samples: Values to use instead of generated ones, by type or by field:
+            ``{Currency: [EUR, USD], (Schedule, "cron"): ["0 * * * *"]}``.
+        upgrade_from: The previous version's class. Sequences, and the scenario, then start on that version and
+            upgrade to ``fsm`` on the way, which also checks ``fsm.upgrade``.
+        unreached: What to do about code that the check did not reach. ``"report"`` prints it to standard error, and
+            pytest repeats it in its summary. ``"raise"`` also fails if a handler never succeeded. ``"ignore"`` only
+            returns the report.
+
+    Returns:
+        An ``FSMReport`` of what was and was not reached.
+
+    Raises:
+        FSMViolation: A rule was broken. The message lists a short sequence of steps that reproduces it.
+    """
+    _check_arguments(fsm, examples, upgrade_from, unreached)
+    search = _Search(fsm, upgrade_from, _checked_samples(samples or {}))
+    search.run(scenario, examples)
+    report = search.coverage.report()
+    if unreached == "raise" and report.unreached:
+        raise FSMViolation("unreached", f"some handlers never succeeded; pass scenario= or samples=.\n{report}")
+    if unreached != "ignore":
+        for gap in report.gaps(MAX_PRINTED_FUNCTIONS):
+            print(f"{_REPORT_PREFIX}{report.fsm}: {gap}", file=sys.stderr)
+    return report
 
 
-Step = Do | GiveUp | Leave | Pass
+class Scenario:
+    """Sets up the state that every sequence of ``check_fsm`` starts from. The rules are checked here too.
+
+    ``check_fsm`` calls your function once and repeats the steps that it recorded::
+
+        def sold_out(scenario: Scenario) -> None:
+            scenario.submit(Open("hamlet", capacity=2))
+            reservation = scenario.submit(Hold("hamlet", count=2))
+            scenario.submit(Confirm(reservation))
+
+        check_fsm(Seats, scenario=sold_out)
+    """
+
+    def __init__(self, play: Callable[[Step], Effects]) -> None:
+        self._play = play
+
+    def submit(self, command: Command[R], *, session: int = 0) -> R:
+        """Run a command and return its answer, or raise its error. A command that waits returns None and keeps waiting.
+
+        ``session`` is 0, 1 or 2. The generated steps continue with the same three sessions.
+        """
+        if not isinstance(command, Command):
+            raise TypeError(f"a scenario submits commands, got {command!r}")
+        if session not in range(SESSIONS):
+            raise ValueError(f"session must be between 0 and {SESSIONS - 1}, got {session!r}")
+        return cast(R, self._send(Send(session, command)))
+
+    def query(self, query: Query[R]) -> R:
+        """Run a query and return its answer, or raise its error."""
+        if not isinstance(query, Query):
+            raise TypeError(f"expected a query, got {query!r}")
+        return cast(R, self._send(Send(0, query)))
+
+    def advance(self, seconds: float) -> None:
+        """Let time pass, and run the timers that become due."""
+        if not seconds >= 0:
+            raise ValueError(f"seconds must not be negative, got {seconds!r}")
+        self._play(Advance(int(seconds * SECOND_NS)))
+
+    def _send(self, step: Send) -> Any:
+        effects = self._play(step)
+        if effects.error is not None:
+            effects.error.add_note(f"in the scenario of check_fsm: {step}")
+            raise effects.error
+        return None if effects.is_waiting else effects.answers[0]
 
 
-def check_fsm(fsm: type[FSM], *, examples: int = 100) -> None:
-    """Raises ``FSMViolation`` with the shortest commands that show it. Needs ``hypothesis``."""
-    try:
-        import hypothesis
-        from hypothesis import strategies
-    except ImportError as missing:
-        raise ImportError("check_fsm needs hypothesis: pip install hypothesis") from missing
-
-    if not _commands_of(fsm):
+def _check_arguments(fsm: type[FSM], examples: int, upgrade_from: type[FSM] | None, unreached: str) -> None:
+    for one in (fsm, upgrade_from or fsm):
+        if not (isinstance(one, type) and issubclass(one, FSM)):
+            raise TypeError(f"check_fsm needs a subclass of FSM, got {one!r}")
+    if not any(issubclass(kind, Command) and not kind.by_timer for kind in fsm.messages()):
         raise TypeError(f"{fsm.__name__} handles no command: there is nothing to check")
-    registry = Registry([fsm])
-    played: list[tuple[Step, ...]] = []
-
-    found: list[tuple[FSMViolation, list[Step]]] = []
-
-    def check(steps: list[Step]) -> None:
-        played.append(tuple(steps))
-        try:
-            _check_one(fsm, registry, steps)
-        except FSMViolation as violation:
-            found.append((violation, steps))
-            raise
-
-    # The same commands each time: a check that passed on one machine passes on the next.
-    settled = hypothesis.settings(
-        max_examples=examples,
-        deadline=None,
-        database=None,
-        derandomize=True,
-        print_blob=False,
-        report_multiple_bugs=False,
-        suppress_health_check=list(hypothesis.HealthCheck),
-    )
-    try:
-        settled(hypothesis.given(strategies.lists(_steps_of(fsm, strategies), max_size=MAX_COMMANDS))(check))()
-    except (FSMViolation, hypothesis.errors.Flaky):
-        # Flaky: the machine broke its rule one time and not the other, which is what is wrong with it.
-        violation, steps = min(found, key=lambda one: len(one[1]))
-        raise _shortest(fsm, registry, violation, steps) from None
-    from tauraft.testing.hash_order import check_hash_order
-
-    check_hash_order(fsm, played, lambda steps: _play(registry, steps).entries)
-
-
-def _shortest(fsm: type[FSM], registry: Registry, violation: FSMViolation, steps: list[Step]) -> FSMViolation:
-    """Hypothesis stops now and then one command too early."""
-    place = 0
-    while place < len(steps):
-        shorter = steps[:place] + steps[place + 1 :]
-        try:
-            _check_one(fsm, registry, shorter)
-        except FSMViolation as other:
-            if other.rule == violation.rule:
-                violation, steps, place = other, shorter, -1
-        place += 1
-    return violation
-
-
-# What is played.
-
-
-def _commands_of(fsm: type[FSM]) -> list[type[Message[Any]]]:
-    """Those that a session may send."""
-    return [kind for kind in fsm.messages() if issubclass(kind, Command) and not kind.by_timer]
-
-
-def _steps_of(fsm: type[FSM], strategies: Any) -> Any:
-    sessions = strategies.integers(0, SESSIONS - 1)
-    commands = strategies.one_of([_values_of(kind, strategies) for kind in _commands_of(fsm)])
-    return strategies.one_of(
-        strategies.builds(Do, sessions, commands),
-        strategies.builds(Do, sessions, commands),
-        strategies.builds(GiveUp, sessions),
-        strategies.builds(Leave, sessions),
-        strategies.builds(Pass, strategies.sampled_from((1, 60, 100_000))),
-    )
-
-
-def _values_of(hint: Any, strategies: Any) -> Any:
-    """Small values of a type, so that commands meet on the same keys."""
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
-    if hint is str:
-        return strategies.sampled_from(("a", "b", "c", "dd", ""))
-    if hint is bool:
-        return strategies.booleans()
-    if hint is int:
-        return strategies.integers(-2, 5) | strategies.sampled_from((1_000, 10**12))
-    if hint is float:
-        return strategies.sampled_from((0.0, 0.5, 1.0, 30.0))
-    if hint is bytes:
-        return strategies.sampled_from((b"", b"x", b"yy"))
-    if hint is datetime:
-        return strategies.sampled_from([_EPOCH + timedelta(seconds=seconds) for seconds in (0, 1.5, 1_700_000_000)])
-    if hint is None or hint is type(None):
-        return strategies.none()
-    if hint is Any:
-        return _values_of(None | bool | int | str | tuple[int, ...] | dict[str, int], strategies)
-    if origin in (Union, types.UnionType):
-        return strategies.one_of([_values_of(one, strategies) for one in arguments])
-    if origin is Literal:
-        return strategies.sampled_from(arguments)
-    if origin is tuple and arguments[-1:] == (Ellipsis,):
-        return strategies.lists(_values_of(arguments[0], strategies), max_size=3).map(tuple)
-    if origin in (list, Sequence):
-        return strategies.lists(_values_of(arguments[0], strategies), max_size=3)
-    if origin is tuple:
-        return strategies.tuples(*[_values_of(one, strategies) for one in arguments])
-    if origin in (Mapping, dict):
-        return strategies.dictionaries(*[_values_of(one, strategies) for one in arguments], max_size=3)
-    if isinstance(hint, type) and issubclass(hint, enum.Enum):
-        return strategies.sampled_from(hint)
-    kind = origin or hint
-    if isinstance(kind, type) and dataclasses.is_dataclass(kind):
-        fields = {field.name: _values_of(codec.hint, strategies) for field, codec in field_codecs(kind, arguments)}
-        # What the class refuses is nothing that a client could send.
-        return (
-            strategies.fixed_dictionaries(fields)
-            .map(lambda given: _made(kind, given))
-            .filter(lambda one: one is not None)
+    if examples < 1:
+        raise ValueError(f"examples must be at least 1, got {examples!r}")
+    if unreached not in ("report", "raise", "ignore"):
+        raise ValueError(f"unreached must be 'report', 'raise' or 'ignore', got {unreached!r}")
+    if upgrade_from is not None and (upgrade_from.fsm_name != fsm.fsm_name or upgrade_from.version >= fsm.version):
+        raise ValueError(
+            f"upgrade_from must be a version of {fsm.fsm_name} below {fsm.version}, "
+            f"got version {upgrade_from.version} of {upgrade_from.fsm_name}"
         )
-    raise TypeError(f"check_fsm cannot make values of {hint}")
 
 
-def _made(kind: type[Any], given: dict[str, Any]) -> Any:
-    try:
-        return kind(**given)
-    except (ValueError, TypeError):
-        return None
+def _checked_samples(samples: Mapping[Any, Iterable[Any]]) -> Samples:
+    checked = {}
+    for key, values in samples.items():
+        is_field = isinstance(key, tuple) and len(key) == 2 and dataclasses.is_dataclass(key[0])
+        if is_field and key[1] not in [field.name for field in dataclasses.fields(key[0])]:
+            raise ValueError(f"samples: {key[0].__name__} has no field {key[1]!r}")
+        if not is_field and isinstance(key, str | tuple):
+            raise TypeError(f"samples: a key must be a type or (dataclass, field name), got {key!r}")
+        checked[key] = () if isinstance(values, str | bytes) else tuple(values)
+        if not checked[key]:
+            raise ValueError(f"samples: {key!r} needs a list of at least one value, got {values!r}")
+    return checked
 
 
-# Playing it.
+@dataclass(frozen=True, slots=True)
+class _Move:
+    """A step that can be played again after other steps were removed. Later moves refer to it by ``number``."""
+
+    number: int
+    make_step: Callable[[Facts], Step]
 
 
-class _Replica:
-    """One machine, fed with entries. ``entries`` are all that it ran; ``answers`` what came of each."""
+class _Run:
+    """One sequence of moves, played on a new replica. The moves of ``prefix`` were checked before, and are not again."""
 
-    def __init__(self, registry: Registry) -> None:
-        self.registry = registry
-        self.machine = Machine(registry)
-        self.entries: list[bytes] = []
-        self.answers: list[str] = []
-        self.now_ns = SECOND_NS
+    def __init__(self, player: Player, registry: Registry, coverage: Coverage, prefix: Sequence[_Move]) -> None:
+        self.player = player
+        self.moves: list[_Move] = []
+        self.facts: dict[int, list[Fact]] = {}
+        self.senders: dict[int, int] = {}  # the session of each move whose command wrote rows, by the move's number
+        self._coverage = coverage
+        for move in prefix:
+            self._play(move, player.play)
+        self.referee = Referee(player, registry)
 
-    def apply(self, data: bytes) -> None:
-        self.entries.append(data)
-        index = self.machine.applied_index + 1
-        outcomes, events = self.machine.apply(Entry(index, 1, EntryKind.BATCH, data))
-        self.answers.append(repr((outcomes, events)))
+    def play(self, move: _Move) -> Effects:
+        return self._play(move, self.referee.play)
 
-    def send(self, item: Item) -> None:
-        self.apply(encode_batch(self.now_ns, WALL_START_NS + self.now_ns, "leader", [item]))
-
-    def system(self, message: Message[Any]) -> None:
-        self.send(Item(0, 0, 0, 0, self.registry.encode(message)))
-
-    def restored(self) -> _Replica:
-        view = self.machine.freeze()
-        rows = [row for some in view.slices(100) for row in some]
-        view.close()
-        fresh = _Replica(self.registry)
-        fresh.machine.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, iter(rows))
-        return fresh
-
-    @property
-    def state(self) -> tuple[int, int, int]:
-        machine = self.machine
-        return machine.applied_index, machine.revision, machine.tables.digest()
+    def _play(self, move: _Move, play: Callable[[Step], Effects]) -> Effects:
+        step = move.make_step(self.facts)
+        self.moves.append(move)
+        effects = play(step)
+        for kind in effects.answered:
+            self._coverage.note_answered(kind)
+        if effects.error is None:
+            sent = facts_in(step.message) if isinstance(step, Send) else ()
+            found = chain(sent, facts_in(effects.answers, is_answer=True), facts_in(effects.rows))
+            self.facts[move.number] = list(islice(found, MAX_FACTS))
+            if isinstance(step, Send) and effects.rows:
+                self.senders[move.number] = step.session
+        return effects
 
 
-class _Sender:
-    """The sessions of one run, opened when first used."""
-
-    def __init__(self, replica: _Replica) -> None:
-        self._replica = replica
-        self._sessions: dict[int, list[int]] = {}  # the id, then the sequences sent
-        self._opened = 0
-
-    def take(self, step: Step) -> None:
-        replica = self._replica
-        match step:
-            case Do(place, command):
-                sent = self._session(place)
-                sent.append(len(sent))
-                replica.send(Item(sent[0], sent[-1], 0, 0, replica.registry.encode(command)))
-            case GiveUp(place):
-                sent = self._sessions.get(place, [0])
-                if len(sent) > 1:
-                    replica.system(Withdraw(sent[0], sent[-1]))
-            case Leave(place):
-                left = self._sessions.pop(place, None)
-                if left is not None:
-                    replica.system(Close(left[0]))
-            case Pass(seconds):
-                target = replica.now_ns + seconds * SECOND_NS
-                for _ in range(20):  # as a leader's ticks, to each deadline; a timer that renews itself has no end
-                    due = replica.machine.next_deadline_ns()
-                    if due is None or due > target:
-                        break
-                    replica.now_ns = max(replica.now_ns, due)
-                    replica.system(Tick())
-                replica.now_ns = target
-                replica.system(Tick())
-
-    def _session(self, place: int) -> list[int]:
-        if place not in self._sessions:
-            self._opened += 1
-            nonce = b"%d" % self._opened
-            self._replica.system(Open(nonce, b"", 10**15 * 4, f"peer-{place}", "host", place, None))
-            session = self._replica.machine.sessions.opened_by(nonce)
-            assert session is not None
-            self._sessions[place] = [session.id]
-        return self._sessions[place]
+class _Unsendable(Exception):
+    """A message's class, or its codec, rejected the generated values. No client could send such a message."""
 
 
-def _active(registry: Registry) -> _Replica:
-    replica = _Replica(registry)
-    for name, version, digest in registry.supported():
-        replica.system(Activate(name, version, digest))
-    return replica
+class _Search:
+    """One call of ``check_fsm``."""
 
+    def __init__(self, fsm: type[FSM], upgrade_from: type[FSM] | None, samples: Samples) -> None:
+        self.coverage = Coverage(fsm)
+        self._fsm, self._first, self._samples = fsm, upgrade_from or fsm, samples
+        self._fsms = [fsm] if upgrade_from is None else [upgrade_from, fsm]
+        self._registry = Registry(self._fsms)
+        self._observed = ObservedRegistry(self._fsms, self.coverage.observe)
+        self._constants = constants_in(kind for kind in fsm.__mro__ if kind not in FSM.__mro__)
+        self._random = Random(0)
 
-def _play(registry: Registry, steps: Sequence[Step]) -> _Replica:
-    replica = _active(registry)
-    sender = _Sender(replica)
-    for step in steps:
-        sender.take(step)
-    return replica
+    def run(self, scenario: Iterable[Command[Any]] | Callable[[Scenario], object], examples: int) -> None:
+        """Raises ``FSMViolation``."""
+        run = self._start()
+        finished = []
+        try:
+            self._play_scenario(run, scenario)
+            kept = [run.moves]  # the starting points: the scenario, and the sequences that reached new code
+            for _ in range(examples):
+                latest = max(self._random.choices(range(len(kept)), k=2))  # later ones tend to be deeper
+                run = self._start(kept[0 if self._random.random() < 0.2 else latest])
+                for _ in range(NEW_STEPS):
+                    progress = self.coverage.progress
+                    self._play_random_move(run)
+                    if self.coverage.progress > progress and len(run.moves) - len(kept[0]) <= MAX_KEPT_STEPS:
+                        kept.append(list(run.moves))
+                run.referee.finish()
+                finished.append((run.moves, run.player.replica.inputs))
+        except FSMViolation as found:
+            raise self._shorten(found, run.moves) from None
+        self._check_hash_order(finished)
 
+    def _start(self, prefix: Sequence[_Move] = ()) -> _Run:
+        return _Run(Player(self._observed, self._first), self._registry, self.coverage, prefix)
 
-# The rules.
+    def _play_scenario(self, run: _Run, scenario: Iterable[Command[Any]] | Callable[[Scenario], object]) -> None:
+        recorder = Scenario(lambda step: run.play(_Move(len(run.moves), lambda facts: step)))
+        if callable(scenario):
+            scenario(recorder)
+        else:
+            for command in scenario:
+                recorder.submit(command)
 
+    # Choosing the next step.
 
-def _check_one(fsm: type[FSM], registry: Registry, steps: Sequence[Step]) -> None:
-    replica = _active(registry)
-    remembered = _Memories(fsm, replica.machine._fsms[fsm.fsm_name])
-    sender = _Sender(replica)
-    watch = _Watch()
-    restored = replica.restored()
-    for step in steps:
-        start = len(replica.entries)
-        with watch:
-            sender.take(step)
-        if watch.caught is not None:
-            rule, what = watch.caught
-            raise FSMViolation(rule, f"a handler called {what}, which differs between replicas.{_story(steps)}")
-        changed = remembered.changed()
-        if changed:
-            raise FSMViolation("state", f"{changed} changed: only tables may remember.{_story(steps)}")
-        _check_tickets(replica, steps)
-        for data in replica.entries[start:]:
-            restored.apply(data)
-        if (restored.answers, restored.state) != (replica.answers[start:], replica.state):
-            # What differs for every second replica has another name.
-            _check_again(registry, replica, steps)
-            raise FSMViolation("snapshot", f"a replica restored from a snapshot went on otherwise.{_story(steps)}")
-        restored = restored.restored()
-    _check_again(registry, replica, steps)
+    def _play_random_move(self, run: _Run) -> None:
+        random = self._random
+        # The next step acts on what an earlier message wrote, by preference a recent one and in the same session.
+        focus = max(random.choices(list(run.senders), k=2)) if run.senders else None
+        session = run.senders[focus] if focus is not None and random.random() < 0.7 else random.randrange(SESSIONS)
+        active = run.player.replica.machine.active_fsms()
+        step = self._draw_event(run, session, is_upgraded=self._fsm in map(type, active))
+        if step is not None:
+            run.play(_Move(len(run.moves), lambda facts: step))
+            return
+        kinds = [kind for one in active for kind in one.messages() if self._weight(kind)]
+        if not kinds:  # the previous version has no messages
+            return
+        (kind,) = random.choices(kinds, [self._weight(kind) for kind in kinds])
+        generator = Generator(random, self._samples, self._constants, run.facts, focus, random.choice((0.3, 0.9, 1.0)))
+        for _ in range(MAX_ATTEMPTS):
+            try:
+                run.play(_Move(len(run.moves), self._sender(session, generator.draw(kind))))
+            except _Unsendable as error:
+                self.coverage.note_unsendable(kind, error.args[0])
+            else:
+                return
 
+    def _draw_event(self, run: _Run, session: int, *, is_upgraded: bool) -> Step | None:
+        """Return a step that sends no message, or None if the next step should send one."""
+        random = self._random
+        if not is_upgraded and random.random() < 0.2:
+            return Upgrade(self._fsm)
+        if random.random() < 0.75:
+            return None
+        timer_ns = run.player.until_next_timer_ns()
+        duration_ns = random.choice((1, 60, 100_000)) * SECOND_NS
+        events: list[Step] = [GiveUp(session), Leave(session, random.random() < 0.5), Advance(duration_ns)]
+        return random.choice(events if timer_ns is None else [*events, Advance(timer_ns)])
 
-def _check_again(registry: Registry, replica: _Replica, steps: Sequence[Step]) -> None:
-    again = _Replica(registry)
-    for data in replica.entries:
-        again.apply(data)
-    if (again.answers, again.state) != (replica.answers, replica.state):
-        raise FSMViolation("determinism", f"a second replica ran the same commands otherwise.{_story(steps)}")
+    def _weight(self, kind: type[Message[Any]]) -> int:
+        """Prefer commands to queries, and messages that have not succeeded yet to those that have."""
+        if kind.by_timer:
+            return 0
+        if kind.fsm != self._fsm.fsm_name:  # of a state machine in ``reads=``, whose rows the checked one depends on
+            return int(issubclass(kind, Command))
+        return (3 if issubclass(kind, Command) else 1) * (1 if self.coverage.has_succeeded(kind) else 2)
 
+    def _sender(self, session: int, recipe: Callable[[Facts], Any]) -> Callable[[Facts], Step]:
+        def make_step(facts: Facts) -> Step:
+            try:
+                message = recipe(facts)
+                self._registry.encode(message)
+            except Exception as error:
+                raise _Unsendable(error) from error
+            return Send(session, message)
 
-def _story(steps: Sequence[Step]) -> str:
-    return "".join(f"\n  {step}" for step in steps)
+        return make_step
 
+    # Shortening a failure.
 
-def _check_tickets(replica: _Replica, steps: Sequence[Step]) -> None:
-    """Every ticket in a row is of a wait that is still open, or was answered to somebody who is still there."""
-    sessions = replica.machine.sessions
-    for table in replica.machine.tables:
-        for row in (*table.rows.keys(), *table.rows.values()):
-            for ticket in _tickets_in(row):
-                session = sessions.get(ticket.session)
-                answer = None if session is None else session.answers.get(ticket.sequence)
-                if session is None or (answer is not None and answer.kind is AnswerKind.WITHDRAWN):
-                    raise FSMViolation(
-                        "undo", f"a row of {table.name} still holds the ticket of a wait that has ended.{_story(steps)}"
-                    )
-
-
-def _tickets_in(value: Any) -> Iterator[Ticket[Any]]:
-    if isinstance(value, Ticket):
-        yield value
-    elif isinstance(value, tuple):
-        for part in value:
-            yield from _tickets_in(part)
-    elif dataclasses.is_dataclass(value):
-        for one in dataclasses.fields(value):
-            yield from _tickets_in(getattr(value, one.name))
-
-
-class _Memories:
-    """What besides tables could remember: attributes of the instance and its class, globals that handlers name."""
-
-    def __init__(self, fsm: type[FSM], instance: FSM) -> None:
-        self._places: list[tuple[str, Callable[[], Any]]] = [
-            (f"an attribute of {fsm.__name__}", partial(_plain, vars(instance))),
-            (f"a class attribute of {fsm.__name__}", partial(_plain, vars(fsm))),
-        ]
-        for _, handler in sorted(vars(fsm).items()):
-            code = getattr(handler, "__code__", None)
-            if code is None:
+    def _shorten(self, found: FSMViolation, moves: Sequence[_Move]) -> FSMViolation:
+        """Remove moves for as long as the same rule is still broken."""
+        place = len(moves)
+        while (place := place - 1) >= 0:
+            run = self._start()
+            try:
+                for move in [*moves[:place], *moves[place + 1 :]]:
+                    run.play(move)
+                run.referee.finish()
+            except _Unsendable:
                 continue
-            for name in sorted({*code.co_names} & {*handler.__globals__}):
-                self._places.append((f"the global {name}", partial(_plain, handler.__globals__, only=name)))
-        self._before = [read() for _, read in self._places]
+            except FSMViolation as other:
+                if other.rule == found.rule:
+                    found, moves, place = other, run.moves, len(run.moves)
+        return found
 
-    def changed(self) -> str:
-        for (what, read), before in zip(self._places, self._before, strict=True):
-            if read() != before:
-                return what
-        return ""
+    def _check_hash_order(self, sequences: Sequence[tuple[Sequence[_Move], Sequence[Input]]]) -> None:
+        differing = None
+        for _ in range(HASH_ORDER_ROUNDS):
+            sequences = sorted(sequences, key=lambda sequence: len(sequence[0]))
+            place = first_difference(self._fsms, [inputs for _, inputs in sequences]) if sequences else None
+            if place is None:
+                break
+            differing = sequences[place][0]
+            sequences = self._shorter_sequences(differing)
+        if differing is not None:
+            raise violation(
+                "hash-order",
+                "processes with different hash seeds and time zones got different answers or rows; "
+                "sort a set before you iterate over it, and give every datetime a time zone.",
+                self._start(differing).player.steps,
+            )
 
-
-def _plain(values: Mapping[str, Any], only: str = "") -> dict[str, Any]:
-    """Copies of those that a handler could change, and a copy be compared with."""
-    plain = (bool, int, float, str, bytes, list, dict, set, bytearray, type(None))
-    return {
-        name: copy.deepcopy(value) if not isinstance(value, (dict, list)) else repr(value)
-        for name, value in values.items()
-        if isinstance(value, plain) and (not only or name == only) and not name.startswith("__")
-    }
-
-
-class _Forbidden(BaseException):
-    """Comes out of the apply engine, as no exception of a plugin would."""
-
-
-class _Watch:
-    """A profile hook: what C functions do handlers call?"""
-
-    def __init__(self) -> None:
-        self.caught: tuple[str, str] | None = None
-        self._before: Any = None
-
-    def __enter__(self) -> None:
-        self._before = sys.getprofile()
-        sys.setprofile(self._profile)
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
-        sys.setprofile(self._before if callable(self._before) else None)
-        return kind is _Forbidden
-
-    def _profile(self, frame: types.FrameType, event: str, called: Any) -> None:
-        if event != "c_call" or self.caught is not None:
-            return
-        if frame.f_globals.get("__name__", "").startswith(_NOT_THE_HANDLERS):
-            return
-        rule = _rule_against(called)
-        if rule is not None:
-            self.caught = (rule, getattr(called, "__qualname__", repr(called)))
-            raise _Forbidden
-
-
-# Hypothesis times the garbage collector, wherever that runs. An import reads files, and gives the same module everywhere.
-_NOT_THE_HANDLERS = ("hypothesis", "importlib._bootstrap", "_frozen_importlib")
-_CLOCKS = frozenset(
-    {"time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
-     "process_time_ns", "thread_time", "clock_gettime", "clock_gettime_ns", "localtime", "gmtime", "sleep", "ctime"}
-)  # fmt: skip
-_IO_MODULES = frozenset({"_io", "posix", "nt", "_socket", "_thread", "_posixsubprocess", "select", "fcntl", "_sqlite3"})
-_HARMLESS = frozenset({"fspath", "get_ident", "allocate_lock", "RLock"})
-_SHARED_RANDOM: Any = vars(random)["_inst"]  # what the module's functions draw from
-
-
-def _rule_against(called: Any) -> str | None:
-    module, name = getattr(called, "__module__", None), getattr(called, "__name__", "")
-    owner = getattr(called, "__self__", None)
-    if module == "time" and name in _CLOCKS:
-        return "clock"
-    if name in ("now", "utcnow", "today") and getattr(owner, "__module__", "") == "datetime":
-        return "clock"
-    if name in ("urandom", "getrandom") or owner is _SHARED_RANDOM or (name == "generate_time_safe" or name == "uuid4"):
-        return "random"
-    if called in (open, print, input):
-        return "io"
-    if module in _IO_MODULES and name not in _HARMLESS:
-        return "io"
-    return None
-
-
-def fingerprint(registry: Registry, entries: Sequence[bytes]) -> str:
-    """What a replica makes of ``entries``: its answers and its rows."""
-    replica = _Replica(registry)
-    for data in entries:
-        replica.apply(data)
-    return sha256(repr((replica.answers, replica.state)).encode()).hexdigest()
+    def _shorter_sequences(self, moves: Sequence[_Move]) -> list[tuple[Sequence[_Move], Sequence[Input]]]:
+        """Play each prefix of ``moves``, each single move, and ``moves`` without each run of 1, 2, 4, ... moves."""
+        count = len(moves)
+        candidates = [moves[:end] for end in range(1, count)] + [[move] for move in moves if count > 1]
+        for size in (1 << power for power in range(count.bit_length())):
+            candidates += [[*moves[:at], *moves[at + size :]] for at in range(0, count, size) if size < count]
+        shorter: list[tuple[Sequence[_Move], Sequence[Input]]] = []
+        for candidate in candidates:
+            try:
+                shorter.append((candidate, self._start(candidate).player.replica.inputs))
+            except _Unsendable:
+                continue
+        return shorter

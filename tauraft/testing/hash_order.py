@@ -1,7 +1,7 @@
-"""Do the same commands give the same rows in a process with other hashes? The rule "hash-order" of ``check_fsm``.
+"""Replays the sequences of ``check_fsm`` in other processes, for its rule ``hash-order``.
 
-Iterating a set of strings follows their hashes, which differ from process to process.  So the entries of all sequences are run
-by this module in child processes, with different PYTHONHASHSEED, and what comes of them is compared.  Their local time zones differ, too.
+The iteration order of a set of strings depends on the process's hash seed. So this module runs itself in child
+processes that differ in ``PYTHONHASHSEED`` and in their local time zone, and compares their answers and rows.
 """
 
 from __future__ import annotations
@@ -11,78 +11,60 @@ import importlib.util
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
+from contextlib import redirect_stdout
+from typing import Any, Final
 
 import msgpack
 
 from tauraft.fsm import FSM
 from tauraft.machine import Registry
+from tauraft.testing.fsm_player import Input, fingerprint
 
-SEEDS = {"1": "UTC0", "2": "EST5", "3": "IST-5:30"}  # for hashes, each with the local time zone of its process
-ROUNDS = 6  # of shortening; each takes all processes once
-
-
-def check_hash_order(
-    fsm: type[FSM], sequences: Sequence[Sequence[Any]], entries_of: Callable[[Sequence[Any]], list[bytes]]
-) -> None:
-    """Raises ``FSMViolation``. A class that a fresh process cannot import (one made in a function) is refused."""
-    from tauraft.testing.fsm_check import FSMViolation, _story
-
-    each_once = {repr(steps): steps for steps in sequences}  # lists in them have no hash
-    differing = _first_difference(fsm, sorted(each_once.values(), key=len), entries_of)
-    if differing is None:
-        return
-    for _ in range(ROUNDS):
-        shorter = [[*differing[:place], *differing[place + 1 :]] for place in range(len(differing))]
-        found = _first_difference(fsm, shorter, entries_of)
-        if found is None:
-            break
-        differing = found
-    raise FSMViolation(
-        "hash-order",
-        "processes with different hashes and local time zones hold different rows or give different answers: something iterates a set, "
-        f"or makes a datetime without naming its zone.{_story(differing)}",
-    )
+TIME_ZONES: Final = {"1": "UTC0", "2": "EST5", "3": "IST-5:30"}  # by hash seed; one process for each
 
 
-def _first_difference(
-    fsm: type[FSM], sequences: Sequence[Sequence[Any]], entries_of: Callable[[Sequence[Any]], list[bytes]]
-) -> Sequence[Any] | None:
-    wanted = msgpack.packb([entries_of(steps) for steps in sequences])
-    told = [_run_elsewhere(fsm, wanted, seed) for seed in SEEDS]
-    for place, steps in enumerate(sequences):
-        if len({one[place] for one in told}) > 1:
-            return steps
-    return None
+def first_difference(fsms: Sequence[type[FSM]], sequences: Sequence[Sequence[Input]]) -> int | None:
+    """Return the index of the first sequence on which the processes disagree, or None if they agree on all."""
+    for fsm in fsms:
+        _must_be_importable(fsm)
+    places = [(fsm.__module__, getattr(sys.modules[fsm.__module__], "__file__", ""), fsm.__qualname__) for fsm in fsms]
+    request = msgpack.packb([places, sequences])
+    results = zip(*[_run_child(request, seed) for seed in TIME_ZONES], strict=True)
+    return next((index for index, fingerprints in enumerate(results) if len(set(fingerprints)) > 1), None)
 
 
-def _run_elsewhere(fsm: type[FSM], wanted: bytes, seed: str) -> list[str]:
+def _must_be_importable(fsm: type[FSM]) -> None:
+    """Raise ``TypeError`` if another process could not import ``fsm``."""
     if "<locals>" in fsm.__qualname__:
         raise TypeError(
-            f"{fsm.__qualname__} is made in a function: define it in a module, where another process finds it"
+            f"{fsm.__qualname__} is defined inside a function, but check_fsm imports it in other processes; "
+            "define it in a module"
         )
-    module = sys.modules[fsm.__module__]
+
+
+def _run_child(request: bytes, seed: str) -> list[str]:
     path = os.pathsep.join(entry for entry in sys.path if entry)
-    ran = subprocess.run(
-        [sys.executable, "-m", __name__, fsm.__module__, getattr(module, "__file__", "") or "", fsm.__qualname__],
-        input=wanted,
+    child = subprocess.run(
+        [sys.executable, "-m", __name__],
+        input=request,
         capture_output=True,
-        env={**os.environ, "PYTHONHASHSEED": seed, "TZ": SEEDS[seed], "PYTHONPATH": path},
+        env={**os.environ, "PYTHONHASHSEED": seed, "TZ": TIME_ZONES[seed], "PYTHONPATH": path},
     )
-    if ran.returncode:
-        raise RuntimeError(f"a process that repeats the commands failed:\n{ran.stderr.decode(errors='replace')}")
-    told: list[str] = msgpack.unpackb(ran.stdout)
-    return told
+    if child.returncode:
+        raise RuntimeError(
+            f"check_fsm could not replay the commands in another process:\n{child.stderr.decode(errors='replace')}"
+        )
+    fingerprints: list[str] = msgpack.unpackb(child.stdout)
+    return fingerprints
 
 
 def _load(name: str, path: str, qualname: str) -> type[FSM]:
+    # A script may check its own class. In the child, ``__main__`` is this file, so the script needs another name.
+    name = "checked_script" if name == "__main__" else name
     try:
-        if name == "__main__":  # a script that checks its own class; here this file is the one that runs
-            raise ImportError
-        found: Any = importlib.import_module(name)
+        found: Any = sys.modules.get(name) or importlib.import_module(name)
     except ImportError:
-        name = name.replace("__main__", "checked_script")
         spec = importlib.util.spec_from_file_location(name, path)
         assert spec is not None
         assert spec.loader is not None
@@ -90,17 +72,17 @@ def _load(name: str, path: str, qualname: str) -> type[FSM]:
         spec.loader.exec_module(found)
     for part in qualname.split("."):
         found = getattr(found, part)
-    kind: type[FSM] = found
-    return kind
+    fsm: type[FSM] = found
+    return fsm
 
 
-def main(name: str, path: str, qualname: str) -> None:
-    from tauraft.testing.fsm_check import fingerprint
-
-    registry = Registry([_load(name, path, qualname)])
-    sequences = msgpack.unpackb(sys.stdin.buffer.read())
-    sys.stdout.buffer.write(msgpack.packb([fingerprint(registry, entries) for entries in sequences]))
+def main() -> None:
+    places, sequences = msgpack.unpackb(sys.stdin.buffer.read())
+    with redirect_stdout(sys.stderr):  # a module may print while it is imported
+        registry = Registry([_load(*place) for place in places])
+        fingerprints = [fingerprint(registry, inputs) for inputs in sequences]
+    sys.stdout.buffer.write(msgpack.packb(fingerprints))
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

@@ -1,11 +1,14 @@
-"""The pytest plugin, found by entry point: the fixture ``tauraft_cluster``, a started ``MemoryCluster`` per test.
+"""The pytest plugin, which pytest finds through an entry point.
 
-def test_the_cache_forgets(tauraft_cluster):
-    tauraft_cluster.kv.put("k", b"v", ttl=30)
-    tauraft_cluster.advance(31)
-    assert tauraft_cluster.kv.get("k") is None
+It provides the fixture ``tauraft_cluster``, a started ``MemoryCluster`` for each test::
 
-A marker gives it options: ``@pytest.mark.tauraft(plugins=[mine])``.  Nothing of tauraft is imported before a test asks.
+    def test_the_cache_forgets(tauraft_cluster):
+        tauraft_cluster.kv.put("k", b"v", ttl=30)
+        tauraft_cluster.advance(31)
+        assert tauraft_cluster.kv.get("k") is None
+
+The marker ``@pytest.mark.tauraft(plugins=[Mine])`` passes options to that cluster. The plugin also lists what
+``check_fsm`` did not reach in the summary of the run. It loads the rest of tauraft only when a test uses the fixture.
 """
 
 from __future__ import annotations
@@ -15,16 +18,38 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tauraft.testing import _REPORT_PREFIX
+
 if TYPE_CHECKING:
     from tauraft.testing import MemoryCluster
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "tauraft(**options): options of the MemoryCluster that tauraft_cluster gives")
+    config.addinivalue_line(
+        "markers", "tauraft(**options): options for the MemoryCluster of the tauraft_cluster fixture"
+    )
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Repeat the reports of ``check_fsm``, because pytest hides the output of tests that pass.
+
+    A warning would be shown too, but it would fail test suites that run with ``-W error``.
+    """
+    gaps = [
+        line.removeprefix(_REPORT_PREFIX)
+        for report in terminalreporter.getreports("passed")
+        for line in report.capstderr.splitlines()
+        if line.startswith(_REPORT_PREFIX)
+    ]
+    if gaps:
+        terminalreporter.section("not covered by check_fsm", yellow=True)
+        for gap in dict.fromkeys(gaps):
+            terminalreporter.line(gap)
 
 
 @pytest.fixture
 def tauraft_cluster(request: pytest.FixtureRequest) -> Iterator[MemoryCluster]:
+    """A started ``MemoryCluster``, with the options of the test's ``tauraft`` marker."""
     from tauraft.testing import MemoryCluster
 
     marker = request.node.get_closest_marker("tauraft")

@@ -1,0 +1,241 @@
+"""Records which parts of a state machine ``check_fsm`` reached, and builds the ``FSMReport``.
+
+``Coverage.observe`` wraps the handlers of one FSM instance. The wrappers count how each call ended and trace the lines
+that it ran. They do not change what a handler returns or raises.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import groupby
+from types import CodeType, FrameType
+from typing import Any, Final
+
+from tauraft.errors import Refused
+from tauraft.fsm import FSM, Message, Query, Ticket
+from tauraft.fsm.payloads import encode_answer
+from tauraft.records import dataclass
+
+MAX_REASON_CHARS: Final = 120
+_UPGRADE: Final = "upgrade"
+
+
+@dataclass(frozen=True, slots=True)
+class FSMReport:
+    """What ``check_fsm`` reached and what it did not. Code that never ran was not checked.
+
+    ``str(report)`` describes the gaps, one per line. Handlers are named as follows: a command or query by its class
+    (``"Confirm"``), and the others as ``"@withdraws(Take)"``, ``"@session_ended(method)"`` and ``"upgrade"``.
+
+    Attributes:
+        fsm: The name of the state machine's class.
+        reached: The handlers that succeeded at least once. A command that waits succeeds when it gets its answer.
+        unreached: The handlers that never succeeded, each with the reason.
+        missed_lines: The lines that never ran, by function. This covers the functions that were called at least once
+            and are defined in the same file as the state machine or one of its handlers.
+        crashes: The handlers that raised something other than ``Refused``, each with the first such exception.
+    """
+
+    fsm: str
+    reached: tuple[str, ...]
+    unreached: Mapping[str, str]
+    missed_lines: Mapping[str, tuple[int, ...]]
+    crashes: Mapping[str, str]
+
+    def gaps(self, max_functions: int | None = None) -> list[str]:
+        """Describe each handler that never succeeded or that crashed, and each function that ran only in part.
+
+        ``max_functions`` limits how many of those functions are listed.
+        """
+        functions = [f"{name} never ran {_describe_lines(lines)}" for name, lines in self.missed_lines.items()]
+        if max_functions is not None and len(functions) > max_functions + 1:
+            more = len(functions) - max_functions
+            functions[max_functions:] = [
+                f"{more} more functions ran only in part; print the returned report to see them"
+            ]
+        return [
+            *(f"{name} {why}" for name, why in self.unreached.items()),
+            *(f"{name} crashed with {error}" for name, error in self.crashes.items() if name not in self.unreached),
+            *functions,
+        ]
+
+    def __str__(self) -> str:
+        return "\n".join(f"{self.fsm}: {line}" for line in self.gaps() or ["every handler succeeded at least once"])
+
+
+class _Tally:
+    """How the calls of one handler ended. ``if_never_called`` is the reason to report if there were none."""
+
+    def __init__(self, name: str, if_never_called: str) -> None:
+        self.name = name
+        self.if_never_called = if_never_called
+        self.returns = self.waits = 0  # calls that returned a result, and calls that returned a ticket
+        self.answers = 0  # values that sessions received, which includes those given after a wait
+        self.failures: Counter[str] = Counter()
+        self.crash = ""
+
+    @property
+    def has_succeeded(self) -> bool:
+        return self.returns + self.answers > 0
+
+    def why_unreached(self) -> str:
+        if self.waits:
+            return f"never succeeded: it waited {_times(self.waits)} and was never answered with a value"
+        if self.failures:
+            reasons = [f"{reason} ({_times(count)})" for reason, count in self.failures.most_common(2)]
+            return f"never succeeded: {'; '.join(reasons)}"
+        return f"never ran: {self.if_never_called}"
+
+
+class Coverage:
+    """Collects the coverage of ``fsm`` over all the sequences of one check."""
+
+    def __init__(self, fsm: type[FSM]) -> None:
+        self._fsm = fsm
+        self._tallies: dict[str, _Tally] = {}
+        self._names: dict[tuple[str, Any], str] = {}  # by the role and the message or function
+        self._lines: dict[CodeType, set[int]] = {}  # that ran, by function
+        self._first_callers: dict[CodeType, str] = {}  # the handler through which each function was first reached
+        modules = [sys.modules.get(kind.__module__) for kind in fsm.__mro__ if kind is not FSM]
+        self._files = {getattr(module, "__file__", None) for module in modules}
+        for kind in fsm.messages():
+            why = "no timer with this command fired" if kind.by_timer else "it was never sent; raise examples="
+            self._expect("message", kind, kind.__name__, why)
+            if fsm.withdraw_handler(kind) is not None:
+                why = f"no {kind.__name__} was waiting or granted when its caller gave up"
+                self._expect("withdraws", kind, f"@withdraws({kind.__name__})", why)
+        for handler in fsm.session_ended_handlers():
+            self._expect("session_ended", handler, f"@session_ended({handler.__name__})", "no session ended")
+        if fsm.upgrade is not FSM.upgrade:
+            self._expect(_UPGRADE, None, _UPGRADE, "pass the previous version as upgrade_from=")
+
+    def _expect(self, role: str, subject: Any, name: str, if_never_called: str) -> None:
+        if name in self._tallies:  # two classes of the same name, from different modules
+            name = f"{name} ({subject.tag})"
+        self._names[role, subject] = name
+        self._tallies[name] = _Tally(name, if_never_called)
+
+    def _tally(self, role: str, subject: Any) -> _Tally:
+        """Return the tally of a handler. Messages of other state machines get one that is discarded."""
+        name = self._names.get((role, subject))
+        return _Tally("", "") if name is None else self._tallies[name]
+
+    @property
+    def progress(self) -> int:
+        """A number that grows whenever a new line runs or a handler succeeds for the first time."""
+        return sum(map(len, self._lines.values())) + sum(tally.has_succeeded for tally in self._tallies.values())
+
+    def has_succeeded(self, kind: type[Message[Any]]) -> bool:
+        return kind.fsm != self._fsm.fsm_name or self._tally("message", kind).has_succeeded
+
+    def note_unsendable(self, kind: type[Message[Any]], error: BaseException) -> None:
+        """Record that no valid message of this class could be generated."""
+        why = f"no valid {kind.__name__} could be generated ({_describe(error)}); pass samples="
+        self._tally("message", kind).if_never_called = why
+
+    def note_answered(self, kind: type[Message[Any]]) -> None:
+        """Record that a session's command was answered with a value, at once or after a wait."""
+        self._tally("message", kind).answers += 1
+
+    def observe(self, instance: FSM) -> None:
+        """Wrap the handlers of ``instance``, by shadowing the methods through which the machine looks them up."""
+        fsm = self._fsm
+        if type(instance) is not fsm:
+            return
+
+        def wrap(role: str, subject: Any, handler: Callable[..., Any] | None) -> Callable[..., Any] | None:
+            return handler and partial(self._call, self._tally(role, subject), role == "message", handler)
+
+        vars(instance).update(
+            command_handler=lambda kind: wrap("message", kind, fsm.command_handler(kind)),
+            query_handler=lambda kind: wrap("message", kind, fsm.query_handler(kind)),
+            withdraw_handler=lambda kind: wrap("withdraws", kind, fsm.withdraw_handler(kind)),
+            session_ended_handlers=lambda: tuple(
+                wrap("session_ended", one, one) for one in fsm.session_ended_handlers()
+            ),
+            upgrade=wrap(_UPGRADE, None, instance.upgrade),
+        )
+
+    def _call(self, tally: _Tally, is_answered: bool, handler: Callable[..., Any], *arguments: Any) -> Any:
+        tracer = sys.gettrace()
+        sys.settrace(partial(self._trace_call, tally.name))
+        try:
+            result = handler(*arguments)
+        except BaseException as error:
+            _note_failure(tally, error)
+            raise
+        finally:
+            sys.settrace(tracer)
+        if not is_answered:
+            tally.returns += 1
+        elif isinstance(result, Ticket) and not isinstance(arguments[1], Query):
+            tally.waits += 1
+        else:
+            try:
+                encode_answer(arguments[1], result)
+            except Exception as error:  # the machine is about to find the same error, and undoes the command
+                _note_failure(tally, error)
+            else:
+                tally.returns += 1
+        return result
+
+    def _trace_call(self, handler: str, frame: FrameType, event: str, argument: Any) -> Any:
+        if frame.f_code.co_filename not in self._files:
+            return None
+        self._lines.setdefault(frame.f_code, set())
+        self._first_callers.setdefault(frame.f_code, handler)
+        return self._trace_line
+
+    def _trace_line(self, frame: FrameType, event: str, argument: Any) -> Any:
+        if event == "line":
+            self._lines[frame.f_code].add(frame.f_lineno)
+        return self._trace_line
+
+    def report(self) -> FSMReport:
+        missed = {}
+        for code in sorted(self._lines, key=lambda code: (code.co_filename, code.co_firstlineno)):
+            lines = {line for _, _, line in code.co_lines() if line} - self._lines[code] - {code.co_firstlineno}
+            if lines and not code.co_name.startswith("<"):  # a comprehension's lines are also its function's
+                name = (
+                    f"{code.co_qualname} ({os.path.basename(code.co_filename)}, reached by {self._first_callers[code]})"
+                )
+                missed[name] = tuple(sorted(lines))
+        tallies = self._tallies.items()
+        return FSMReport(
+            self._fsm.__name__,
+            tuple(name for name, tally in tallies if tally.has_succeeded),
+            {name: tally.why_unreached() for name, tally in tallies if not tally.has_succeeded},
+            missed,
+            {name: tally.crash for name, tally in tallies if tally.crash},
+        )
+
+
+def _note_failure(tally: _Tally, error: BaseException) -> None:
+    if isinstance(error, Refused):
+        tally.failures[f"refused with {error.code!r}"] += 1
+    else:
+        tally.crash = tally.crash or _describe(error)
+        tally.failures[f"raised {_describe(error)}"] += 1
+
+
+def _describe(error: BaseException) -> str:
+    try:
+        text = " ".join(str(error).split())
+    except Exception:  # ``__str__`` is the plugin's code
+        text = ""
+    return f"{type(error).__name__}: {text}"[:MAX_REASON_CHARS] if text else type(error).__name__
+
+
+def _times(count: int) -> str:
+    return "once" if count == 1 else f"{count} times"
+
+
+def _describe_lines(lines: Sequence[int]) -> str:
+    """Format sorted line numbers as ``line 3`` or ``lines 3, 7-9``."""
+    runs = [[line for _, line in run] for _, run in groupby(enumerate(lines), lambda pair: pair[1] - pair[0])]
+    ranges = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+    return f"lines {ranges}" if len(lines) > 1 else f"line {ranges}"

@@ -1,0 +1,289 @@
+"""Plays the steps of ``check_fsm`` on the real apply engine, without a log, a network or threads.
+
+A ``Step`` is one thing that a client or the cluster does. ``Player`` turns steps into log entries and applies them to a
+``Replica``. Other replicas can then replay the same entries. ``fsm_rules`` compares the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import field
+from hashlib import sha256
+from typing import Any, Final, TypeAlias
+
+from tauraft import errors
+from tauraft.core import Entry, EntryKind, SnapshotMeta
+from tauraft.fsm import FSM, Command, Message, Query, Table
+from tauraft.fsm.payloads import decode_answer, encode_answer
+from tauraft.limits import SECOND_NS
+from tauraft.machine import ChangeLog, Item, Machine, Outcome, Registry, RevisionChanges, encode_batch, levels
+from tauraft.names import SYSTEM
+from tauraft.protocol import AnswerKind
+from tauraft.protocol.system import Activate, Close, Open, Tick, Withdraw
+from tauraft.records import dataclass
+
+WALL_START_NS: Final = 1_700_000_000 * SECOND_NS
+YEAR_NS: Final = 365 * 86_400 * SECOND_NS
+SESSION_TTL_NS: Final = 100 * YEAR_NS  # sessions end only when a step closes them
+MAX_TICKS: Final = 20  # in one step, because a timer may reschedule itself forever
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """A session submits a command or asks a query."""
+
+    session: int
+    message: Message[Any]
+
+    def __str__(self) -> str:
+        return f"session {self.session} {'asks' if isinstance(self.message, Query) else 'submits'} {self.message}"
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """A session withdraws its last command, as after a timeout or a cancellation."""
+
+    session: int
+
+    def __str__(self) -> str:
+        return f"session {self.session} gives up on its last command"
+
+
+@dataclass(frozen=True, slots=True)
+class Leave:
+    """A session ends. Unless it has acknowledged its answers, the machine withdraws them."""
+
+    session: int
+    has_acknowledged: bool
+
+    def __str__(self) -> str:
+        return f"session {self.session} ends {'after' if self.has_acknowledged else 'before'} it receives its answers"
+
+
+@dataclass(frozen=True, slots=True)
+class Advance:
+    """Time passes, and timers fire."""
+
+    duration_ns: int
+
+    def __str__(self) -> str:
+        return f"{self.duration_ns / SECOND_NS:g} s pass"
+
+
+@dataclass(frozen=True, slots=True)
+class Upgrade:
+    """The cluster activates another version of a state machine."""
+
+    fsm: type[FSM]
+
+    def __str__(self) -> str:
+        return f"the cluster upgrades to version {self.fsm.version}"
+
+
+Step: TypeAlias = Send | GiveUp | Leave | Advance | Upgrade
+Input: TypeAlias = tuple[bool, bytes]  # (False, a log entry) or (True, an encoded query)
+
+
+@dataclass(slots=True)
+class Effects:
+    """What one step caused."""
+
+    answers: list[Any] = field(default_factory=list)  # to the step's own message first, then to waiting commands
+    error: BaseException | None = None  # of the step's own message
+    is_waiting: bool = False
+    rows: list[tuple[Any, Any]] = field(default_factory=list)  # the keys and rows that plugins wrote
+    answered: list[type[Message[Any]]] = field(default_factory=list)  # the commands that got these answers
+
+
+class Replica:
+    """One machine. ``inputs`` lists everything that it ran, and ``results`` has a comparable result for each."""
+
+    def __init__(self, registry: Registry) -> None:
+        self.machine = Machine(registry)
+        self.inputs: list[Input] = []
+        self.results: list[str] = []
+        self._has_read_past = False
+        vars(self.machine.change_log)["at"] = self._read_past
+
+    def apply(self, data: bytes) -> Sequence[Outcome]:
+        outcomes, events = self.machine.apply(Entry(self.machine.applied_index + 1, 1, EntryKind.BATCH, data))
+        self.inputs.append((False, data))
+        self.results.append(repr((outcomes, events)))
+        return outcomes
+
+    def ask(self, payload: bytes) -> bytes | Exception:
+        """Run an encoded query, and return its encoded answer or the exception that it raised."""
+        result: bytes | Exception
+        self._has_read_past = False
+        try:
+            query: Any = self.machine.registry.decode(payload)
+            result = encode_answer(query, self.machine.answer(query))
+        except Exception as error:
+            result = error
+        self.inputs.append((True, payload))
+        comparable = repr(result) if isinstance(result, bytes) else type(result).__name__
+        self.results.append("" if self._has_read_past else comparable)
+        return result
+
+    def _read_past(self, table: Table[Any, Any], revision: int) -> Any:
+        """Note a call of ``context.at``. Replicas keep different amounts of history, so its result may differ."""
+        self._has_read_past = True
+        return ChangeLog.at(self.machine.change_log, table, revision)
+
+    def replay(self, inputs: Iterable[Input]) -> None:
+        for is_query, data in inputs:
+            (self.ask if is_query else self.apply)(data)
+
+    def restored(self, registry: Registry) -> Replica:
+        """Return a new replica that starts from a snapshot of this one."""
+        view = self.machine.freeze()
+        rows = [row for some in view.slices(100) for row in some]
+        view.close()
+        fresh = Replica(registry)
+        fresh.machine.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, iter(rows))
+        return fresh
+
+    @property
+    def state(self) -> tuple[int, int, int]:
+        machine = self.machine
+        return machine.applied_index, machine.revision, machine.tables.digest()
+
+
+def fingerprint(registry: Registry, inputs: Iterable[Input]) -> str:
+    """Return a digest of the answers and rows that a new replica computes from ``inputs``."""
+    replica = Replica(registry)
+    replica.replay(inputs)
+    return sha256(repr((replica.results, replica.state)).encode()).hexdigest()
+
+
+class ObservedRegistry(Registry):
+    """A registry that passes each FSM instance that it creates to ``observe``."""
+
+    def __init__(self, fsms: Iterable[type[FSM]], observe: Callable[[FSM], None]) -> None:
+        super().__init__(fsms)
+        self._observe = observe
+
+    def make(self, name: str, version: int) -> FSM:
+        instance = super().make(name, version)
+        self._observe(instance)
+        return instance
+
+
+@dataclass(slots=True)
+class _Session:
+    id: int
+    last_sequence: int = 0
+
+
+class Player:
+    """Acts as the leader and the clients of one replica, which starts at the newest level and with ``first`` active.
+
+    Sessions are numbered from 0, and open when a step first uses them.
+    """
+
+    def __init__(self, registry: Registry, first: type[FSM]) -> None:
+        self.replica = Replica(registry)
+        self.steps: list[Step] = []
+        self.acknowledged: set[tuple[int, int]] = set()  # answers that were delivered, by session id and sequence
+        self._registry = registry
+        self._now_ns = SECOND_NS
+        self._sessions: dict[int, _Session] = {}
+        self._unanswered: dict[tuple[int, int], Command[Any]] = {}  # by session id and sequence
+        self._effects = Effects()
+        self.replica.machine.on_changes.append(self._note_rows)
+        self._propose(Activate(SYSTEM, levels.NEWEST, levels.DIGEST, "tauraft"))
+        for name, version, digest in registry.supported():
+            if name != first.fsm_name or version == first.version:
+                self._propose(Activate(name, version, digest))
+
+    def until_next_timer_ns(self) -> int | None:
+        """Return the time until the next timer is due, or None if none is due within a few years."""
+        machine = self.replica.machine
+        cluster_ns, wall_ns = machine.next_deadline_ns(), machine.next_wall_deadline_ns()
+        deadlines = [one for one in (cluster_ns, wall_ns and wall_ns - WALL_START_NS) if one is not None]
+        if not deadlines or min(deadlines) > 20 * YEAR_NS:
+            return None
+        return max(0, min(deadlines) - self._now_ns)
+
+    def play(self, step: Step) -> Effects:
+        self.steps.append(step)
+        self._effects = Effects()
+        match step:
+            case Send(_, Query() as query):
+                self._ask(query)
+            case Send(number, Command() as command):
+                self._submit(self._session(number), command)
+            case GiveUp(number) if number in self._sessions:
+                self._propose(Withdraw(self._sessions[number].id, self._sessions[number].last_sequence))
+            case Leave(number, has_acknowledged) if number in self._sessions:
+                session = self._sessions.pop(number)
+                if has_acknowledged:
+                    self._acknowledge(session)
+                self._propose(Close(session.id))
+            case Advance(duration_ns):
+                self._advance(self._now_ns + duration_ns)
+            case Upgrade(fsm):
+                self._propose(Activate(fsm.fsm_name, fsm.version, self._registry.digest_of(fsm.fsm_name, fsm.version)))
+        return self._effects
+
+    def _ask(self, query: Query[Any]) -> None:
+        result = self.replica.ask(self._registry.encode(query))
+        if isinstance(result, bytes):
+            self._effects.answers.append(decode_answer(query, result))
+        else:
+            self._effects.error = result
+
+    def _submit(self, session: _Session, command: Command[Any]) -> None:
+        session.last_sequence += 1
+        place = session.id, session.last_sequence
+        self._unanswered[place] = command
+        self._append(Item(*place, 0, 0, self._registry.encode(command)))
+        self._effects.is_waiting = place in self._unanswered
+
+    def _acknowledge(self, session: _Session) -> None:
+        """Acknowledge the answers before the first command that still waits."""
+        waiting = [sequence for owner, sequence in self._unanswered if owner == session.id]
+        below = min(waiting, default=session.last_sequence + 1)
+        self.acknowledged.update((session.id, sequence) for sequence in range(1, below))
+        if below > 1:  # withdrawing a command that is acknowledged does nothing but carry the acknowledgement
+            self._propose(Withdraw(session.id, below - 1, below))
+
+    def _advance(self, target_ns: int) -> None:
+        """Tick at each deadline on the way, as a leader does."""
+        for _ in range(MAX_TICKS):
+            wait_ns = self.until_next_timer_ns()
+            if wait_ns is None or self._now_ns + wait_ns >= target_ns:
+                break
+            self._now_ns += wait_ns
+            self._propose(Tick())
+        self._now_ns = target_ns
+        self._propose(Tick())
+
+    def _session(self, number: int) -> _Session:
+        if number not in self._sessions:
+            nonce = b"%d" % len(self.replica.inputs)
+            self._propose(Open(nonce, b"", SESSION_TTL_NS, f"peer-{number}", "host", number, None))
+            opened = self.replica.machine.sessions.opened_by(nonce)
+            assert opened is not None
+            self._sessions[number] = _Session(opened.id)
+        return self._sessions[number]
+
+    def _propose(self, message: Message[Any]) -> None:
+        self._append(Item(0, 0, 0, 0, self._registry.encode(message)))
+
+    def _append(self, item: Item) -> None:
+        effects = self._effects
+        for outcome in self.replica.apply(encode_batch(self._now_ns, WALL_START_NS + self._now_ns, "leader", [item])):
+            command = self._unanswered.pop((outcome.session, outcome.sequence), None)
+            is_own = (outcome.session, outcome.sequence) == (item.session, item.sequence)
+            if command is not None and outcome.kind is AnswerKind.VALUE:
+                effects.answers.insert(0 if is_own else len(effects.answers), decode_answer(command, outcome.data))
+                effects.answered.append(type(command))
+            elif is_own and outcome.kind is AnswerKind.ERROR:
+                effects.error = errors.decode(outcome.data)
+
+    def _note_rows(self, revisions: Sequence[RevisionChanges]) -> None:
+        for revision in revisions:
+            for table, key, _, row in revision.changes:
+                if not table.startswith(f"{SYSTEM}/"):
+                    self._effects.rows.append((key, row))

@@ -1,0 +1,197 @@
+"""The rules that ``check_fsm`` enforces after each step, and the exception for a broken rule.
+
+The rule ``hash-order`` needs other processes, and is in ``hash_order.py``.
+"""
+
+from __future__ import annotations
+
+import copy
+import random
+import sys
+import types
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from tauraft.fsm import FSM, Ticket
+from tauraft.machine import Registry
+from tauraft.protocol import AnswerKind
+from tauraft.testing.fsm_player import Effects, Player, Replica, Step, Upgrade
+from tauraft.testing.fsm_values import facts_in
+
+
+class FSMViolation(AssertionError):
+    """A state machine broke a rule of ``check_fsm``. The message lists the steps that reproduce it.
+
+    ``rule`` is one of ``clock``, ``random``, ``io``, ``state``, ``undo``, ``determinism``, ``snapshot``,
+    ``hash-order`` and ``unreached``.
+    """
+
+    def __init__(self, rule: str, message: str) -> None:
+        super().__init__(f"{rule}: {message}")
+        self.rule = rule
+
+
+def violation(rule: str, message: str, steps: Sequence[Step]) -> FSMViolation:
+    return FSMViolation(rule, message + "".join(f"\n  {step}" for step in steps))
+
+
+class Referee:
+    """Plays steps with ``player`` and raises ``FSMViolation`` at the first one that breaks a rule.
+
+    ``registry`` is for the replicas that are compared with the player's. Call ``finish`` after the last step.
+    """
+
+    def __init__(self, player: Player, registry: Registry) -> None:
+        self._player, self._registry = player, registry
+        self._restored = player.replica.restored(registry)
+        self._memories = list(map(_Memory, player.replica.machine.active_fsms()))
+
+    def play(self, step: Step) -> Effects:
+        player, replica = self._player, self._player.replica
+        start = len(replica.inputs)
+        with _CallWatch() as watch:
+            effects = player.play(step)
+        if watch.caught is not None:
+            rule, function = watch.caught
+            raise self._violation(rule, f"a handler called {function}; {_REMEDIES[rule]}.")
+        for memory in self._memories:
+            if changed := memory.changed():
+                raise self._violation("state", f"a handler changed {changed}; keep all state in tables.")
+        if isinstance(step, Upgrade):
+            self._memories = list(map(_Memory, replica.machine.active_fsms()))
+        self._check_tickets()
+        self._restored.replay(replica.inputs[start:])
+        if (self._restored.results, self._restored.state) != (replica.results[start:], replica.state):
+            self.finish()  # if every second replica differs, the snapshot is not the cause
+            raise self._violation(
+                "snapshot",
+                "a replica that was restored from a snapshot got different answers or rows; keep all state in tables.",
+            )
+        self._restored = self._restored.restored(self._registry)
+        return effects
+
+    def finish(self) -> None:
+        replica, second = self._player.replica, Replica(self._registry)
+        second.replay(replica.inputs)
+        if (second.results, second.state) != (replica.results, replica.state):
+            raise self._violation("determinism", "a second replica got different answers or rows from the same steps.")
+
+    def _violation(self, rule: str, message: str) -> FSMViolation:
+        return violation(rule, message, self._player.steps)
+
+    def _check_tickets(self) -> None:
+        """Check that no row holds the ticket of a command that was withdrawn."""
+        machine = self._player.replica.machine
+        for table in machine.tables:
+            for fact in facts_in(tuple(table.rows.items())):
+                ticket = fact.value
+                if not isinstance(ticket, Ticket) or (ticket.session, ticket.sequence) in self._player.acknowledged:
+                    continue
+                session = machine.sessions.get(ticket.session)
+                answer = None if session is None else session.answers.get(ticket.sequence)
+                if session is None or (answer is not None and answer.kind is AnswerKind.WITHDRAWN):
+                    raise self._violation(
+                        "undo",
+                        f"a row of {table.name} still holds the ticket of a wait that has ended; "
+                        "remove it in a @withdraws handler.",
+                    )
+
+
+class _Memory:
+    """A copy of the places outside tables where handlers could keep state: the instance, its class, and globals."""
+
+    def __init__(self, instance: FSM) -> None:
+        fsm = type(instance)
+        self._places: list[tuple[str, Callable[[], Any]]] = [
+            (f"an attribute of {fsm.__name__}", partial(_copy_plain, vars(instance))),
+            (f"a class attribute of {fsm.__name__}", partial(_copy_plain, vars(fsm))),
+        ]
+        for handler in vars(fsm).values():
+            if isinstance(handler, types.FunctionType):
+                for name in sorted(handler.__globals__.keys() & handler.__code__.co_names):
+                    self._places.append((f"the global {name}", partial(_copy_global, handler.__globals__, name)))
+        self._before = [read() for _, read in self._places]
+
+    def changed(self) -> str:
+        """Name the first place that differs from the copy, or return an empty string."""
+        for (place, read), before in zip(self._places, self._before, strict=True):
+            if read() != before:
+                return place
+        return ""
+
+
+def _copy_global(values: Mapping[str, Any], name: str) -> dict[str, Any]:
+    return _copy_plain({name: values.get(name)})
+
+
+def _copy_plain(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy the values of built-in types. Other objects may not compare equal to their own copies."""
+    plain = (bool, int, float, str, bytes, list, dict, set, bytearray, type(None))
+    return {
+        name: repr(value) if isinstance(value, dict | list | float) else copy.copy(value)
+        for name, value in values.items()
+        if isinstance(value, plain) and not name.startswith("__")
+    }
+
+
+class _Forbidden(BaseException):
+    """Aborts a handler before it makes a forbidden call."""
+
+
+class _CallWatch:
+    """A profile hook that catches the first call of a C function that reads a clock, draws randomness or does I/O."""
+
+    def __init__(self) -> None:
+        self.caught: tuple[str, str] | None = None  # the rule and the function
+        self._before: Any = None
+
+    def __enter__(self) -> _CallWatch:
+        self._before = sys.getprofile()
+        sys.setprofile(self._profile)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
+        sys.setprofile(self._before if callable(self._before) else None)
+        return kind is _Forbidden
+
+    def _profile(self, frame: types.FrameType, event: str, called: Any) -> None:
+        if event != "c_call" or self.caught is not None:
+            return
+        rule = _rule_against(called)
+        if rule is not None and not frame.f_globals.get("__name__", "").startswith(_EXEMPT_CALLERS):
+            self.caught = (rule, getattr(called, "__qualname__", repr(called)))
+            raise _Forbidden
+
+
+_REMEDIES: Final = {
+    "clock": "clocks differ between replicas, so use context.now_ns or context.wall_ns",
+    "random": "random numbers differ between replicas, so use context.random",
+    "io": "every replica runs each handler, and again after a restart, so do I/O in the caller",
+}
+# The machine may time handlers. Hypothesis, once a test suite has used it, times the garbage collector wherever that
+# runs. An import reads files, but yields the same module on every replica.
+_EXEMPT_CALLERS: Final = ("tauraft.machine.", "hypothesis", "importlib._bootstrap", "_frozen_importlib")
+_CLOCKS = frozenset(
+    {"time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
+     "process_time_ns", "thread_time", "clock_gettime", "clock_gettime_ns", "localtime", "gmtime", "sleep", "ctime"}
+)  # fmt: skip
+_IO_MODULES = frozenset({"_io", "posix", "nt", "_socket", "_thread", "_posixsubprocess", "select", "fcntl", "_sqlite3"})
+_HARMLESS = frozenset({"fspath", "get_ident", "allocate_lock", "RLock"})
+_SHARED_RANDOM: Any = vars(random)["_inst"]  # the generator behind random.random() and its siblings
+
+
+def _rule_against(called: Any) -> str | None:
+    module, name = getattr(called, "__module__", None), getattr(called, "__name__", "")
+    owner = getattr(called, "__self__", None)
+    if module == "time" and name in _CLOCKS:
+        return "clock"
+    if name in ("now", "utcnow", "today") and getattr(owner, "__module__", "") == "datetime":
+        return "clock"
+    if name in ("urandom", "getrandom") or owner is _SHARED_RANDOM or (name == "generate_time_safe" or name == "uuid4"):
+        return "random"
+    if called in (open, print, input):
+        return "io"
+    if module in _IO_MODULES and name not in _HARMLESS:
+        return "io"
+    return None
