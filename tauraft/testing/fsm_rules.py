@@ -6,6 +6,7 @@ The rule ``hash-order`` needs other processes, and is in ``hash_order.py``.
 from __future__ import annotations
 
 import copy
+import gc
 import random
 import sys
 import types
@@ -145,21 +146,25 @@ class _CallWatch:
     def __init__(self) -> None:
         self.caught: tuple[str, str] | None = None  # the rule and the function
         self._before: Any = None
+        self._was_collecting = False
 
     def __enter__(self) -> _CallWatch:
-        self._before = sys.getprofile()
+        self._before, self._was_collecting = sys.getprofile(), gc.isenabled()
+        gc.disable()  # the collector runs other people's finalizers and callbacks, which would be blamed on the handler
         sys.setprofile(self._profile)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
         sys.setprofile(self._before if callable(self._before) else None)
+        if self._was_collecting:
+            gc.enable()
         return kind is _Forbidden
 
     def _profile(self, frame: types.FrameType, event: str, called: Any) -> None:
         if event != "c_call" or self.caught is not None:
             return
         rule = _rule_against(called)
-        if rule is not None and not frame.f_globals.get("__name__", "").startswith(_EXEMPT_CALLERS):
+        if rule is not None and not _is_exempt(frame):
             self.caught = (rule, getattr(called, "__qualname__", repr(called)))
             raise _Forbidden
 
@@ -169,9 +174,6 @@ _REMEDIES: Final = {
     "random": "random numbers differ between replicas, so use context.random",
     "io": "every replica runs each handler, and again after a restart, so do I/O in the caller",
 }
-# The machine may time handlers. Hypothesis, once a test suite has used it, times the garbage collector wherever that
-# runs. An import reads files, but yields the same module on every replica.
-_EXEMPT_CALLERS: Final = ("tauraft.machine.", "hypothesis", "importlib._bootstrap", "_frozen_importlib")
 _CLOCKS = frozenset(
     {"time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
      "process_time_ns", "thread_time", "clock_gettime", "clock_gettime_ns", "localtime", "gmtime", "sleep", "ctime"}
@@ -195,3 +197,18 @@ def _rule_against(called: Any) -> str | None:
     if module in _IO_MODULES and name not in _HARMLESS:
         return "io"
     return None
+
+
+def _is_exempt(caller: types.FrameType) -> bool:
+    """Check whether a call comes from the machine, which may time handlers, or from an import inside a handler.
+
+    An import reads files, also through hooks such as pytest's, but yields the same module on every replica.
+    """
+    if caller.f_globals.get("__name__", "").startswith("tauraft.machine."):
+        return True
+    frame: types.FrameType | None = caller
+    while frame is not None and frame.f_code is not Referee.play.__code__:
+        if frame.f_code.co_filename.startswith("<frozen importlib"):
+            return True
+        frame = frame.f_back
+    return False

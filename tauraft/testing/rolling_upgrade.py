@@ -78,7 +78,7 @@ async def _wait_for_version(world: World, name: str, version: int) -> None:
     failed_since: dict[int, float] = {}  # by the number of the trial
     with trio.move_on_after(TIMEOUT_S):
         while any((active_version(node.replica, name) or 0) < version for node in world.nodes if node.replica):
-            leader = world.leader and world.leader.replica
+            leader = _leader_of(world)
             trial = None if leader is None else leader.machine.system.trials.get(name)
             if leader and trial and judge(trial, leader.raft.membership.voters) is TrialState.FAILED:
                 since = failed_since.setdefault(trial.number, trio.current_time())
@@ -87,10 +87,14 @@ async def _wait_for_version(world: World, name: str, version: int) -> None:
             await trio.sleep(POLL_S)
         else:
             return
-    leader = world.leader and world.leader.replica
+    leader = _leader_of(world)
     warnings = ["the cluster has no leader"] if leader is None else report.warnings(leader)
     reasons = [warning for warning in warnings if name in warning]
     raise UpgradeFailed("; ".join(reasons or [f"{name} version {version} was not activated", *warnings]))
+
+
+def _leader_of(world: World) -> Replica | None:
+    return None if world.leader is None else world.leader.replica
 
 
 def active_version(replica: Replica, name: str) -> int | None:

@@ -224,6 +224,14 @@ class NeverGetsThere(FSM, name=NAME, version=2):
         del self.rows["missing"]
 
 
+class ImportsLazily(Seats):
+    """Breaks no rule, although an import reads files."""
+
+    @applies(Open)
+    def open(self, command: Open, context: Context) -> None:
+        import colorsys  # noqa: F401
+
+
 class ReadsThePast(Seats):
     """Breaks no rule, although a replica that was restored from a snapshot has less history."""
 

@@ -88,6 +88,16 @@ def test_a_query_of_the_past_is_not_compared_with_a_restored_replica() -> None:
     assert "Peek" in check_fsm(deep.ReadsThePast, examples=10, unreached="ignore").reached
 
 
+def test_the_io_of_an_import_hook_is_not_blamed_on_the_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Hook:
+        def find_spec(self, *_: object) -> None:
+            os.stat(__file__)
+
+    monkeypatch.delitem(sys.modules, "colorsys", raising=False)
+    monkeypatch.setattr(sys, "meta_path", [Hook(), *sys.meta_path])
+    assert "Open" in check_fsm(deep.ImportsLazily, examples=3, unreached="ignore").reached
+
+
 @pytest.fixture(scope="module")
 def report() -> FSMReport:
     return check_fsm(deep.NeverGetsThere, examples=20, unreached="ignore")
