@@ -1,6 +1,7 @@
-"""State machine safety: replicas that applied the same index hold the same state (thesis 3.6.3).
+"""Checks two of Raft's safety properties while a simulation runs. ``World.observe`` supplies the observations.
 
-Fed while a run goes on: each replica reports (index, digest, revision) now and then; two reports for one index must agree.
+State machine safety: replicas that have applied the same index have the same state (Raft thesis, section 3.6.3).
+Election safety: each term has at most one leader.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ class Diverged(AssertionError):
 
 
 class Agreement:
+    """Raises ``Diverged`` if two reports for the same index differ."""
+
     def __init__(self) -> None:
         self._seen: dict[int, tuple[str, int, int]] = {}
 
@@ -28,6 +31,8 @@ class TwoLeaders(AssertionError):
 
 
 class ElectionSafety:
+    """Raises ``TwoLeaders`` if two replicas are reported as the leader of the same term."""
+
     def __init__(self) -> None:
         self._leaders: dict[int, str] = {}
 

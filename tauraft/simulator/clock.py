@@ -1,4 +1,4 @@
-"""The time of a simulated world, and the clocks of its machines, which read it at a rate and an offset of their own."""
+"""Simulated time, and the clocks of simulated machines. Each machine's clock has its own drift and offset."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ EPOCH_NS = 1_700_000_000 * SECOND_NS
 
 
 class WorldTime(trio.abc.Clock):
-    """Stands still while any task can run; then it is at once when the next thing is due.
+    """A trio clock that stands still while any task can run, and otherwise jumps to the next deadline.
 
-    As trio's ``MockClock`` with ``autojump_threshold=0``, in half the passes of its scheduler: that one goes round once more
-    before it jumps, since it waits for real sockets too.  A world has none, and nobody in it waits until all others do.
+    It behaves like trio's ``MockClock(autojump_threshold=0)`` but needs half as many scheduler passes. ``MockClock``
+    makes an extra pass before each jump to poll real sockets. A simulation has no sockets, and none of its tasks calls
+    ``wait_all_tasks_blocked``.
     """
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self._set: list[tuple[float, int, WorldAlarm]] = []  # a heap; each rings only if that is still its time
+        self._set: list[tuple[float, int, WorldAlarm]] = []  # a heap; entries of rescheduled alarms are skipped
         self._order = 0
 
     def alarm(self) -> WorldAlarm:
@@ -41,7 +42,7 @@ class WorldTime(trio.abc.Clock):
         return self.now_s
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Asked by the scheduler where no task can run."""
+        """Jump to the next alarm or to ``deadline``. The scheduler calls this when no task can run."""
         while self._set and self._set[0][0] <= deadline:
             time_s, _, alarm = heappop(self._set)
             if time_s == alarm.time_s and alarm.ring():
@@ -50,12 +51,12 @@ class WorldTime(trio.abc.Clock):
         if deadline == math.inf:
             return math.inf
         while self.now_s < deadline:
-            self.now_s += deadline - self.now_s  # a sum may be a hair less
+            self.now_s += deadline - self.now_s  # rounding may leave the sum just short, hence the loop
         return 0
 
 
 class WorldAlarm(Alarm):
-    """As its parent, in half the time: half of all waits in a world are for the next message."""
+    """An ``Alarm`` that is twice as fast, which matters because half of all simulated waits are for the next message."""
 
     def __init__(self, time: WorldTime) -> None:
         self.time_s = math.inf
@@ -73,7 +74,7 @@ class WorldAlarm(Alarm):
             self._time.set(self)
 
     def ring(self) -> bool:
-        """Whether somebody waited."""
+        """Wake the waiting task. Return False if there is none."""
         task, self._waiting = self._waiting, None
         if task is not None:
             trio.lowlevel.reschedule(task)
@@ -85,19 +86,19 @@ class WorldAlarm(Alarm):
 
 
 class SimulatedClock:
-    """Reads the clock of the trio it is made in, which the world advances.
+    """The clock of one simulated machine, derived from the clock of the trio run in which it is created.
 
-    ``rate`` 1.01: one per cent fast, since the machine was started.
+    With ``rate=1.01``, its monotonic time runs one percent fast from the moment the machine boots.
     """
 
     def __init__(self, rate: float = 1.0) -> None:
         self.rate = rate
-        self.wall_offset_s = 0.0  # by which its wall clock is wrong
+        self.wall_offset_s = 0.0  # the error of its wall clock
         self._started_s = 0.0
-        self._world_s = trio.lowlevel.current_clock().current_time  # read some 30,000 times in a run
+        self._world_s = trio.lowlevel.current_clock().current_time  # cached: a run calls it about 30,000 times
 
     def start_anew(self) -> None:
-        """The machine does: what counts since its start begins again, the wall clock goes on."""
+        """Simulate a reboot: the monotonic clock restarts from zero, and the wall clock continues."""
         self._started_s = self._world_s()
 
     def monotonic_ns(self) -> int:

@@ -1,13 +1,14 @@
-"""A cluster in one process: the real node, on a network and on disks that can be hurt.
+"""A simulated cluster in one process: real replicas on an in-memory network and disks, into which tests inject faults.
 
-One seed decides everything: the order of tasks (trio's deterministic scheduling), delays and losses, what a power cut
-leaves on a disk, each node's draws, the faults and the workload.  Time is trio's mock clock: it jumps to the next
-thing due, so an hour of cluster life takes as long as its work.
+One seed determines the order of tasks, message delays and losses, what a power cut leaves on a disk, and each node's
+random numbers. Time jumps to the next deadline whenever no task can run, so an idle hour costs almost nothing.
 
-    def story(world): ...            # async, drives the world
-    run_world(seed, story)           # raises what the story, a checker or a node raises, naming the seed
+A *story* is an async function that drives the simulation::
 
-A node that stops by itself (a plugin that cannot go on, a failed disk) is a failure of the run unless the story expects it.
+    async def story(world): ...
+    run_world(seed, story)  # raises SeedFailed if the story, a checker or a node raises
+
+A node that stops by itself, for example after a disk failure, fails the run unless ``World.may_stop`` allows it.
 """
 
 from __future__ import annotations
@@ -46,8 +47,8 @@ from tauraft.transport.transport import MessageStream, PeerUnreachable
 NAMESPACE = "/raft/simulated"
 TIMING = Timing(heartbeat_s=0.1, election_s=1.0)
 CLOCK_RATES = (0.99, 1.01)  # the drift that SAFETY 17 allows
-TIME_LIMIT_S = 3_600  # of a story, by the clock of its world
-NEAR_S = (0.0002, 0.002)  # how long a message takes
+TIME_LIMIT_S = 3_600  # for one story, in simulated time
+NEAR_S = (0.0002, 0.002)  # the range of message delays
 FAR_S = (0.04, 0.05)
 
 
@@ -56,7 +57,7 @@ class SeedFailed(AssertionError):
 
 
 class SimulatedNode:
-    """One machine: a disk that survives crashes, a clock, and, while it is up, a replica."""
+    """One simulated machine. It has a clock, a disk that survives crashes, and a replica while it is up."""
 
     def __init__(self, world: World, number: int) -> None:
         self.world = world
@@ -68,15 +69,15 @@ class SimulatedNode:
         self.administration: Administration
         self.service: CommandService
         self.stopped_by: BaseException | None = None
-        self.is_doomed = False  # something was done to it after which it may stop by itself
+        self.is_doomed = False  # set after a fault that may make it stop by itself
         self.lives = 0
         self.incarnation = number + 1
-        self.plugins: Sequence[object] | None = None  # None: the world's
+        self.plugins: Sequence[object] | None = None  # None means the world's plugins
         self.newest_level = levels.NEWEST
-        self.release = self.running_release = 0  # the one that is installed, and that of its last process (``faults``)
-        # Of a presence (``storage.presence``): whether that process is over.
+        self.release = self.running_release = 0  # the installed release, and the one that it last started with
+        # Returns whether the process with the given presence (see ``storage.presence``) has exited.
         self.has_ended: Callable[[str], bool] = lambda presence: presence != self.presence
-        self.is_far = False  # messages to and from it take long, always
+        self.is_far = False  # all its messages have the delay ``FAR_S``
         self._scope: trio.CancelScope | None = None
         self._task: trio.lowlevel.Task | None = None
         self._ended = trio.Event()
@@ -84,7 +85,7 @@ class SimulatedNode:
 
     @property
     def is_running(self) -> bool:
-        """Started and not ended, though perhaps not serving yet."""
+        """Whether the node has started and not stopped. It may not be serving yet."""
         return not self._ended.is_set()
 
     @property
@@ -92,8 +93,8 @@ class SimulatedNode:
         return self.replica is not None
 
     def start(self) -> None:
-        """Up again, from what its disk has."""
-        assert self._ended.is_set(), f"{self.peer_id} is up already"
+        """Start the node from the contents of its disk."""
+        assert self._ended.is_set(), f"{self.peer_id} is already running"
         self._ended = trio.Event()
         self._scope = trio.CancelScope()
         self.is_doomed = False
@@ -102,22 +103,22 @@ class SimulatedNode:
         self.world.nursery.start_soon(self._live, self._scope, name=f"{self.peer_id} life {self.lives}")
 
     async def ended(self) -> None:
-        """Until it has stopped, by itself or not."""
+        """Wait until the node has stopped, for any reason."""
         await self._ended.wait()
 
     async def kill(self) -> None:
-        """kill -9: the machine goes on, so what was written is there for the next process, synced or not."""
+        """Simulate ``kill -9``. The machine stays up, so the next process sees all writes, even unsynced ones."""
         await self._stop()
         self.disk.restart_process()
 
     async def cut_power(self) -> None:
-        """What was not synced is gone or torn."""
+        """Simulate a power cut, which loses or tears unsynced writes."""
         await self._stop()
         self.clock.start_anew()
         self.disk.reboot(self.world.random)
 
     async def cut_power_with_gaps(self) -> None:
-        """The same, and each unsynced write has its first and its last sector, but not all between them."""
+        """Simulate a power cut that keeps each file's first and last unsynced sector, but only some between them."""
         await self._stop()
         self.clock.start_anew()
         random, sectors = self.world.random, self.disk.unsynced_sectors()
@@ -129,23 +130,23 @@ class SimulatedNode:
         self.disk.reboot()
 
     async def lose_disk(self) -> None:
-        """It will come back with an empty one, and be another member."""
+        """Stop the node and replace its disk with an empty one. It restarts as a new incarnation."""
         await self._stop()
         self.disk = MemoryFileSystem()
         self.incarnation = self.world.random.getrandbits(32)
 
     @property
     def presence(self) -> str:
-        """Of the process that runs it now (``storage.presence``)."""
+        """The presence (see ``storage.presence``) of the node's current process."""
         return f"life {self.lives}"
 
     def pause(self) -> None:
-        """SIGSTOP: nothing in its process runs. What is sent to it waits there, and its clocks go on."""
+        """Simulate SIGSTOP. The node's tasks stop, messages to it queue up, and its clocks keep running."""
         if self._task is not None and self.is_running:
             self.world.pauses.begin(self._task)
 
     def resume(self) -> None:
-        """SIGCONT: all that became due meanwhile is due at once."""
+        """Simulate SIGCONT. Everything that became due during the pause runs at once."""
         self.world.pauses.end(self._task)
 
     async def _stop(self) -> None:
@@ -200,7 +201,7 @@ class SimulatedNode:
                         async with trio.open_nursery() as serving:
                             serving.start_soon(service.run)
                             await replica.stopped.wait()
-                            # As the host does: clients go to those that have the plugin.
+                            # Like a real node, stop serving, so that clients move to members that have the plugin.
                             transport.stop_serving(world.namespace)
                             serving.cancel_scope.cancel()
         except BaseException as error:
@@ -216,7 +217,7 @@ class SimulatedNode:
 
 
 class World:
-    """What a story is given."""
+    """The nodes, network and checkers of one simulation."""
 
     def __init__(self, seed: int, replicas: int, nursery: trio.Nursery, namespace: str = NAMESPACE) -> None:
         time = trio.lowlevel.current_clock()
@@ -231,7 +232,7 @@ class World:
         self.election_safety = ElectionSafety()
         self.snapshot_commands = 200
         self.plugins: Sequence[object] = ()
-        self.fickle: frozenset[str] = frozenset()  # plugins whose replicas may differ
+        self.fickle: frozenset[str] = frozenset()  # nondeterministic plugins, whose rows are not compared
         self.may_stop: Callable[[SimulatedNode, BaseException], bool] = lambda node, error: node.is_doomed
         self.pauses = _Pauses()
         self._founders = tuple(Member(node.peer_id, node.incarnation) for node in self.nodes)
@@ -240,7 +241,7 @@ class World:
         self._registries: dict[tuple[Sequence[object], int], Registry] = {}
 
     def registry(self, plugins: Sequence[object] | None, newest_level: int = levels.NEWEST) -> Registry:
-        """What a process with these plugins loads as it starts. Made once: it does not change, and each start would take 20 ms."""
+        """Return the registry of a process with these plugins. It is cached, because loading one takes 20 ms."""
         chosen = tuple(self.plugins if plugins is None else plugins), newest_level
         if chosen not in self._registries:
             self._registries[chosen] = load_plugins(chosen[0])
@@ -256,7 +257,7 @@ class World:
 
     @property
     def leader(self) -> SimulatedNode | None:
-        """The one that leads in the highest term."""
+        """The leader with the highest term, or None."""
         leaders = [n for n in self.nodes if n.replica is not None and n.replica.is_leader]
         return max(leaders, key=lambda n: n.replica.raft.term if n.replica else 0, default=None)
 
@@ -274,20 +275,20 @@ class World:
                 await trio.sleep(0.02)
 
     def calm_links(self) -> None:
-        """No message is lost, doubled or slower than the distance makes it."""
+        """Remove message loss, duplication and extra delay from all links between nodes."""
         for node in self.nodes:
             for other in self.nodes[node.number + 1 :]:
                 delay_s = FAR_S if node.is_far or other.is_far else NEAR_S
                 self.network.set_faults(node.peer_id, other.peer_id, loss=0, duplication=0, delay_s=delay_s)
 
     def observe(self) -> None:
-        """Feed the checkers that look at replicas' states."""
+        """Report the state of each running replica to the checkers, which raise if a safety property is violated."""
         for node in self.nodes:
             replica = node.replica
             if replica is None:
                 continue
             machine = replica.machine
-            # The digest is of the rows; the sessions' books must be equal as well.
+            # The tables' digests cover only rows, but the sessions must be equal too.
             books = hashlib.sha256(b"".join([session.encode() for session in machine.sessions])).digest()[:16]
             machine.tables.fold(machine.tables.stale_rows)
             rows = sum([table.digest for table in machine.tables if table.owner not in self.fickle])
@@ -299,13 +300,17 @@ class World:
     def client(
         self, *, ttl_s: float = 10.0, has_choice: bool | None = None, home: SimulatedNode | None = None
     ) -> SimulatedClient:
-        """``has_choice``: it goes where the leader is. None: about half of them do. ``home``: it lives in that node's process."""
+        """Create a client. Use it with ``async with``.
+
+        If ``has_choice`` is true, the client moves to the leader; None decides that at random. A client with a ``home``
+        runs inside that node's process.
+        """
         self._clients += 1
         return SimulatedClient(self, f"client-{self._clients}", ttl_s, has_choice, home)
 
 
 class SimulatedClient:
-    """A real session over the memory network, dialling whichever node answers; ``async with`` runs it."""
+    """A real client session on the in-memory network, connected to any node that answers. ``async with`` runs it."""
 
     def __init__(
         self, world: World, name: str, ttl_s: float, has_choice: bool | None = None, home: SimulatedNode | None = None
@@ -315,11 +320,11 @@ class SimulatedClient:
         self._world = world
         self._ttl_s = ttl_s
         self._random = Random(world.random.getrandbits(64))
-        # The others stay where they are, like the callers in a member's process: what they say to a follower is forwarded.
+        # A client without a choice stays with its node, like a caller inside a member. A follower forwards its commands.
         self._has_choice = self._random.random() < 0.5 if has_choice is None else has_choice
         self._home = home
         self._scope = trio.CancelScope()
-        self.life = trio.CancelScope()  # whoever works with it does so in here, and ends with it
+        self.life = trio.CancelScope()  # tasks that use the client run in this scope, so they die with it
         self._opened = trio.Event()
         self.is_lost = False
         self.is_alive = False
@@ -336,7 +341,7 @@ class SimulatedClient:
         self.kill()
 
     def kill(self) -> None:
-        """Gone without a word: its session expires. What it was doing is never heard of again."""
+        """Simulate a crash of the client. Its pending calls are abandoned, and its session is left to expire."""
         self.is_alive = False
         self._scope.cancel()
         self.life.cancel()
@@ -402,14 +407,14 @@ class SimulatedClient:
 
     @property
     def is_past_deadline(self) -> bool:
-        """It must treat all that it holds as expired."""
+        """Whether the client must assume that its session and all its holds have expired."""
         return self.is_lost or self.clock.boottime_ns() >= self.connector.session.deadline_ns
 
     async def opened(self) -> None:
         await self._opened.wait()
 
     async def submit(self, command: Command[Any], timeout_s: float = 10.0, waits: bool = False) -> Any:
-        """Raises ``TauraftError``; its ``outcome`` says whether it may have taken effect."""
+        """Submit a command and return its answer. The ``outcome`` of an error says whether it may have taken effect."""
         reply = _Reply()
         session = self.connector.session
         submission = session.submit(
@@ -457,17 +462,17 @@ class _Reply:
 
 
 async def run_inline(work: Callable[[], Any]) -> Any:
-    """In place of a worker thread: threads have an order of their own."""
+    """Run ``work`` in the calling task. A worker thread would make the order of events nondeterministic."""
     await trio.lowlevel.checkpoint()
     return work()
 
 
 class Livelock(AssertionError):
-    """Tasks ran on and on while time stood still: a deadline that never gets nearer, or a wait that never waits."""
+    """Tasks kept running while simulated time stood still. The usual cause is a loop whose wait returns at once."""
 
 
 class _LivelockWatch(trio.abc.Instrument):
-    """Counts the scheduler's passes; cancels the run when too many fall into one millisecond."""
+    """Cancels the run if the scheduler makes too many passes within one simulated millisecond."""
 
     LIMIT = 20_000
 
@@ -506,14 +511,14 @@ Story = Callable[[World], Awaitable[None]]
 
 
 def _runner() -> Any:
-    """trio's own list of what runs next: it has no other way to stop a part of its tasks."""
+    """Return trio's private runner. Its run queue is the only way to pause a subset of the tasks."""
     from trio._core import _run
 
     return _run.GLOBAL_RUN_CONTEXT.runner
 
 
 class _Pauses:
-    """Holds back what runs below paused tasks. trio's scheduler cannot do that; it is changed while one is paused."""
+    """Holds back paused tasks and their descendants. trio cannot do that, so its scheduler is patched during a pause."""
 
     def __init__(self) -> None:
         self._held: dict[trio.lowlevel.Task, list[trio.lowlevel.Task]] = {}
@@ -544,7 +549,7 @@ class _Pauses:
 
 
 class _Draws(local):
-    """What trio asks of its generator, with one for each thread: another loop of the process takes no draws from the simulation."""
+    """Replaces trio's random generator with one per thread, so that other event loops do not disturb the simulation."""
 
     def __init__(self, seed: int) -> None:
         random = Random(seed)
@@ -553,7 +558,10 @@ class _Draws(local):
 
 @contextmanager
 def deterministic_scheduling(seed: int) -> Iterator[None]:
-    """trio offers this to its own tests only; without it two runs of one seed differ. Of the whole process."""
+    """Make trio schedule tasks in an order that depends only on ``seed``. This affects the whole process.
+
+    It uses a private switch that trio keeps for its own tests. Without it, two runs with the same seed would differ.
+    """
     from trio._core import _run
 
     scheduler: Any = _run
@@ -567,7 +575,7 @@ def deterministic_scheduling(seed: int) -> Iterator[None]:
 
 
 def reseed_scheduling(seed: int) -> None:
-    """Begin the order of tasks anew, within ``deterministic_scheduling``."""
+    """Reset the scheduler's random generator. Call this inside ``deterministic_scheduling``."""
     from trio._core import _run
 
     scheduler: Any = _run
@@ -575,7 +583,7 @@ def reseed_scheduling(seed: int) -> None:
 
 
 def run_world(seed: int, story: Story, *, replicas: int = 3) -> None:
-    """Play ``story`` in the world of ``seed``. Raises ``SeedFailed``."""
+    """Run ``story`` in a new world created from ``seed``. Raises ``SeedFailed`` if anything in it raises."""
 
     async def main() -> None:
         with trio.fail_after(TIME_LIMIT_S):

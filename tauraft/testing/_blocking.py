@@ -1,5 +1,5 @@
 # Generated from tauraft.testing.memory_cluster by `python -m tauraft.twin`; change that file, not this one.
-"""A cluster of one, in memory, whose time moves only when told: for tests of what an application does with tauraft."""
+"""A single-member cluster in memory whose time the test controls, for testing applications that use tauraft."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from tauraft.testing.stepped_engine import SteppedEngine
 
 
 class MemoryCluster(Cluster):
-    """``Cluster(storage="memory")`` with real semantics, started in milliseconds.
+    """A real cluster with one member, which keeps its data in memory and starts in milliseconds.
 
-    Locks, leases, time-outs, cron and queues see no other time than what ``advance`` gives them, so a wait that is not over
-    goes on until somebody else advances.  Ask with ``timeout=0`` where nothing may be waited for.
+    Time stands still for locks, leases, timeouts, cron jobs and queues until you call ``advance``. A call that has to
+    wait therefore blocks until another task or thread advances the time. Pass ``timeout=0`` to fail instead.
 
         with MemoryCluster() as cluster:
             cluster.kv.put("k", b"v", ttl=30)
@@ -53,13 +53,16 @@ class MemoryCluster(Cluster):
             self._stepped.stop()
 
     def _leave(self) -> None:
-        """The end of a session that holds hundreds of things takes some time, and nobody advances any more."""
+        """Let time pass by itself while closing, because a session with hundreds of holds takes time to end."""
         super()._leave()
         if self._stepped is not None and not self._caller.is_forked:
             self._stepped.begin_closing()
 
     def advance(self, seconds: float) -> None:
-        """Let ``seconds`` pass: everything due on the way happens, in order, before it returns. Raises ``ValueError`` below 0."""
+        """Let ``seconds`` pass. Everything that becomes due in that time happens, in order, before the call returns.
+
+        Raises ``ValueError`` if ``seconds`` is negative.
+        """
         self._caller.engine.must_be_usable()
         assert self._stepped is not None
         self._stepped.advance(seconds)

@@ -1,12 +1,12 @@
-"""What every ``LogStore`` must pass: ours, and those that third parties bring by ``tauraft_log_store``.
+"""The conformance suite for ``LogStore`` implementations, including those that ``tauraft_log_store`` hooks provide.
 
-``check_log_store(place)`` runs all of it; ``CHECKS`` are the single behaviours, for one test each.
-A *place* is a callable that makes a fresh, empty home for a log and returns a callable that makes a store
-on that home: called twice it gives the log of the same home again, as after a restart.
+``check_log_store(place)`` runs the whole suite. ``CHECKS`` lists the individual checks, to make one test of each.
 
-``check_power_cuts`` is for stores that reach the disk through ``FileSystem``: the machine dies in place of each
-operation in turn, comes back with one of the states a disk may be in, and the log must hold everything
-acknowledged, and of the call under way all or nothing.
+A *place* is a function that creates a new, empty location for a log, and returns a *home*. A home is a function that
+creates a store at that location. Calling the same home again simulates a restart.
+
+``check_power_cuts`` is for stores that access the disk through ``FileSystem``. It cuts the power at each file operation
+in turn. After the reboot, the log must contain every acknowledged write, and all or none of the interrupted one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ EVERYTHING = 1 << 40
 
 
 def make_entries(first: Index, last: Index, term: Term = 1, size: int = 20) -> list[Entry]:
-    """``first..last`` inclusive, each with data of its own."""
+    """Return the entries from ``first`` to ``last`` inclusive, each with different data."""
     return [
         Entry(index, term, EntryKind.BATCH, f"{index}/{term};".encode().ljust(size, b".")[:size])
         for index in range(first, last + 1)
@@ -43,7 +43,7 @@ def make_meta(index: Index, term: Term) -> SnapshotMeta:
 
 
 class Changes(Protocol):
-    """The calls that change a log: what a step of a random life is done to, store and model alike."""
+    """The methods that change a log. A random step is applied through them to both the store and the model."""
 
     def append(self, entries: Sequence[Entry], hard_state: HardState | None = None) -> None: ...
 
@@ -59,7 +59,7 @@ Step: TypeAlias = Callable[[Changes], None]
 
 @dataclass
 class Model:
-    """What a log should hold, kept in the plainest way."""
+    """The expected contents of a log, kept in a plain list."""
 
     base: Index = 0
     base_term: Term = 0
@@ -111,7 +111,7 @@ def _assert_same(store: LogStore, model: Model) -> None:
 
 
 def _assert_reopens_as(home: Home, store: LogStore, model: Model) -> LogStore:
-    """Close, open again, compare; returns the new store."""
+    """Close and reopen the store, compare it with the model, and return the reopened store."""
     store.close()
     store = home()
     recovered = store.open()
@@ -178,7 +178,7 @@ def a_reset_drops_everything_and_names_the_snapshot(place: Place) -> None:
     store = _assert_reopens_as(home, store, model)
     for target in (store, model):
         target.append(make_entries(101, 120, term=4))
-        target.reset_at(make_meta(110, 4))  # the log has more than the snapshot
+        target.reset_at(make_meta(110, 4))  # the log extends beyond the snapshot
     store = _assert_reopens_as(home, store, model)
     _assert_raises(ValueError, lambda: store.append(make_entries(110, 111)))
     store.close()
@@ -198,7 +198,7 @@ def compacted_entries_are_refused_and_the_base_keeps_its_term(place: Place) -> N
     _assert_raises(Compacted, lambda: store.read(7, 9, EVERYTHING))
     _assert_raises(Compacted, lambda: store.term(6))
     for target in (store, model):
-        target.compact_prefix(10)  # all of it
+        target.compact_prefix(10)  # the whole log
         target.append(make_entries(11, 12, term=3))
     _assert_reopens_as(home, store, model).close()
 
@@ -267,7 +267,7 @@ def _live(home: Home, random: Random) -> None:
 
 
 def random_step(random: Random, model: Model, term: Term) -> Step:
-    """One call that fits a log as ``model`` describes."""
+    """Return a random change that is valid for the log that ``model`` describes."""
     choice = random.random()
     last = model.last_index
     hard_state = HardState(term, random.choice([None, ALICE, BOB]), random.randint(0, last))
@@ -309,7 +309,15 @@ CHECKS: tuple[Callable[[Place], None], ...] = (
 
 
 def check_log_store(place: Place) -> None:
-    """Raises ``AssertionError`` for the first promise of ``LogStore`` that the store does not keep."""
+    """Check that a log store meets the contract of ``LogStore``.
+
+    Args:
+        place: A function that creates a new, empty location for a log, such as a directory. It returns a function that
+            creates an unopened store at that location, which the checks call again to simulate a restart.
+
+    Raises:
+        AssertionError: A check failed. The message starts with its name.
+    """
     for check in CHECKS:
         try:
             check(place)
@@ -320,9 +328,9 @@ def check_log_store(place: Place) -> None:
 def check_power_cuts(
     make: Callable[[FileSystem], LogStore], *, steps: int = 14, seeds: Sequence[int] = range(4)
 ) -> int:
-    """Cut the power in place of every file operation of a random life, and look at what comes back.
+    """Cut the power at each file operation of a random sequence of changes, and check what the store recovers.
 
-    ``make`` makes a store on the file system it is given. Returns how many cuts were tried.
+    ``make`` creates a store on the file system that is passed to it. Returns the number of power cuts that were tried.
     """
     cuts = 0
     for seed in seeds:
@@ -367,7 +375,7 @@ def _check_one_cut(make: Callable[[FileSystem], LogStore], seed: int, steps: int
         store = make(files)
         recovered = store.open()
         found = [model for model in (attempted, acknowledged) if model.describes(store, recovered)]
-        assert found, f"{where}: {recovered}, neither {attempted} nor {acknowledged}"
+        assert found, f"{where}: expected {attempted} or {acknowledged}, got {recovered}"
         acknowledged, attempted = found[0].copy(), found[0].copy()
         more = make_entries(acknowledged.last_index + 1, acknowledged.last_index + 3, 9)
         attempted.append(more)

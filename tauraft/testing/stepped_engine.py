@@ -1,9 +1,11 @@
-"""An engine whose time moves only when it is told: the real one, on a clock of its own.
+"""The real engine on a clock that the test controls. ``MemoryCluster`` and ``SimulatedCluster`` run on it.
 
-Only its end waits for real time, for hooks.  ``advance`` goes from deadline to deadline, and lets everything that becomes possible
-happen before the next.  With ``passes_in_calls`` time also passes while a caller waits for an answer, until that answer is there
-(or ``LONGEST_CALL_S``): what a network with delays needs.  Between calls time stands.  Callers are woken once the engine has
-nothing left to do at that moment, so that what they do next never races with it: a test of one thread is one story.
+``advance`` jumps from one deadline to the next, and lets every task run until it blocks before each jump. With
+``passes_in_calls``, time also passes while a caller waits for an answer, for at most ``LONGEST_CALL_S``. A simulated
+network with delays needs that. Between calls, time stands still.
+
+A caller is woken only when the engine is idle, so its next call never races with the engine. That makes a
+single-threaded test deterministic. Real time matters only during shutdown, when the engine waits for plugins' hooks.
 """
 
 from __future__ import annotations
@@ -22,15 +24,15 @@ from tauraft.engine.bridge import Call, Completions, Reply, Waiter
 from tauraft.engine.engine import Engine
 from tauraft.limits import SECOND_NS
 
-START_S: Final = 1_000.0  # no clock starts at zero
+START_S: Final = 1_000.0  # real monotonic clocks do not start at zero either
 EPOCH_NS: Final = 1_700_000_000 * SECOND_NS
 LONGEST_CALL_S: Final = 120.0
-HOOKS_AT_END_S: Final = 5.0  # real seconds, as a real node gives them
-ROUNDING_S: Final = 10e-6  # a replica wakes up to a microsecond after what is due: that belongs to the same moment
+HOOKS_AT_END_S: Final = 5.0  # in real time; a real node waits as long
+ROUNDING_S: Final = 10e-6  # a replica wakes slightly after a deadline; that still counts as the same moment
 
 
 class SteppedClock(trio.abc.Clock):
-    """For the loop, and (``replica.clock.Clock``) for all that asks for the time."""
+    """The clock of trio's event loop. It also implements ``replica.clock.Clock`` for the rest of tauraft."""
 
     def __init__(self) -> None:
         self.now_s = START_S
@@ -65,17 +67,19 @@ class _Completions(Completions):
 
 
 class SteppedEngine(Engine):
+    """An engine that runs on a ``SteppedClock``, as described in the module's docstring."""
+
     def __init__(self, *, passes_in_calls: bool, entropy: Callable[[int], bytes]) -> None:
         self.time = SteppedClock()
         super().__init__(self.time, loop_clock=self.time, entropy=entropy)
         self.completions = _Completions(self)
         self._passes_in_calls = passes_in_calls
-        self._under_way: dict[int, float] = {}  # calls, and when each began; of the engine's thread
+        self._under_way: dict[int, float] = {}  # the start time of each pending call; engine thread only
         self._is_called = trio.Event()
         self._idle_calls: list[Callable[[], object]] = []
         self._is_idle_wanted = trio.Event()
         self._has_run = False
-        self._waits_for_threads_until = 0.0  # by the machine's clock
+        self._waits_for_threads_until = 0.0  # in real time
 
     def start(self) -> None:
         super().start()
@@ -83,14 +87,17 @@ class SteppedEngine(Engine):
         if self._passes_in_calls:
             self.pass_in_calls()
 
-    # ---- any thread ----
+    # Called from any thread.
 
     def pass_in_calls(self) -> None:
-        """From now on time passes while a caller waits for an answer."""
+        """Let time pass, from now on, whenever a caller waits for an answer."""
         self.post(lambda _: self.spawn(self._pass_in_calls, lambda result, error: None), None)
 
     def begin_closing(self) -> None:
-        """As ``pass_in_calls``, but time stands while a worker thread runs: else a plugin's last hook would time out at once."""
+        """Act like ``pass_in_calls``, but hold the time while a worker thread runs.
+
+        Otherwise a plugin's shutdown hook would time out immediately.
+        """
         self._waits_for_threads_until = time.monotonic() + HOOKS_AT_END_S
         self.pass_in_calls()
 
@@ -98,7 +105,7 @@ class SteppedEngine(Engine):
         super().post(partial(self._take_call, call) if isinstance(argument, Reply) else call, argument)
 
     def do(self, task: Callable[[], Awaitable[Any]], *, passes: bool = False) -> Any:
-        """Run ``task`` in the engine, and wait for it. ``passes``: time passes as in a call."""
+        """Run ``task`` in the engine and return its result. If ``passes`` is true, time passes while the task waits."""
         ended = threading.Event()
         told: list[tuple[Any, BaseException | None]] = []
 
@@ -122,14 +129,14 @@ class SteppedEngine(Engine):
 
     def advance(self, seconds: float) -> None:
         if not seconds >= 0:
-            raise ValueError(f"time goes on, not back: advance({seconds!r})")
+            raise ValueError(f"seconds must not be negative, got {seconds!r}")
         self.do(lambda: self._advance(self.time.now_s + seconds))
 
-    # ---- the engine's thread ----
+    # Called in the engine's thread.
 
     def _take_call(self, call: Call, reply: Reply) -> None:
-        """A call is under way from here, not from its post: else time could pass before it has begun."""
-        # The first time it is the call itself, the second time its end: nobody waits for it any more.
+        """Mark a call as pending and run it. Marking it when it is posted would let time pass before it starts."""
+        # A reply is posted once to start the call, and a second time if its caller stops waiting.
         if not reply.is_done and self._under_way.pop(id(reply), None) is None:
             self._under_way[id(reply)] = self.time.now_s
         call(reply)
@@ -169,7 +176,7 @@ class SteppedEngine(Engine):
             self._is_called.set()
 
     async def _measure_lag(self) -> None:
-        """There is none: this time waits for everybody."""
+        """Do nothing. Simulated time waits for every task, so the event loop never lags."""
 
     async def _advance(self, target_s: float) -> None:
         while True:
@@ -204,5 +211,5 @@ class SteppedEngine(Engine):
 
     def _jump(self, wait_s: float) -> None:
         if wait_s > 0:
-            # At least to the next number: a deadline that rounding leaves ahead would never come.
+            # Move by at least one float step. Otherwise rounding could leave a deadline just ahead forever.
             self.time.now_s = max(self.time.now_s + wait_s, math.nextafter(self.time.now_s, math.inf))

@@ -1,10 +1,10 @@
-"""What every transport must do, as checks that anyone can run on their own (``tauraft.testing.check_transport``).
+"""The conformance suite for ``Transport`` implementations.
 
-A check is an async function of a ``TransportHarness``; each stands alone and reads as one sentence of the contract in
-``tauraft.transport.transport``.  ``check_transport(harness)`` runs them all under trio; a test suite that wants one
-test each takes ``TRANSPORT_CHECKS``.
+Each check is an independent async function that takes a ``TransportHarness`` and tests one rule of the contract in
+``tauraft.transport.transport``. ``check_transport`` runs them all under trio. ``TRANSPORT_CHECKS`` lists them, to make
+one test of each.
 
-They use real time where the transport does, and wait for conditions, never for durations.
+The checks run in real time. They wait for conditions and never for a fixed duration.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ class TransportHarness(Protocol):
     """Starts nodes of the transport under test, all on one network."""
 
     def start(self, name: str) -> AbstractAsyncContextManager[Transport]:
-        """A node. The same name again, after the first has stopped: the same peer id at another address."""
+        """Start a node. Reusing the name of a stopped node must yield the same peer id at a different address."""
 
 
 Check: TypeAlias = Callable[[TransportHarness], Awaitable[None]]
 
 
 class RecordingSink:
-    """A ``FrameSink`` that keeps what it was given."""
+    """A ``FrameSink`` that records the frames and events that it receives."""
 
     def __init__(self) -> None:
         self.frames: list[tuple[str, bytes]] = []
@@ -72,17 +72,17 @@ class RecordingSink:
                     self._changed = anyio.Event()
                     await self._changed.wait()
         except TimeoutError:
-            raise AssertionError(f"waited {LIMIT_S:g} s in vain: {reason}") from None
+            raise AssertionError(f"timed out after {LIMIT_S:g} s; expected that {reason}") from None
 
 
 async def wait_until(condition: Callable[[], bool], reason: str) -> None:
-    """For states that announce themselves to nobody."""
+    """Poll until ``condition`` is true. Use this for state changes that trigger no callback."""
     try:
         with anyio.fail_after(LIMIT_S):
             while not condition():
                 await anyio.sleep(0.01)
     except TimeoutError:
-        raise AssertionError(f"waited {LIMIT_S:g} s in vain: {reason}") from None
+        raise AssertionError(f"timed out after {LIMIT_S:g} s; expected that {reason}") from None
 
 
 class Pair:
@@ -177,7 +177,7 @@ async def a_full_queue_says_false_and_tears_nothing(harness: TransportHarness) -
     async with AsyncExitStack() as stack:
         pair = await start_pair(harness, stack)
         accepted: list[bytes] = []
-        while True:  # nothing of the transport runs in between, so the queue must fill
+        while True:  # the loop never yields to the transport, so the queue must fill up
             frame = len(accepted).to_bytes(4, "big") + bytes(200_000)
             if not pair.channel_a.send(pair.b.peer_id, frame):
                 break
@@ -309,7 +309,7 @@ async def frames_sent_later_keep_their_order(harness: TransportHarness) -> None:
 
 
 async def addresses_are_tried_in_their_order_whoever_is_connected(harness: TransportHarness) -> None:
-    """So a client can leave a node that answers and does not serve it."""
+    """A client relies on this to move away from a node that is reachable but cannot serve it."""
     async with AsyncExitStack() as stack:
         a, b, c = [await stack.enter_async_context(harness.start(name)) for name in "abc"]
         for node in b, c:
@@ -356,7 +356,7 @@ async def an_ended_stream_gives_what_came_before_its_end(harness: TransportHarne
             stream.send(b"too late")
         except StreamClosed:
             return
-        raise AssertionError("an ended stream took a frame")
+        raise AssertionError("a closed stream accepted a frame")
 
 
 async def a_handler_that_fails_ends_its_stream_alone(harness: TransportHarness) -> None:
@@ -378,7 +378,7 @@ async def a_handler_that_fails_ends_its_stream_alone(harness: TransportHarness) 
             good.send(b"still here")
             assert await receive_count(good, 1) == [b"still here"]
             return
-        raise AssertionError("the stream of the handler that failed is open")
+        raise AssertionError("the stream stayed open after its handler raised")
 
 
 async def a_receiver_that_does_not_read_holds_nobody_up(harness: TransportHarness) -> None:
@@ -411,7 +411,7 @@ async def a_peer_that_stops_ends_its_streams(harness: TransportHarness) -> None:
                 await stream.receive()
             except StreamClosed:
                 return
-        raise AssertionError("the stream outlived its peer")
+        raise AssertionError("the stream stayed open after its peer stopped")
 
 
 async def nobody_listening_is_said_soon(harness: TransportHarness) -> None:
@@ -426,7 +426,7 @@ async def nobody_listening_is_said_soon(harness: TransportHarness) -> None:
                 except PeerUnreachable:
                     pass
                 else:
-                    raise AssertionError("connected to nobody")
+                    raise AssertionError("connect() succeeded although nothing listens at the address")
 
 
 async def a_namespace_that_is_not_served_is_refused(harness: TransportHarness) -> None:
@@ -439,7 +439,7 @@ async def a_namespace_that_is_not_served_is_refused(harness: TransportHarness) -
             await a.connect(NAMESPACE, addresses=b.addresses)
         except PeerUnreachable:
             return
-        raise AssertionError("a namespace that nobody serves was served")
+        raise AssertionError("connect() succeeded for a namespace that is not served")
 
 
 async def another_peer_at_the_address_is_refused(harness: TransportHarness) -> None:
@@ -453,7 +453,7 @@ async def another_peer_at_the_address_is_refused(harness: TransportHarness) -> N
             await a.connect(NAMESPACE, addresses=[wrong])
         except PeerUnreachable:
             return
-        raise AssertionError("another peer was taken for the one that was asked for")
+        raise AssertionError("connect() accepted a different peer than the one that the address names")
 
 
 async def an_address_without_a_peer_id_leads_to_whoever_is_there(harness: TransportHarness) -> None:
@@ -462,16 +462,16 @@ async def an_address_without_a_peer_id_leads_to_whoever_is_there(harness: Transp
         b = await stack.enter_async_context(harness.start("b"))
         b.serve(NAMESPACE, echo)
         place, _ = split_address(b.addresses[0])
-        for _ in range(2):  # met for the first time, and known
+        for _ in range(2):  # first as an unknown peer, then as a known one
             stream = await a.connect(NAMESPACE, addresses=[place])
-            assert stream.peer_id == b.peer_id, f"{stream.peer_id} is not who is there"
+            assert stream.peer_id == b.peer_id, f"expected peer {b.peer_id}, got {stream.peer_id}"
             stream.send(b"hello")
             assert await receive_count(stream, 1) == [b"hello"]
         try:
             await a.connect(NAMESPACE, addresses=[split_address(a.addresses[0])[0]])
         except OwnAddress:
             return
-        raise AssertionError("a node took itself for a peer")
+        raise AssertionError("connect() to the node's own address did not raise OwnAddress")
 
 
 TRANSPORT_CHECKS: Final[tuple[Check, ...]] = (
@@ -502,7 +502,14 @@ TRANSPORT_CHECKS: Final[tuple[Check, ...]] = (
 
 
 def check_transport(make_harness: Callable[[], TransportHarness]) -> None:
-    """Run every check on a harness of its own. Raises ``AssertionError`` naming the first that failed."""
+    """Check that a transport meets the contract of ``Transport``.
+
+    Args:
+        make_harness: A function that returns a new ``TransportHarness``. It is called once for each check.
+
+    Raises:
+        AssertionError: A check failed. The message starts with its name.
+    """
     for check in TRANSPORT_CHECKS:
         try:
             trio.run(check, make_harness())
