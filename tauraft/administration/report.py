@@ -108,6 +108,7 @@ def warnings(replica: Replica) -> list[str]:
         for name, row in replica.machine.system.manifest.items()
         if row.suspended
     ]
+    said += replica.machine.warnings
     said.append(held_back(replica))
     said += _pending_upgrades(replica)
     said += [_of_trial(replica, name, trial) for name, trial in replica.machine.system.trials.items()]

@@ -203,7 +203,7 @@ _STR: Node = ["scalar", "str"]
 
 
 def _default(field: Field) -> bytes | None:
-    packed = packed_default(field, codec_of(field.schema)) if field.has_default else REQUIRED
+    packed = packed_default(field, codec_of(field.schema), level=3)
     return None if packed is REQUIRED else pack_bytes(packed)
 
 

@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
-from tauraft.fsm.legacy import BELOW_LEVEL_3
+from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
 from tauraft.fsm.packing import INT_MAX, INT_MIN, CodecError, pack_bytes
 from tauraft.fsm.scalars import Function, wrong_type
-from tauraft.fsm.schema import HAS_MAPPING, MUTABLE, RUNS_CODE, Field, Record, Scalar, Schema, Union
+from tauraft.fsm.schema import FLAWED, HAS_ENUM, HAS_MAPPING, MUTABLE, RUNS_CODE, Field, Record, Scalar, Schema, Union
 from tauraft.fsm.value_codec import ValueCodec
 
 REQUIRED: Final[Any] = object()  # in place of the packed default of a field that must always be sent
@@ -25,12 +25,20 @@ _UNCONVERTED: Final = (type(None), bool, int, float, str, bytes)
 _COMPARED_DIRECTLY: Final = (type(None), bool, int, str, bytes)
 
 
-def packed_default(field: Field, codec: ValueCodec) -> Any:
-    """Return the field's default in packed form, or ``REQUIRED`` if it has none or the default has the wrong type."""
+def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
+    """Return the field's default in packed form, or ``REQUIRED`` if it has none or the default has the wrong type.
+
+    Codecs use the rules of level 2 at every level. A default that earlier releases could not pack was never left out,
+    and the bytes of a value must not change.
+    """
     if not field.has_default:
         return REQUIRED
+    default = field.make_default()
+    if type(default) in _COMPARED_DIRECTLY and type(default) in _unconverted(field.schema) and not default:
+        return default  # Most defaults are None, False, 0 or empty.
     try:
-        return codec.pack(field.make_default())
+        with at_level(level):
+            return codec.pack(default)
     except TypeError:
         return REQUIRED
 
@@ -72,7 +80,9 @@ def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool)
 
     pack = _verified(schema, _packer(schema, codecs, trailing), unpack, pack_accepted)
     is_exact = all(codec.is_exact for codec in codecs) and not schema.traits & RUNS_CODE
-    return ValueCodec(schema, pack, unpack, pack_accepted, is_exact)
+    return ValueCodec(
+        schema, pack, _as_before_level_3(codecs[least:], defaults[least:], unpack), pack_accepted, is_exact
+    )
 
 
 def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
@@ -118,7 +128,7 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
             raise CodecError(f"{name} has unknown fields")
         return create(*values)
 
-    return ValueCodec(schema, _verified(schema, pack, unpack, pack), unpack, pack)
+    return ValueCodec(schema, _verified(schema, pack, unpack, pack), _as_before_level_3(codecs, defaults, unpack), pack)
 
 
 def _packer(
@@ -225,6 +235,27 @@ def _default_maker(field: Field, codec: ValueCodec, packed: Any) -> tuple[Callab
     """
     if packed is REQUIRED:
         return (field.make_default, None) if field.has_default else (None, REQUIRED)
-    if field.schema.traits & (MUTABLE | HAS_MAPPING):
-        return lambda: codec.unpack(packed), None
-    return None, codec.unpack(packed)
+    if not field.schema.traits & (MUTABLE | HAS_MAPPING | FLAWED):
+        with at_level(3):
+            return None, codec.unpack(packed)
+    return lambda: codec.unpack(packed), None
+
+
+def _as_before_level_3(codecs: Sequence[ValueCodec], defaults: Sequence[Any], unpack: Function) -> Function:
+    """Make ``unpack`` fail below level 3 if earlier releases could not read a default, as in ``Colour | None = RED``."""
+    try:
+        for codec, default in zip(codecs, defaults, strict=True):
+            if default is not REQUIRED and codec.schema.traits & (HAS_ENUM | MUTABLE | HAS_MAPPING) == HAS_ENUM:
+                with at_level(2):
+                    codec.unpack(default)
+    except CodecError as error:
+        reason = str(error)
+    else:
+        return unpack
+
+    def unpack_from_level_3(packed: Any) -> Any:
+        if BELOW_LEVEL_3.get():
+            raise CodecError(reason)
+        return unpack(packed)
+
+    return unpack_from_level_3

@@ -65,11 +65,10 @@ def _packer(schema: Union, packers: Sequence[Function], *, has_history: bool) ->
         for member, packer in zip(schema.parts, packers, strict=True)
         for cls in ({list} if isinstance(member, Repeated) and member.spelling == "Sequence" else own_classes(member))
     }
-    # Earlier releases knew a member only by these classes and their subclasses.
-    known = (
-        *by_class,
-        *([int] if any(isinstance(one, Scalar) and one.name == "float" for one in schema.parts) else []),
-    )
+    scalars = {one.cls for one in schema.parts if isinstance(one, Scalar)}
+    if float in scalars and int not in scalars and not schema.traits & SINCE_LEVEL_3:
+        by_class[int] = by_class[float]  # also an int that a Literal of the union names, as in earlier releases
+    known = tuple(by_class)  # Earlier releases knew a member only by these classes and their subclasses.
 
     def pack(value: Any) -> Any:
         packer = by_class.get(type(value))

@@ -101,6 +101,7 @@ class Machine(SessionRunner):
         self.on_changes: list[Callable[[Sequence[RevisionChanges]], object]] = []
         self.on_trial: Callable[[TryVersion], object] = lambda command: None  # called when its entry is applied
         self._reshaped: list[str] = []  # the plugins upgraded or retired in this entry, whose older rows no longer fit
+        self.warnings: list[str] = []  # about this process's plugins, for the status; not replicated
         self.watched_index = 0  # When this entry has been applied, ``on_watched_index`` is called.
         self.on_watched_index: Callable[[], object] = lambda: None
         self.applied_bytes = 0  # of all entries so far: a measure of how much their changes hold

@@ -51,8 +51,10 @@ from tauraft.node import join_tokens
 from tauraft.node.cluster_detector import ClusterDetector
 from tauraft.node.facts import facts_of
 from tauraft.node.fatal_entries import CrashMarker, naming_out_of_memory
+from tauraft.node.flawed_plugins import check_flaws
 from tauraft.node.hook_calls import samples
 from tauraft.node.records import Records, incarnation_of, leave_cluster, open_log
+from tauraft.node.replay_check import ReplayCheck
 from tauraft.protocol import LeaderIs, Link, LinkUser, encode
 from tauraft.replica import (
     LeaderInfo,
@@ -114,6 +116,7 @@ class Namespace:
         self.administration: Administration | None = None
         self.service: CommandService | None = None
         self._formation: Formation | None = None
+        self._replay_check: ReplayCheck | None = None  # None in memory
         self.has_failed = trio.Event()
         self.has_ended = trio.Event()
         self.has_ended.set()
@@ -214,8 +217,9 @@ class Namespace:
         self._scope.cancel()
 
     async def end(self) -> None:
-        replica = self.replica
-        if replica is not None and not self.node.is_in_memory and not replica.applying.is_in_doubt:
+        replica, check = self.replica, self._replay_check
+        # A snapshot would make rows permanent that the next start could still put right.
+        if replica is not None and check is not None and not (check.has_differed or replica.applying.is_in_doubt):
             await replica.compaction.take_last()
         self.stop()
         await self.has_ended.wait()
@@ -401,7 +405,11 @@ class Namespace:
         try:
             with naming_out_of_memory(replica.machine, options.namespace, None if node.is_in_memory else node.data_dir):
                 async with trio.open_nursery() as nursery:
+                    if not node.is_in_memory:
+                        self._replay_check = ReplayCheck(replica, files, paths.path)
+                        nursery.start_soon(self._replay_check.run)
                     nursery.start_soon(replica.run)
+                    nursery.start_soon(check_flaws, replica)
                     nursery.start_soon(administration.run)
                     serving = trio.CancelScope()
                     nursery.start_soon(self._serve_while_it_applies, replica, service, transport, serving)

@@ -1,0 +1,31 @@
+"""Refuses a new plugin whose declarations would lose data, and warns about one that the cluster already runs.
+
+``tauraft.fsm.flaws`` finds such declarations. Which of the two cases applies is known only when the replica has caught up.
+"""
+
+from __future__ import annotations
+
+from tauraft.errors import InvalidOption
+from tauraft.logs import get_logger
+from tauraft.replica import Replica, confirm_read
+
+_log = get_logger("tauraft.plugins")
+
+
+async def check_flaws(replica: Replica) -> None:
+    """Raise ``InvalidOption`` if the version of a plugin that the cluster would activate next has a flaw."""
+    registry, machine = replica.registry, replica.machine
+    if not registry.flaws:
+        return
+    await replica.has_heard_leader.wait()  # so that the read is not delayed by a retry, and ends before the start does
+    await confirm_read(replica)
+    for (name, version), flaws in registry.flaws.items():
+        active = machine.system.manifest.get(name)
+        active_version = 0 if active is None else active.version
+        newest = max(number for other, number, _ in registry.supported() if other == name)
+        if version == active_version:
+            warning = f"{name} version {version} can lose or misread data; correct it in a new version. {flaws}"
+            machine.warnings.append(warning)
+            _log.warning("%s: %s", replica.namespace, warning)
+        elif version == newest > active_version and name not in machine.system.retired:
+            raise InvalidOption(f"{name} version {version} cannot be used: {flaws}", option="plugins")

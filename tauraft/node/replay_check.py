@@ -1,0 +1,105 @@
+"""Notices that a plugin's handlers were edited without a new version.
+
+A node rebuilds its state at each start by running the log after its last snapshot. With edited handlers, that can give
+other results than callers were told. So the node keeps a digest of each plugin's rows in a small file, together with the
+log index at which it was taken, and compares the digests when the next start reaches that index.
+
+A difference is reported but does not stop the node, because a handler that is not deterministic would then keep it from
+ever starting again. The file is only a diagnostic: it is not synced, and one that is missing or damaged is ignored.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from typing import Final
+from zlib import crc32
+
+import trio
+
+from tauraft.fsm.codec import compile_codec
+from tauraft.logs import get_logger
+from tauraft.names import SYSTEM
+from tauraft.records import dataclass
+from tauraft.replica import Replica
+from tauraft.storage.file_system import FileSystem, read_checked
+
+FILE: Final = "plugin-digests"
+SAVE_EVERY_S: Final = 1.0  # at most, and only while rows change
+_log = get_logger("tauraft.plugins")
+
+
+@dataclass(frozen=True, slots=True)
+class SavedDigests:
+    """The digest of each plugin's rows after the log entry ``index``."""
+
+    cluster_id: bytes
+    index: int
+    digests: tuple[tuple[str, bytes], ...]
+
+
+class ReplayCheck:
+    """Compares and saves the digests of one replica. Create it before the replica applies any entry."""
+
+    def __init__(self, replica: Replica, files: FileSystem, directory: str) -> None:
+        self._replica, self._machine = replica, replica.machine
+        self._files, self._path = files, os.path.join(directory, FILE)
+        self._saved = self._load()
+        self.has_differed = False
+        self._machine.watched_index, self._machine.on_watched_index = self._saved.index, self._compare
+
+    async def run(self) -> None:
+        """Save the digests as entries are applied, and once more when this task is cancelled."""
+        try:
+            while True:
+                applied = trio.Event()
+                self._replica.when_applied(self._machine.applied_index + 1, applied.set)
+                await applied.wait()
+                await trio.sleep(SAVE_EVERY_S)
+                self._save(only_if_changed=True)
+        finally:
+            self._save(only_if_changed=False)
+
+    def _load(self) -> SavedDigests:
+        nothing = SavedDigests(self._replica.cluster_id, 0, ())
+        try:
+            saved: SavedDigests = compile_codec(SavedDigests).decode(read_checked(self._files, self._path))
+        except (OSError, ValueError):
+            return nothing
+        return saved if saved.cluster_id == nothing.cluster_id else nothing
+
+    def _digests(self) -> tuple[tuple[str, bytes], ...]:
+        digests = self._machine.row_digests()
+        return tuple([(name, total.to_bytes(24, "big")) for name, total in digests.items() if name != SYSTEM])
+
+    def _compare(self) -> None:
+        now = dict(self._digests())
+        differing = [name for name, digest in self._saved.digests if now.get(name, digest) != digest]
+        # A plugin that takes more or fewer revisions also shifts the tokens in the rows of the bundled ones.
+        for name in [name for name in differing if not name.startswith("tauraft.")] or differing:
+            warning = (
+                f"replaying the log gave {name} different rows than it had when this node last ran (at log entry "
+                f"{self._saved.index}). A handler was edited without a new version, or is not deterministic. To keep "
+                "the earlier results, stop the node before its next snapshot, restore the handler, and make the "
+                "change in a class with a higher version"
+            )
+            self.has_differed = True
+            self._machine.warnings.append(warning)
+            _log.error("%s: %s", self._replica.namespace, warning)
+
+    def _save(self, *, only_if_changed: bool) -> None:
+        machine = self._machine
+        # An entry that failed in the middle, for lack of memory, leaves a scope open and the rows half changed.
+        if machine.applied_index <= self._saved.index or machine.tables.in_scope or self._replica.applying.is_in_doubt:
+            return
+        digests = self._digests()
+        if only_if_changed and digests == self._saved.digests:
+            return
+        self._saved = SavedDigests(self._replica.cluster_id, machine.applied_index, digests)
+        data = compile_codec(SavedDigests).encode(self._saved)
+        try:
+            with closing(self._files.open(self._path, create=True)) as file:
+                file.write(0, data + crc32(data).to_bytes(4, "big"))
+                file.truncate(len(data) + 4)
+        except OSError as error:
+            _log.debug("cannot write %s: %s", self._path, error)
