@@ -101,7 +101,10 @@ def lazy_attributes(module: str, /, **sources: str) -> Callable[[str], Any]:
 
 @dataclass(frozen=True, slots=True)
 class DiscoveryConfig:
-    """``wanted``: the names in ``discovery=``. ``data_dir``: that of the node; None in memory."""
+    """The argument of ``tauraft_discoverers``.
+
+    ``wanted`` has the names in ``discovery=``. ``data_dir`` is the node's data directory, or None for a node in memory.
+    """
 
     namespace: str
     wanted: tuple[str, ...]
@@ -111,8 +114,10 @@ class DiscoveryConfig:
 
 @dataclass(frozen=True, slots=True)
 class LogStoreConfig:
-    """``storage``: the name in ``storage=``. ``must_exist``: there was a log here before. If ``directory`` is empty then, the log was lost:
-    ``open`` must raise ``LogCorrupt`` and not begin a new one.
+    """The argument of ``tauraft_log_store``. ``storage`` is the name in ``storage=``.
+
+    ``must_exist`` means that ``directory`` had a log before. If it is empty nevertheless, the log was lost, and ``open``
+    must raise ``LogCorrupt`` instead of starting a new one.
     """
 
     storage: str
@@ -123,8 +128,11 @@ class LogStoreConfig:
 
 @dataclass(frozen=True, slots=True)
 class TransportConfig:
-    """``identity``: 32 secret bytes, the same each time this data directory is opened. ``admit``: call it before a peer's stream is
-    accepted; it also asks ``tauraft_authorize``. ``random``: use it for all random numbers, so that tests can be repeated.
+    """The argument of ``tauraft_transport``.
+
+    ``identity`` is 32 secret bytes that are the same whenever this data directory is opened. Call ``admit`` before
+    accepting a peer's stream; it also asks ``tauraft_authorize``. Draw all random numbers from ``random``, so that tests
+    are repeatable.
     """
 
     identity: bytes
@@ -137,7 +145,7 @@ class TransportConfig:
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """A node of this process. ``data_dir``: None in memory."""
+    """A node of this process. ``data_dir`` is None for a node in memory."""
 
     peer_id: str
     addresses: tuple[str, ...]
@@ -149,7 +157,7 @@ class NodeInfo:
 
 @hookspec
 def tauraft_fsms() -> list[type[FSM]]:  # type: ignore[empty-body]
-    """The plugin's state machines: one class for each version that it can run.
+    """Return the plugin's state machines, one class for each version that it can run.
 
     Called once when a node starts, in the engine.
     """
@@ -157,76 +165,85 @@ def tauraft_fsms() -> list[type[FSM]]:  # type: ignore[empty-body]
 
 @hookspec
 def tauraft_discoverers(config: DiscoveryConfig) -> list[Discoverer]:  # type: ignore[empty-body]
-    """Ways to find peers, each with a ``name`` like ``acme.dns``; those that ``discovery=`` names are used.
+    """Return discoverers, which find peers. Each has a ``name`` such as ``acme.dns``, and is used if ``discovery=``
+    names it.
 
-    Called when a namespace starts, in the engine; the discoverers are called there, too. If ``discovery=`` has a name that no plugin adds,
-    the start fails with ``InvalidOption``.
+    Called when a namespace starts, in the engine, where the discoverers also run. The start fails with
+    ``InvalidOption`` if no plugin provides a name in ``discovery=``.
     """
 
 
 @hookspec(firstresult=True)
 def tauraft_log_store(config: LogStoreConfig) -> LogStore | None:
-    """The log store of a namespace, if ``config.storage`` is the plugin's own name for it, like ``acme.rocks``; otherwise None.
+    """Return a namespace's log store if ``config.storage`` is this plugin's name, such as ``acme.rocks``, and None
+    otherwise.
 
-    Called only for names with a dot, in the engine. The store must pass ``tauraft.testing.check_log_store``. If no plugin has the name, the
-    start fails with ``InvalidOption``.
+    Called in the engine, and only for names with a dot. The store must pass ``tauraft.testing.check_log_store``. The
+    start fails with ``InvalidOption`` if no plugin provides the name.
     """
 
 
 @hookspec(firstresult=True)
 def tauraft_transport(config: TransportConfig) -> Transport | None:
-    """A transport for this node in place of libp2p (or of the one in memory); None: this plugin has none.
+    """Return a transport that replaces libp2p (or the in-memory transport) for this node, or None.
 
-    Called when a node starts, in the engine, where the transport is also entered. It must pass ``tauraft.testing.check_transport``, and all
-    members must have the same one. Clients without a node use libp2p, or the socket of a node on their host.
+    Called when a node starts, in the engine, where the transport is also entered. It must pass
+    ``tauraft.testing.check_transport``, and all members must use the same one. Clients without a node use libp2p, or
+    the socket of a node on their host.
     """
 
 
 @hookspec
 def tauraft_authorize(peer: str, namespace: str, action: str, rank: str) -> bool | None:
-    """May ``peer`` do this? None: no opinion. A single False refuses. ``peer`` is a proven peer id; for processes of this host it is the
-    node's own.
+    """Decide whether ``peer`` may perform ``action``. Return None for no opinion. A single False or an exception
+    refuses.
 
-    ``rank``: of the key that the peer has proven: ``member``, ``operator`` or ``client``; ``guest`` for a node that asks to join with a join token. It is ``member`` for processes of this host, and
-    where no keys are in use.
+    ``peer`` is an authenticated peer id. For a process on the node's own host, it is the node's id.
 
-    ``action``: ``join`` (ask for membership, or form a cluster together), ``raft`` (replicate), ``commands`` (be a client). For a client's
-    requests: ``submit:acme.counter/Add``, ``query:acme.counter/Get``, ``watch:acme.counter/counts``, ``call:sql`` (``tables``, ``browse``, ``status``, ``members``,
-    ``snapshot``, ``add_voter``, ``remove_server``, ``transfer_leadership``).
+    ``rank`` is the rank of the peer's key: ``member``, ``operator`` or ``client``, or ``guest`` for a node with a join
+    token. Processes on the node's own host have the rank ``member``, as do all peers of a cluster without keys.
 
-    Each part of a transaction is asked about separately. The client gets ``Refused`` with the code ``not-authorized``, and nothing of its
-    request reaches the log.
+    ``action`` is ``join`` (become a member, or form a cluster together), ``raft`` (replicate the log) or ``commands``
+    (connect as a client). A client's requests have actions such as ``submit:acme.counter/Add``,
+    ``query:acme.counter/Get``, ``watch:acme.counter/counts`` and ``call:sql``. docs/hooks.md lists all calls.
 
-    Called in the engine, for every single message, by the member to which the client is connected, and by the leader for what others
-    forward to it, also with the client's peer id and rank: install the plugin on all members. An exception refuses.
+    Each part of a transaction is checked separately. A refused client gets ``Refused`` with the code
+    ``not-authorized``, and no part of its request reaches the log.
+
+    Called in the engine for every message, by the member that the client is connected to. The leader also calls it for
+    forwarded requests, with the client's peer id and rank, so install the plugin on all members.
     """
 
 
 @hookspec
 def tauraft_leadership_changed(namespace: str, leader: str | None, term: int) -> None:
-    """The leader of a replica in this process has changed. ``leader``: its peer id; None: unknown. On the hook thread.
+    """Report that a replica in this process has a new leader. ``leader`` is a peer id, or None if it is unknown.
 
-    If the leader changes again before this can be called, only the newest one is reported.
+    Called on the hook thread. If the leader changes again before the call, only the latest change is reported.
     """
 
 
 @hookspec
 def tauraft_node_started(node: NodeInfo) -> None:
-    """A node of this process has started. On the hook thread. A standby is no node until it takes over."""
+    """Report that a node of this process has started.
+
+    Called on the hook thread. A standby is reported only when it takes over.
+    """
 
 
 @hookspec
 def tauraft_node_stopping(node: NodeInfo) -> None:
-    """A node of this process is about to close, and still serves. On the hook thread; the node waits for it, at most 5
-    s.
+    """Report that a node of this process is about to close.
+
+    Called on the hook thread while the node still serves requests. The node waits up to 5 s for it.
     """
 
 
 @hookspec
 def tauraft_metrics() -> Callable[[Sequence[Sample]], None]:  # type: ignore[empty-body]
-    """A function for measurements. It is called with all samples of the node every 10 s, and once when the node stops.
+    """Return a function that receives all of the node's samples every 10 s, and once more when the node stops.
 
-    This hook is called once when a node starts, in the engine; the function it returns, on the hook thread.
+    The hook is called once when a node starts, in the engine. The function runs on the hook thread.
     """
 
 

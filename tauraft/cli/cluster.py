@@ -30,7 +30,7 @@ def _ask_local_node(target: Target, method: str) -> Any:
 @click.command()
 @pass_target
 def status(target: Target) -> None:
-    """What the node knows of its cluster."""
+    """Show the state of the cluster as one node sees it."""
     if (told := _ask_local_node(target, "status")) is not None:
         found = status_of(told)
     else:
@@ -52,7 +52,7 @@ def status(target: Target) -> None:
 @click.command()
 @pass_client(stale=True)
 def metrics(client: Client) -> Output:
-    """What the node measures, in Prometheus' text format."""
+    """Print the node's metrics in the Prometheus text format."""
     from tauraft.http.answers import exposition
 
     found = client.metrics()
@@ -63,7 +63,7 @@ def metrics(client: Client) -> Output:
 @click.command()
 @pass_client(stale=True)
 def members(client: Client) -> Output:
-    """Who belongs to the cluster."""
+    """List the members of the cluster."""
     found = client.members()
     width = max((len(member.host) for member in found), default=0)
     label_width = max((len(member.label) for member in found), default=0)
@@ -79,7 +79,10 @@ def members(client: Client) -> Output:
 @click.argument("peer_id")
 @pass_client
 def remove_member(client: Client, peer_id: str) -> Output:
-    """Take a member out of the cluster: a host that is gone for good. PEER_ID as `members` has it, or its end."""
+    """Remove a member whose host is gone for good.
+
+    PEER_ID is the member's full id, or the end of it that `members` shows.
+    """
     from tauraft.errors import Refused
 
     meant = [member.peer_id for member in client.members() if member.peer_id.endswith(peer_id)]
@@ -94,7 +97,7 @@ def remove_member(client: Client, peer_id: str) -> Output:
 @click.argument("peer_id", required=False)
 @pass_client
 def transfer_leadership(client: Client, peer_id: str | None) -> Output:
-    """Have another member lead: PEER_ID, or whoever is most up to date."""
+    """Transfer leadership to PEER_ID, or to the member whose log is most up to date."""
     client.transfer_leadership(peer_id)
     return {"transferred": True}, "another member leads"
 
@@ -103,20 +106,20 @@ def transfer_leadership(client: Client, peer_id: str | None) -> Output:
 @click.argument("name")
 @pass_client
 def resume_plugin(client: Client, name: str) -> Output:
-    """Let a suspended plugin run again, as it is."""
+    """Resume a suspended plugin without changing its version."""
     client.resume_plugin(name)
     return {"resumed": name}, f"{name} runs again"
 
 
 @click.command("retire-plugin")
 @click.argument("name")
-@click.option("--backup", "file", metavar="FILE", help="Write a backup there first.")
-@click.option("--no-backup", is_flag=True, help="There is one already, or none is needed.")
+@click.option("--backup", "file", metavar="FILE", help="Write a backup to FILE first.")
+@click.option("--no-backup", is_flag=True, help="Delete the data without writing a backup.")
 @pass_client
 def retire_plugin(client: Client, name: str, file: str | None, no_backup: bool) -> Output:
-    """Drop a plugin that is not needed any more, with all its data, so that members can start without it.
+    """Remove a plugin and delete all its data, so that members can start without it.
 
-    Where no member starts for want of the plugin: `tauraft recover --without NAME`.
+    If no member can start because the plugin is missing, use `tauraft recover --without NAME` instead.
     """
     from tauraft.cli.files import written
 
@@ -134,7 +137,7 @@ def retire_plugin(client: Client, name: str, file: str | None, no_backup: bool) 
 @click.command()
 @pass_client
 def snapshot(client: Client) -> Output:
-    """Have the node write a snapshot now; prints the index it reaches."""
+    """Make the node write a snapshot now, and print the last log index that it covers."""
     index = client.snapshot()
     return {"index": index}, str(index)
 

@@ -51,9 +51,10 @@ class Disguise:
 @click.argument("file", type=click.Path(path_type=Path), default="tauraft-debug.tar.gz")
 @pass_client(stale=True)
 def debug(client: Client, file: Path) -> Output:
-    """Write FILE for a bug report: what the nodes say of themselves, without names, addresses and values.
+    """Write an archive for a bug report to FILE.
 
-    Read it before you give it away: it is text in an archive.
+    It has the nodes' status, versions and metrics as text. Names and addresses are replaced, and no keys or values are
+    read. Review it before you share it.
     """
     disguise = Disguise()
     files = dict(_collected(client, disguise))

@@ -325,7 +325,7 @@ def story(verdict: Verdict) -> str:
 @click.option("--seconds", type=click.FloatRange(3, 300), default=18.0, show_default=True, help="How long to write.")
 @pass_target
 def demo(target: Target, seconds: float) -> int:
-    """Three nodes on this machine, one killed, nothing lost."""
+    """Run three nodes on this machine, kill the leader, and check that no write was lost."""
     directory = tempfile.mkdtemp(prefix="tauraft-demo-")
     before = os.environ.get("TAURAFT_STATE_DIR")
     os.environ["TAURAFT_STATE_DIR"] = directory  # the nodes find each other here, and nobody else

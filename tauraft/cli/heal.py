@@ -14,16 +14,18 @@ PAGE = 500
 
 
 @click.command()
-@click.option("--keep", default="", metavar="ID", help="The cluster that stays: its id, or the beginning of it.")
-@click.option("--import-missing-keys", is_flag=True, help="Then add the keys that only the dissolved cluster had.")
+@click.option("--keep", default="", metavar="ID", help="The id of the cluster to keep, or a prefix of it.")
+@click.option("--import-missing-keys", is_flag=True, help="Add the keys that only the discarded cluster had.")
 @pass_target
 def heal(target: Target, keep: str, import_missing_keys: bool) -> None:
-    """Of two clusters of one name that both have data, keep the one with the id ID. `tauraft status` has both ids.
+    """Resolve a split brain: of two clusters with the same name that both have data, keep the one with this ID.
 
-    The other one takes nothing any more, and its nodes join the kept one. Each of them keeps the old data, in a folder of its data directory
-    that ends in .old-1, with a backup in it: archive.tar. If this is interrupted, run it again.
+    `tauraft status` shows both ids. The other cluster stops accepting writes, and its nodes join the one you kept. Its
+    data is not merged. Each of its nodes keeps the old data in a folder of its data directory that ends in .old-1, with
+    a backup named archive.tar. If this command is interrupted, run it again.
 
-    --import-missing-keys reads that backup, so it works on a host of the dissolved cluster, also later and without --keep.
+    --import-missing-keys reads that backup, so run it on a host of the discarded cluster. You can do that later,
+    without --keep.
     """
     told: dict[str, Any] = {}
     if keep or not import_missing_keys:

@@ -20,13 +20,16 @@ if TYPE_CHECKING:
 
 @click.group()
 def key() -> None:
-    """Make keys for members, operators and clients, and see which are in use."""
+    """Create, rotate and inspect keys and join tokens."""
 
 
 @key.command()
 @click.argument("file")
 def new(file: str) -> None:
-    """Write a new member's key to FILE, or to stdout (`-`). Give it to all nodes of a cluster, and to nobody else."""
+    """Write a new member key to FILE, or to stdout (`-`).
+
+    Give it to all nodes of the cluster, and to nobody else.
+    """
     _write(file, Key(Rank.MEMBER, os.urandom(KEY_BYTES)).encode())
 
 
@@ -37,13 +40,14 @@ def new(file: str) -> None:
     "--rank",
     type=click.Choice([rank.word for rank in Rank if rank is not Rank.GUEST]),
     default=Rank.CLIENT.word,
-    help="client by default.",
+    help="The rank of the new key; client by default.",
 )
 def derive(source: str, file: str, rank: str) -> None:
-    """Make a lower key from the key in the file FROM, and write it to FILE, or to stdout (`-`).
+    """Derive a key of a lower rank from the key in the file FROM, and write it to FILE, or to stdout (`-`).
 
-    A client's key lets programs use the cluster; an operator's also changes members, breaks locks and reads backups. No higher key can be made
-    from them. The same FROM always gives the same key. --rank member writes a key of 32 raw bytes as a line.
+    A client key lets programs use the cluster. An operator key can also change members, break locks and read backups.
+    Neither can be turned into a higher key. The same FROM always gives the same key. --rank member converts a key of 32
+    raw bytes to a line of text.
     """
     try:
         made = [one.derive(Rank[rank.upper()]) for one in read_keys(source)]
@@ -55,7 +59,10 @@ def derive(source: str, file: str, rank: str) -> None:
 @key.command()
 @click.argument("file")
 def show(file: str) -> None:
-    """Say what keys are in FILE: their names, which are no secret, and their ranks. Keys made from one another have the same name."""
+    """Show the name and rank of each key in FILE.
+
+    Names are not secret. A derived key has the same name as the key that it came from.
+    """
     for one in read_keys(file):
         click.echo(f"{one.name}  {one.rank.word}")
 
@@ -63,7 +70,11 @@ def show(file: str) -> None:
 @key.command()
 @pass_client
 def members(client: Client) -> Output:
-    """Say which keys each member accepts. An old key may be dropped when all accept the new one; then this exits with 0, else with 1."""
+    """Show which keys each member accepts.
+
+    Exits with 0 if all members accept the same keys, and with 1 otherwise. Remove an old key only when all members
+    accept the new one.
+    """
     found = client.member_keys()
     common = set[str].intersection(*(set(one.keys) for one in found)) if found else set[str]()
     lines = [f"{one.peer_id}  {one.host}  {' '.join(one.keys) or one.problem or 'no key'}" for one in found]
@@ -77,9 +88,10 @@ def members(client: Client) -> Output:
 @click.argument("file")
 @pass_target
 def rotate(target: Target, file: str) -> None:
-    """Change the members' key in FILE, in two steps, while the cluster works. Copy FILE to all hosts after each.
+    """Rotate the member key in FILE without stopping the cluster.
 
-    The first step adds a new key beside the old one. The second one removes the old key, and is refused until all members accept both.
+    Run this twice, and copy FILE to all hosts after each step. The first step adds a new key beside the old one. The
+    second removes the old key, and is refused until all members accept both.
     """
     keys = read_keys(file)
     if keys[0].rank is not Rank.MEMBER:
@@ -117,12 +129,13 @@ def rotate(target: Target, file: str) -> None:
 @click.option(
     "--peer", "peers", multiple=True, help="The peer id of a node that may use it; may be repeated. Any by default."
 )
-@click.option("--learner", is_flag=True, help="The node gets all data, and never votes by itself.")
+@click.option("--learner", is_flag=True, help="The node joins as a learner: it replicates the data but does not vote.")
 @pass_target
 def invite(target: Target, file: str, uses: int, hours: float, peers: tuple[str, ...], learner: bool) -> None:
-    """Make a join token from the members' key in FILE: a node with `join_token=` gets that key when it joins.
+    """Create a join token from the member key in FILE.
 
-    Treat it as you treat the key, until it has been used.
+    A node that is started with `join_token=` receives the member key when it joins. Until the token is used, keep it as
+    secret as the key.
     """
     (members, *_) = read_keys(file)
     if members.rank is not Rank.MEMBER:
@@ -138,7 +151,10 @@ def invite(target: Target, file: str, uses: int, hours: float, peers: tuple[str,
 @click.argument("token")
 @pass_client
 def revoke(client: Client, token: str) -> Output:
-    """Let nobody join with the join token TOKEN any more. Nodes that have joined with it remain members, and have the members' key."""
+    """Revoke the join token TOKEN.
+
+    Nodes that have already joined with it remain members and keep the member key.
+    """
     client.revoke_token(token)
     return {"revoked": True}, "nobody joins with it any more"
 

@@ -1,8 +1,9 @@
-"""The root command: options that all commands share, loading of commands when they are needed, and exit codes for errors.
+"""The root command: it lists the built-in commands, and turns errors into messages and exit codes.
 
-Exit: 0 done; 1 refused, or not there; 2 usage; 3 unavailable or unknown outcome; 4 wrong key, data directory
-or plugin; 124 a wait timed out; `lock run`: the command's own, 125 if the lock was lost.
-An error is one sentence, or with ``--json`` one object on stderr; never a traceback.
+Exit codes: 0 success; 1 refused or not found; 2 usage error; 3 unavailable or unknown outcome; 4 wrong key, data directory
+or plugin; 124 a wait timed out. `lock run` returns its command's code, or 125 if the lock was lost.
+
+An expected error is printed on stderr as one sentence, or as one object with ``--json``. Only a bug shows a traceback.
 """
 
 from __future__ import annotations
@@ -25,30 +26,30 @@ from tauraft.typed import listed
 
 # The built-in commands, each with where it is defined and its summary. `tauraft --help` imports none of them.
 COMMANDS = {
-    "up": ("tauraft.cli.up:up", "Run a node of a namespace until told to stop."),
-    "status": ("tauraft.cli.cluster:status", "What the node knows of its cluster."),
-    "metrics": ("tauraft.cli.cluster:metrics", "What the node measures, for Prometheus."),
-    "doctor": ("tauraft.cli.doctor:doctor", "Ask every member how it is, and say what to do."),
-    "debug": ("tauraft.cli.debug:debug", "Write a file for a bug report, without names and values."),
-    "members": ("tauraft.cli.cluster:members", "Who belongs to the cluster."),
-    "remove-member": ("tauraft.cli.cluster:remove_member", "Take a member out of the cluster."),
-    "transfer-leadership": ("tauraft.cli.cluster:transfer_leadership", "Have another member lead."),
-    "resume-plugin": ("tauraft.cli.cluster:resume_plugin", "Let a suspended plugin run again."),
-    "retire-plugin": ("tauraft.cli.cluster:retire_plugin", "Drop a plugin with its data, to go on without it."),
-    "snapshot": ("tauraft.cli.cluster:snapshot", "Have the node write a snapshot now."),
+    "up": ("tauraft.cli.up:up", "Run a node until it is stopped."),
+    "status": ("tauraft.cli.cluster:status", "Show the state of the cluster as one node sees it."),
+    "metrics": ("tauraft.cli.cluster:metrics", "Print the node's metrics in the Prometheus text format."),
+    "doctor": ("tauraft.cli.doctor:doctor", "Check the health of every member and suggest remedies."),
+    "debug": ("tauraft.cli.debug:debug", "Write an anonymized archive for a bug report."),
+    "members": ("tauraft.cli.cluster:members", "List the members of the cluster."),
+    "remove-member": ("tauraft.cli.cluster:remove_member", "Remove a member from the cluster."),
+    "transfer-leadership": ("tauraft.cli.cluster:transfer_leadership", "Transfer leadership to another member."),
+    "resume-plugin": ("tauraft.cli.cluster:resume_plugin", "Resume a suspended plugin."),
+    "retire-plugin": ("tauraft.cli.cluster:retire_plugin", "Remove a plugin and delete its data."),
+    "snapshot": ("tauraft.cli.cluster:snapshot", "Make the node write a snapshot now."),
     "backup": ("tauraft.cli.ways_back:backup", "Write the whole state to a file."),
-    "restore": ("tauraft.cli.ways_back:restore", "Begin a new cluster from a backup."),
-    "recover": ("tauraft.cli.ways_back:recover", "Begin a new cluster from this disk, when most members are lost."),
-    "migrate": ("tauraft.cli.ways_back:migrate", "Go on with the data of the first release."),
-    "set-aside": ("tauraft.cli.ways_back:set_aside", "Put this node's data aside, to join as a new member."),
-    "adopt": ("tauraft.cli.ways_back:adopt", "Let this machine run the node of a disk that was moved here."),
-    "heal": ("tauraft.cli.heal:heal", "Keep one of two clusters of one name that both have data."),
-    "key": ("tauraft.cli.key:key", "Make keys for members, operators and clients, and see which are in use."),
-    "explain": ("tauraft.cli.explain:explain", "Why something is as it is, and what will change it."),
+    "restore": ("tauraft.cli.ways_back:restore", "Start a new cluster from a backup."),
+    "recover": ("tauraft.cli.ways_back:recover", "Start a new cluster from this disk after losing the quorum."),
+    "migrate": ("tauraft.cli.ways_back:migrate", "Convert a data directory of the first release."),
+    "set-aside": ("tauraft.cli.ways_back:set_aside", "Move this node's data aside, to rejoin as a new member."),
+    "adopt": ("tauraft.cli.ways_back:adopt", "Run a node whose disk was moved to this machine."),
+    "heal": ("tauraft.cli.heal:heal", "Resolve a split brain by keeping one of two clusters."),
+    "key": ("tauraft.cli.key:key", "Create, rotate and inspect keys and join tokens."),
+    "explain": ("tauraft.cli.explain:explain", "Show why something is in its current state."),
     "sql": ("tauraft.cli.cluster:sql", "Query the cluster's state and history."),
-    "new-plugin": ("tauraft.cli.new_plugin:new_plugin", "Write a package with a state machine of your own."),
+    "new-plugin": ("tauraft.cli.new_plugin:new_plugin", "Create a package with a state machine of your own."),
     "twin": ("tauraft.cli.twin:twin", "Generate the sync version of an async handle."),
-    "demo": ("tauraft.cli.demo:demo", "Three nodes on this machine, one killed, nothing lost."),
+    "demo": ("tauraft.cli.demo:demo", "Run three nodes, kill the leader, and check for lost writes."),
 }
 
 
@@ -67,7 +68,7 @@ def root(context: click.Context, /, **options: Any) -> None:
 
 
 def exit_code(error: Exception) -> int:
-    """The exit code of an error, as this module's first lines have it."""
+    """Return the exit code for an error."""
     from tauraft import errors
 
     match error:

@@ -16,10 +16,10 @@ import click
     "--directory",
     type=click.Path(path_type=Path),
     default=None,
-    help="Where to write it: new, or empty. NAME by default.",
+    help="A new or empty directory to write to; NAME by default.",
 )
 def new_plugin(name: str, directory: Path | None) -> None:
-    """Write a package with a plugin: NAME is OWNER-THING, like acme-counter."""
+    """Create a package with a plugin. NAME has the form OWNER-THING, such as acme-counter."""
     names = names_of(name)
     place = Path(name) if directory is None else directory
     if place.exists() and (not place.is_dir() or any(place.iterdir())):

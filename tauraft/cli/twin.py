@@ -12,7 +12,7 @@ from tauraft.cli import print_error
 @click.command()
 @click.argument("source", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.argument("destination", type=click.Path(dir_okay=False, path_type=Path), required=False)
-@click.option("--check", is_flag=True, help="Write nothing; fail when DESTINATION is not what SOURCE gives now.")
+@click.option("--check", is_flag=True, help="Write nothing, and fail if DESTINATION is out of date.")
 @click.option(
     "--imports",
     "imports",

@@ -40,9 +40,11 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h of g
     metavar="WAY",
     help="How to find other nodes: local, lan, dns:NAME:PORT, rendezvous:HOST:PORT; may be repeated. [local]",
 )
-@click.option("--expect", type=click.IntRange(1), default=None, help="How many members the first cluster has.")
-@click.option("--preset", type=click.Choice(["local", "regional", "global"]), default=None, help="regional by default.")
-@click.option("--force-bootstrap", is_flag=True, help="Form a cluster now, alone.")
+@click.option("--expect", type=click.IntRange(1), default=None, help="How many nodes form the initial cluster.")
+@click.option(
+    "--preset", type=click.Choice(["local", "regional", "global"]), default=None, help="The timing preset. [regional]"
+)
+@click.option("--force-bootstrap", is_flag=True, help="Form a single-node cluster without looking for peers.")
 @click.option("--label", help="A name for this member, shown in `members`, `doctor` and the console.")
 @click.option("--insecure", is_flag=True, help="Allow listening beyond loopback without a key.")
 @plugin_option
@@ -53,7 +55,10 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h of g
 def up(
     target: Target, /, namespace_argument: str | None, plugins: tuple[str, ...], http: str | None, **options: Any
 ) -> None:
-    """Run a node of NAMESPACE until SIGTERM or SIGINT; a second one ends it at once."""
+    """Run a node of NAMESPACE.
+
+    SIGTERM or SIGINT shuts it down gracefully. A second signal ends it at once.
+    """
     say_what_is_logged(target.as_json)
     give_back_freed_memory()
     # Until it serves little is thrown away, and to look for that as often as usual takes a tenth of the start.

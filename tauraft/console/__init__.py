@@ -1,6 +1,7 @@
-"""Pages of the console that `tauraft up --http` serves, for those who write state machines.
+"""The building blocks for a plugin's pages in the console, which `tauraft up --http` serves.
 
-A state machine has a page without a line of code, with its tables. For a better one, a plugin brings a function from a ``View`` to blocks:
+Every state machine gets a page that shows its tables. For a better one, a plugin provides a function that takes a ``View``
+and returns blocks:
 
     from tauraft import hookimpl
     from tauraft.console import Block, ConsolePage, Grid, View
@@ -13,8 +14,8 @@ A state machine has a page without a line of code, with its tables. For a better
     def tauraft_console_pages() -> list[ConsolePage]:
         return [ConsolePage("acme.counter", "Counters", show)]
 
-Pages read tables (``cluster.browse``), so they also show the past. The console makes HTML of the blocks: all text is escaped, and pages follow
-changes by themselves. See docs/internals/console.md.
+A page reads tables through the ``View``, so the same function can also show the past. The console renders the blocks as
+HTML, escapes all text, and refreshes the page when the state changes. docs/internals/console.md describes the design.
 """
 
 from tauraft.console.blocks import (

@@ -117,7 +117,7 @@ class Console:
         """Log it; a visitor who has not signed in does not see the text, which may have values in it."""
         _log.error("%s: %s of the console failed", self._namespace, what, exc_info=error)
         told = "" if visitor is None else f": {type(error).__name__}: {error}"
-        return Note(f"{what} failed{told}", "bad", "The log of the node that serves the console says where.")
+        return Note(f"{what} failed{told}", "bad", "The node that serves the console has logged the traceback.")
 
     async def _framed(
         self, page: ConsolePage, place: Place, visitor: Visitor | None, body: Markup, told: Markup
@@ -255,9 +255,9 @@ class Console:
 
 def _must_sign_in(namespace: str) -> Note:
     return Note(
-        "This is for those who have signed in: it shows values, or the past.",
+        "Sign in to see this page, because it shows values or history.",
         "warning",
-        f"Run `tauraft console -n {namespace}` where you use the command line for this cluster.",
+        f"Run `tauraft console -n {namespace}` on a machine that has access to this cluster.",
     )
 
 
@@ -275,7 +275,7 @@ async def _form(request: Request) -> Answers:
     async for chunk in request.stream():
         data += chunk
         if len(data) > MOST_FORM_BYTES:
-            raise HTTPException(413, "That is too much for a form; nothing was done.")
+            raise HTTPException(413, "The form is too large; nothing was done.")
     try:
         return Answers(parse_qsl(data.decode(), keep_blank_values=True, max_num_fields=100))
     except ValueError as error:

@@ -35,7 +35,7 @@ _FRAME: Final = Markup("""<!doctype html>
 <script src="{root}files/console.js?{files}" defer></script>
 </head>
 <body data-now="{now}" data-live="{live}" data-here="{here}">
-<a class="skip" href="#main">To the page</a>
+<a class="skip" href="#main">Skip to content</a>
 <header><a class="brand" href="{root}">{namespace}</a> <span id="stand">{stand}</span> <span id="unavailable" role="status"></span>
 <span class="right">{moment}{who}</span></header>
 <nav aria-label="Pages">{links}</nav>
@@ -145,7 +145,7 @@ def _moment_form(place: Place, oldest: datetime) -> Markup:
     action = ROOT + place.page
     now_s = int(place.now.timestamp())
     if not place.parameters.get("at"):
-        return Markup('<a class="moment" href="{}" title="See this page as it was">Look back</a>').format(
+        return Markup('<a class="moment" href="{}" title="Show this page at an earlier time">History</a>').format(
             place.address(parameters=others | {"at": str(now_s)})
         )
     try:

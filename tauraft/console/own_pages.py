@@ -41,7 +41,7 @@ async def show_cluster(view: View) -> Sequence[Block]:
         Facts(
             [
                 ("leader", Badge("none", "bad") if leader is None else leader.host or leader.peer_id),
-                ("may fail", f"{tolerated} of {len(status.members)} members"),
+                ("failure tolerance", f"{tolerated} of {len(status.members)} members"),
                 ("voters are on", f"{_counted(status.hosts, 'host')}, {_counted(status.disks, 'disk')}"),
                 ("sessions", int(values.get("tauraft_sessions", 0))),
                 ("revision", status.revision),
@@ -58,12 +58,12 @@ async def show_cluster(view: View) -> Sequence[Block]:
                     f"...{member.peer_id[-6:]}",
                     Badge("leader", "good") if member.is_leader else member.role,
                     " ".join(address.partition("/p2p/")[0] for address in member.addresses),
-                    "" if member.is_leader else Form("lead", "Have it lead", hidden={"peer_id": member.peer_id}),
+                    "" if member.is_leader else Form("lead", "Transfer leadership", hidden={"peer_id": member.peer_id}),
                 )
                 for member in status.members
             ],
         ),
-        Plot("Changes a second", view.numbers.rate("tauraft_revision", "revisions")),
+        Plot("Changes per second", view.numbers.rate("tauraft_revision", "revisions")),
         *([Later("Health", "health")] if view.has_signed_in else []),
         Heading("State machines"),
         Grid(
@@ -79,7 +79,7 @@ async def show_cluster(view: View) -> Sequence[Block]:
 async def have_lead(change: Change) -> str:
     peer_id = change.form["peer_id"]
     await change.reach("transfer_leadership", peer_id)
-    return f"...{peer_id[-6:]} was asked to lead."
+    return f"Leadership is being transferred to ...{peer_id[-6:]}."
 
 
 async def _health(view: View) -> Sequence[Block]:
@@ -88,9 +88,9 @@ async def _health(view: View) -> Sequence[Block]:
     news = [one for one in found.findings if one.advice or one.text not in told]
     return [
         *(Note(one.text, "bad" if one.is_urgent else "warning", one.advice) for one in news),
-        *([] if found.findings else [Note("Nothing is wrong.", "good")]),
+        *([] if found.findings else [Note("No problems found.", "good")]),
         Grid(
-            ("member", "answer", "tauraft", "Python", "a small write, ms", "free disk, GiB", "clock off, s"),
+            ("member", "reachable", "tauraft", "Python", "fsync, ms", "free disk, GiB", "clock offset, s"),
             [
                 (
                     member.name,
@@ -144,7 +144,7 @@ async def show_tables(view: View) -> Sequence[Block]:
         Facts([("state machine", table.fsm), ("rows", table.rows)]),
         *([Search("Key begins with")] if is_text else []),
         Grid(columns, [[row[name] for name in columns] for row in rows], more=rows.more),
-        Later("Last changes", "history"),
+        Later("Latest changes", "history"),
     ]
 
 
@@ -166,7 +166,9 @@ async def show_sql(view: View) -> Sequence[Block]:
     if not query:
         return [
             *blocks,
-            Note("One SELECT, in DuckDB's SQL. `tables` lists what there is, and `history` has all changes."),
+            Note(
+                "Enter one SELECT in DuckDB's dialect. The page Tables lists the views, and `history` has all changes."
+            ),
         ]
     try:
         rows = await view.sql(query)

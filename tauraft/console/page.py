@@ -153,7 +153,7 @@ class View:
     async def sql(self, query: str, parameters: Sequence[Any] = ()) -> Rows:
         """As ``cluster.sql``, at the view's moment and from this node's state, so also without a leader. Only for those who have signed in."""
         if not self.has_signed_in:
-            raise Refused("not-signed-in", "history and SQL are for those who have signed in")
+            raise Refused("not-signed-in", "sign in to use history and SQL")
         found: Rows = await self.reach("sql", query, parameters, consistency="stale", as_of=self.at)
         return found
 

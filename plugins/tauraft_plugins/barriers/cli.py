@@ -16,14 +16,14 @@ KINDS = ("gate", "latch", "double", "cyclic")
 
 @click.group()
 def barrier() -> None:
-    """Open, close and wait at gates, count latches down, see to barriers."""
+    """Use gates, latches, double barriers and cyclic barriers."""
 
 
 @barrier.command("open")
 @click.argument("name")
 @pass_client
 def open_(client: Client, name: str) -> Output:
-    """Open the gate NAME: all who wait pass."""
+    """Open the gate NAME, which releases everybody who is waiting at it."""
     client.gate(name).open()
     return {"name": name, "is_open": True}, f"{name} is open"
 
@@ -32,7 +32,7 @@ def open_(client: Client, name: str) -> Output:
 @click.argument("name")
 @pass_client
 def close(client: Client, name: str) -> Output:
-    """Close the gate NAME: whoever comes waits."""
+    """Close the gate NAME, so that new arrivals wait."""
     client.gate(name).close()
     return {"name": name, "is_open": False}, f"{name} is closed"
 
@@ -41,7 +41,7 @@ def close(client: Client, name: str) -> Output:
 @click.argument("name")
 @pass_target
 def wait(target: Target, name: str) -> None:
-    """Wait until the gate NAME is open; exits with 124 when --timeout runs out first."""
+    """Wait until the gate NAME is open. Exits with 124 if --timeout expires first."""
     with target.client(waits=True) as client:
         client.gate(name).wait(target.wait_timeout)
     target.show({"name": name, "is_open": True}, f"{name} is open")
@@ -50,10 +50,10 @@ def wait(target: Target, name: str) -> None:
 @barrier.command("count-down")
 @click.argument("name")
 @click.argument("count", type=int)
-@click.option("--by", default=1, help="Count so many; 1 by default.")
+@click.option("--by", default=1, help="How much to count down; 1 by default.")
 @pass_client
 def count_down(client: Client, name: str, count: int, by: int) -> Output:
-    """Count the latch NAME down, which is made with COUNT; prints what is left."""
+    """Count down the latch NAME, and print the remaining count. A new latch starts at COUNT."""
     left = client.latch(name, count).count_down(by)
     return {"name": name, "left": left}, str(left)
 
@@ -62,7 +62,7 @@ def count_down(client: Client, name: str, count: int, by: int) -> Output:
 @click.argument("name")
 @pass_client
 def info(client: Client, name: str) -> Output:
-    """What there is of that NAME, of every kind, and who waits."""
+    """Show the gate, the latch and the barriers named NAME, and who is waiting."""
     from tauraft_primitives.barriers.messages import AskCyclic, AskDouble, AskLatch
 
     gate = client.gate(name).info()
@@ -86,7 +86,7 @@ def info(client: Client, name: str) -> Output:
 @click.argument("name")
 @pass_client
 def abort(client: Client, name: str) -> Output:
-    """Break the cyclic barrier NAME for all, until it is reset. Exits with 1 where there is none."""
+    """Break the cyclic barrier NAME for all parties until it is reset. Exits with 1 if it does not exist."""
     from tauraft_primitives.barriers.messages import Abort, AskCyclic
 
     found = client.query(AskCyclic(name))
@@ -101,10 +101,10 @@ def abort(client: Client, name: str) -> Output:
 
 @barrier.command()
 @click.argument("name")
-@click.option("--latch", is_flag=True, help="The latch of that name instead.")
+@click.option("--latch", is_flag=True, help="Reset the latch of that name instead.")
 @pass_client
 def reset(client: Client, name: str, latch: bool) -> Output:
-    """Make the cyclic barrier (or latch) NAME new; who waits is told. Exits with 1 where there is none."""
+    """Reset the cyclic barrier or latch NAME, and notify its waiters. Exits with 1 if it does not exist."""
     from tauraft_primitives.barriers.messages import AskCyclic, Reset, ResetLatch
 
     if latch:
@@ -117,13 +117,14 @@ def reset(client: Client, name: str, latch: bool) -> Output:
 
 @barrier.command()
 @click.argument("name")
-@click.option("--kind", type=click.Choice(KINDS), default="cyclic", help="Of which kind; cyclic by default.")
+@click.option("--kind", type=click.Choice(KINDS), default="cyclic", help="The kind of barrier; cyclic by default.")
 @since_option
 @pass_target
 def watch(target: Target, name: str, kind: str, since: int | None) -> None:
-    """Say how the barrier NAME stands, and each change of it, until interrupted. With --json: one object a line.
+    """Print the state of the barrier NAME and each change to it, until interrupted.
 
-    Goes on through reconnects; to go on in another run, give --since the last revision printed.
+    With --json, each line is one object. The watch survives reconnects. To resume it in another run, pass the last
+    revision printed to --since.
     """
     from tauraft.fsm import TableName
     from tauraft_primitives.barriers import messages

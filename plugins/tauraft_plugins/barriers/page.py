@@ -25,7 +25,7 @@ async def show(view: View) -> Sequence[Block]:
             names = [column.removeprefix("is_") for column in columns]
             cells = [(row["key"], *(_cell(column, row[column]) for column in columns)) for row in rows]
             found += [Heading(title), Grid(("name", *names), cells)]
-    return [Search("Name begins with"), *(found or [Note("Nobody meets anywhere.")])]
+    return [Search("Name begins with"), *(found or [Note("There are no barriers, latches or open gates.")])]
 
 
 def _cell(column: str, value: int) -> int | Badge | str:

@@ -25,14 +25,14 @@ CONNECT_TIMEOUT_S: Final = 2.0
 
 
 @click.command()
-@click.option("--read-only", is_flag=True, help="Sign in as somebody who only looks.")
-@click.option("--no-browser", is_flag=True, help="Only print the address.")
+@click.option("--read-only", is_flag=True, help="Sign in without permission to change anything.")
+@click.option("--no-browser", is_flag=True, help="Print the link without opening a browser.")
 @pass_client
 def console(client: Client, read_only: bool, no_browser: bool) -> Output:
-    """Open the console of a cluster, signed in.
+    """Sign in to the cluster's console and open it in a browser.
 
-    A node serves it that runs with `--http`. The address that is printed works once, within two minutes. With an operator's key, or on a
-    node's own host, you may change things there.
+    At least one node must run with `--http`. The printed link works once, within two minutes. You can change things in
+    the console if you have an operator key or are on a node's own host.
     """
     from tauraft.errors import Refused
     from tauraft_primitives.console.messages import Admit, AdmitOperator, WhereServed, hash_of

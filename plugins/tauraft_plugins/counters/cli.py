@@ -23,7 +23,7 @@ def counter() -> None:
 @click.argument("by", type=int, default=1)
 @pass_client
 def add(client: Client, name: str, by: int) -> Output:
-    """Add BY (1 by default, may be negative) to NAME, and print the sum."""
+    """Add BY to the counter NAME, and print the new value. BY is 1 by default, and may be negative."""
     value = client.counter(name).add(by)
     return {"name": name, "value": value}, str(value)
 
@@ -32,6 +32,6 @@ def add(client: Client, name: str, by: int) -> Output:
 @click.argument("name")
 @pass_client
 def get(client: Client, name: str) -> Output:
-    """Print NAME; 0 when nobody has added to it."""
+    """Print the value of the counter NAME, which is 0 if it was never changed."""
     value = client.counter(name).get()
     return {"name": name, "value": value}, str(value)

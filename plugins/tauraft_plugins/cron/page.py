@@ -77,7 +77,7 @@ async def _one(view: View) -> Sequence[Block]:
         Form("resume", "Resume", hidden=hidden) if is_paused else Form("pause", "Pause", hidden=hidden),
         Heading("Runs"),
         Grid(
-            ("due", "state", "attempts", "where", "took, s", "error"),
+            ("due", "state", "attempts", "host", "duration, s", "error"),
             [
                 (
                     tick["key_1"],
@@ -92,7 +92,7 @@ async def _one(view: View) -> Sequence[Block]:
                 for tick in ticks
             ],
             more=ticks.more,
-            empty="It has not run yet.",
+            empty="The job has not run yet.",
         ),
     ]
 
@@ -117,17 +117,17 @@ def _seconds(started: datetime | None, finished: datetime | None) -> float | Non
 
 async def trigger(change: Change) -> str:
     tick = await change.submit(Trigger(change.form["name"]))
-    return f"It is due now, as the run of {tick.scheduled_at:%H:%M:%S} UTC."
+    return f"The job was triggered. Its run is listed at {tick.scheduled_at:%H:%M:%S} UTC."
 
 
 async def pause(change: Change) -> str:
     await change.submit(Pause(change.form["name"], True))
-    return "It is paused."
+    return "The job is paused."
 
 
 async def resume(change: Change) -> str:
     await change.submit(Pause(change.form["name"], False))
-    return "It goes on."
+    return "The job is resumed."
 
 
 PAGE: Final = ConsolePage("cron", "Cron", show, {"trigger": trigger, "pause": pause, "resume": resume}, is_open=True)

@@ -13,7 +13,7 @@ async def show(view: View) -> Sequence[Block]:
     blocks: list[Block] = [
         Search("Name begins with"),
         Grid(
-            ("election", "leader", "for", "token"),
+            ("election", "leader", "leading for", "token"),
             [
                 (
                     Link(term["key"], "elections", {"name": term["key"]}),
@@ -25,7 +25,7 @@ async def show(view: View) -> Sequence[Block]:
                 if view.name in ("", term["key"])
             ],
             more=None if view.name else terms.more,
-            empty="Nobody leads.",
+            empty="No election has a leader.",
         ),
     ]
     if view.name:
@@ -33,7 +33,7 @@ async def show(view: View) -> Sequence[Block]:
         waiting = [(person(one["owner"]), one["priority"]) for one in candidates]
         blocks += [
             Heading("Candidates, in this order"),
-            Grid(("candidate", "priority"), waiting, empty="Nobody else stands."),
+            Grid(("candidate", "priority"), waiting, empty="There are no other candidates."),
         ]
     return blocks
 

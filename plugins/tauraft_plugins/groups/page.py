@@ -14,15 +14,18 @@ async def show(view: View) -> Sequence[Block]:
     blocks: list[Block] = [
         Search("Name begins with"),
         Grid(
-            ("group", "member", "process", "for"),
+            ("group", "member", "process", "member for"),
             [(one["key_0"], one["key_1"], person(one["owner"]), Since(instant(one["since_ns"]))) for one in members],
             more=members.more,
-            empty="Nobody is in a group.",
+            empty="No group has members.",
         ),
     ]
     if partitions:
         rows = [(one["key_0"], one["key_1"], one["holder"], one["target"], one["token"]) for one in partitions]
-        blocks += [Heading("Partitions"), Grid(("group", "partition", "held by worker", "meant for", "token"), rows)]
+        blocks += [
+            Heading("Partitions"),
+            Grid(("group", "partition", "held by worker", "target worker", "token"), rows),
+        ]
     return blocks
 
 

@@ -21,9 +21,9 @@ def kv() -> None:
 @kv.command()
 @click.argument("key")
 @click.argument("value")
-@click.option("--ttl", type=Seconds(), default=None, help="Seconds after which it goes.")
-@click.option("--if-revision", type=int, default=None, help="Only over this revision; 0: only if it is not there.")
-@click.option("--if-absent", is_flag=True, help="Only if it is not there.")
+@click.option("--ttl", type=Seconds(), default=None, help="Delete the key after this many seconds.")
+@click.option("--if-revision", type=int, default=None, help="Write only if the key has this revision; 0 means absent.")
+@click.option("--if-absent", is_flag=True, help="Write only if the key does not exist.")
 @pass_client
 def put(client: Client, key: str, value: str, ttl: float | None, if_revision: int | None, if_absent: bool) -> Output:
     """Set KEY to VALUE."""
@@ -34,12 +34,15 @@ def put(client: Client, key: str, value: str, ttl: float | None, if_revision: in
 @kv.command()
 @click.argument("key")
 @click.option(
-    "--consistency", type=click.Choice(["linearizable", "lease", "stale"]), default="linearizable", help="Of the read."
+    "--consistency",
+    type=click.Choice(["linearizable", "lease", "stale"]),
+    default="linearizable",
+    help="The consistency of the read.",
 )
-@click.option("--at-revision", type=int, default=None, help="As it was at that revision.")
+@click.option("--at-revision", type=int, default=None, help="Read the value as of this revision.")
 @pass_target
 def get(target: Target, key: str, consistency: Any, at_revision: int | None) -> None:
-    """Print the value of KEY; exit code 1 when it is not there."""
+    """Print the value of KEY. Exits with 1 if the key does not exist."""
     from tauraft.errors import Refused
 
     with target.client(stale=consistency == "stale") as client:
@@ -55,7 +58,7 @@ def get(target: Target, key: str, consistency: Any, at_revision: int | None) -> 
 @click.option("--prefix", default=None, help="Delete all keys that start with it instead.")
 @click.option("--range", "bounds", nargs=2, default=None, help="LOW HIGH: delete LOW <= key < HIGH instead.")
 @click.option("--all", "everything", is_flag=True, help="Delete every key instead.")
-@click.option("--in-parts", is_flag=True, help="A thousand keys at a time: others have their turn in between.")
+@click.option("--in-parts", is_flag=True, help="Delete 1,000 keys at a time, so that other commands can run.")
 @pass_target
 def delete(
     target: Target,
@@ -65,7 +68,7 @@ def delete(
     everything: bool,
     in_parts: bool,
 ) -> None:
-    """Delete KEY, or a prefix, or a range; prints how many keys went."""
+    """Delete KEY, a prefix or a range, and print how many keys were deleted."""
     if prefix == "":  # usually a shell variable that is not set
         raise click.UsageError("--prefix is empty, which is every key; nothing was deleted: --all does that")
     if everything:
@@ -79,11 +82,11 @@ def delete(
 
 @kv.command()
 @click.argument("prefix", default="")
-@click.option("--limit", type=int, default=None, help="At most so many; the cursor of the rest is in the JSON.")
-@click.option("--cursor", default=None, help="Of the page before.")
+@click.option("--limit", type=int, default=None, help="List at most this many; the JSON has the next cursor.")
+@click.option("--cursor", default=None, help="The cursor from the previous page.")
 @pass_client
 def keys(client: Client, prefix: str, limit: int | None, cursor: str | None) -> Output:
-    """List the keys that start with PREFIX, sorted, all at one revision."""
+    """List the keys that start with PREFIX, in order, as of a single revision."""
     page = client.kv.keys(prefix, limit=limit, cursor=cursor)
     shown: dict[str, Any] = {"keys": list(page), "revision": page.revision}
     if page.cursor is not None:
@@ -93,14 +96,15 @@ def keys(client: Client, prefix: str, limit: int | None, cursor: str | None) -> 
 
 @kv.command()
 @click.argument("prefix", default="")
-@click.option("--key", default=None, help="That one key instead of a prefix.")
+@click.option("--key", default=None, help="Watch this one key instead of a prefix.")
 @since_option
 @pass_target
 def watch(target: Target, prefix: str, key: str | None, since: int | None) -> None:
-    """Print what changes under PREFIX, one JSON object a line, until interrupted.
+    """Print the changes under PREFIX as one JSON object per line, until interrupted.
 
-    Goes on through reconnects; to go on in another run, give --since the last revision printed. A line with
-    {"event": "watching"} comes first, and {"event": "resync"} where changes are gone already.
+    The first line has "event": "watching". If the requested changes are no longer kept, a line with "event": "resync"
+    has the current entries. The watch survives reconnects. To resume it in another run, pass the last revision printed
+    to --since.
     """
     import json
 

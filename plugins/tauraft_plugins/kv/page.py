@@ -28,7 +28,7 @@ async def _one(view: View) -> Sequence[Block]:
     found: Block = Note("There is no such key.")
     if row is not None:
         lasts = (
-            "for ever" if row["expires_ns"] is None and row["lease"] is None else "until it expires, or its lease ends"
+            "forever" if row["expires_ns"] is None and row["lease"] is None else "until it expires, or its lease ends"
         )
         found = Facts(
             [

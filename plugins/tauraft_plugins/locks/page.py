@@ -69,7 +69,7 @@ async def show(view: View) -> Sequence[Block]:
 
 def _waits(requests: Sequence[Mapping[str, Any]]) -> Grid:
     return Grid(
-        ("lock", "who waits", "for", "reason"),
+        ("lock", "waiter", "waiting for", "reason"),
         [
             (
                 _first(request["names"]),
@@ -79,7 +79,7 @@ def _waits(requests: Sequence[Mapping[str, Any]]) -> Grid:
             )
             for request in requests
         ],
-        empty="Nobody waits.",
+        empty="Nobody is waiting.",
     )
 
 
@@ -112,7 +112,7 @@ async def _one(view: View) -> Sequence[Block]:
         if hold["is_broken"]:
             blocks.append(
                 Note(
-                    "An operator broke this hold: its token is refused. Its holder has not given the lock back yet.",
+                    "An operator broke this hold: its token is refused. Its holder has not released the lock yet.",
                     "warning",
                 )
             )
@@ -122,7 +122,7 @@ async def _one(view: View) -> Sequence[Block]:
             blocks.append(form)
     blocks += [Heading("Waiting, in this order"), _waits([request for request in requests if request is not None])]
     if view.has_signed_in:
-        blocks.append(Later("Who held it", "history"))
+        blocks.append(Later("Previous holders", "history"))
     return blocks
 
 
@@ -148,7 +148,7 @@ async def _history(view: View) -> Sequence[Block]:
         Grid(
             ("holder", "token", "from", "until", "reason"),
             [(span.label, int(token), span.start, span.end or "now", span.text) for token, span in spans],
-            empty="Nobody held it, as far as this node remembers.",
+            empty="This node's history has no holder of this lock.",
         ),
     ]
 
@@ -159,7 +159,11 @@ async def break_lock(change: Change) -> str:
     token = await change.submit(
         Break(name, change.form.get("reason", ""), change.who, int(seen) if seen.isdecimal() else None)
     )
-    return f"Nobody holds {name!r}." if token is None else f"The hold with token {token} is broken; its holder is told."
+    return (
+        f"Nobody holds {name!r}."
+        if token is None
+        else f"The hold with token {token} is broken, and its holder is being notified."
+    )
 
 
 PAGE: Final = ConsolePage("locks", "Locks", show, {"break": break_lock}, is_open=True)

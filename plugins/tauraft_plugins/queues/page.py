@@ -59,17 +59,19 @@ async def _one(view: View) -> Sequence[Block]:
     hidden = {"name": name}
     dead = await view.rows("tauraft_queues_dead", under=(name,))
     blocks: list[Block] = [
-        Facts([(state, queue[state]) for state in STATES] + [("attempts at most", queue["max_attempts"])]),
+        Facts([(state, queue[state]) for state in STATES] + [("max attempts", queue["max_attempts"])]),
         *([Note("Nothing is claimed while the queue is paused.", "warning")] if queue["is_paused"] else []),
         Form("resume", "Resume", hidden=hidden) if queue["is_paused"] else Form("pause", "Pause", hidden=hidden),
         Plot("Items", view.numbers.of("tauraft_queue_items", "state", queue=name)),
-        Plot("Age of the oldest, in seconds", view.numbers.of("tauraft_queue_oldest_seconds", "queue", queue=name)),
+        Plot(
+            "Age of the oldest item, in seconds", view.numbers.of("tauraft_queue_oldest_seconds", "queue", queue=name)
+        ),
         Heading("Claimed"),
         await _claims(view),
-        Heading("Dead"),
+        Heading("Dead letters"),
     ]
     if dead:
-        blocks.append(Form("redrive", "Put all back", hidden=hidden))
+        blocks.append(Form("redrive", "Retry all", hidden=hidden))
     rows: list[Sequence[Cell]] = []
     for place in dead:
         item = await view.row("tauraft_queues_items", name, place["value"])
@@ -78,7 +80,7 @@ async def _one(view: View) -> Sequence[Block]:
             rows.append((place["value"], item["attempts"], *told))
     # A reason is often an exception, with values in it.
     columns = ("item", "attempts", "reason", "body") if view.has_signed_in else ("item", "attempts")
-    return [*blocks, Grid(columns, rows, more=dead.more, empty="No item died.")]
+    return [*blocks, Grid(columns, rows, more=dead.more, empty="There are no dead letters.")]
 
 
 async def _claims(view: View) -> Grid:
@@ -91,7 +93,7 @@ async def _claims(view: View) -> Grid:
             item = await view.row("tauraft_queues_items", queue, id_)
             if item is not None:
                 rows.append((id_, item["attempts"], claim["key"], item["session"]))
-    return Grid(("item", "attempt", "token", "session"), rows, empty="Nobody works on an item.")
+    return Grid(("item", "attempt", "token", "session"), rows, empty="No item is claimed.")
 
 
 async def _body(view: View, queue: str, id_: str) -> Cell:
@@ -101,17 +103,17 @@ async def _body(view: View, queue: str, id_: str) -> Cell:
 
 async def redrive(change: Change) -> str:
     count = await Reach(change.cluster.queue(change.form["name"]))("redrive")
-    return f"Items that were put back: {count}."
+    return f"Items requeued: {count}."
 
 
 async def pause(change: Change) -> str:
     await change.submit(Pause(change.form["name"], True))
-    return "Nothing is claimed any more."
+    return "The queue is paused."
 
 
 async def resume(change: Change) -> str:
     await change.submit(Pause(change.form["name"], False))
-    return "Items are claimed again."
+    return "The queue is resumed."
 
 
 PAGE: Final = ConsolePage(

@@ -151,7 +151,7 @@ def test_a_lock_is_broken_by_keyboard_alone(browser: Browser, address: str, clus
         pytest.fail(f"Tab does not reach {text!r}")
 
     page.keyboard.press("Tab")
-    assert page.evaluate("document.activeElement.innerText") == "To the page"
+    assert page.evaluate("document.activeElement.innerText") == "Skip to content"
     tab_to("Locks")
     page.keyboard.press("Enter")
     page.wait_for_url("**/locks")
@@ -205,8 +205,8 @@ def test_it_follows_changes_without_disturbing_who_writes(
 def test_without_scripts_it_stands_still_and_works(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
     page = opened(browser, address, cluster, java_script_enabled=False)
     go(page, address, "queues?name=mail")
-    page.get_by_role("button", name="Put all back").click()
-    page.get_by_text("Items that were put back: 1").wait_for()
+    page.get_by_role("button", name="Retry all").click()
+    page.get_by_text("Items requeued: 1").wait_for()
     go(page, address, "locks?name=invoice-1")
     page.get_by_role("link", name="Show").click()
     page.get_by_role("cell", name="closing the books").wait_for()
@@ -237,7 +237,7 @@ def test_the_slider_shows_the_past(browser: Browser, address: str, cluster: taur
     page = opened(browser, address, cluster)
     go(page, address, "kv?search=slid")
     page.get_by_text("after").wait_for()
-    page.get_by_role("link", name="Look back").click()
+    page.get_by_role("link", name="History").click()
     slider = page.get_by_role("slider")
     for _ in range(60):
         slider.press("ArrowLeft")
