@@ -1,4 +1,9 @@
-"""Which answers a session's client has told the cluster that it has, so that the cluster need not keep them."""
+"""Tracks which answers a client has acknowledged to the cluster, and decides what each message acknowledges.
+
+The cluster stores an answer until it is acknowledged. If the session ends before that, the cluster assumes that the
+caller never saw the answer and withdraws what it granted. So an answer must be acknowledged soon after its caller has
+taken it, and never before. ``session.py`` decides when to send a command that only acknowledges.
+"""
 
 from __future__ import annotations
 
@@ -8,23 +13,29 @@ from typing import Final
 from tauraft.limits import ACKNOWLEDGE_BYTES
 from tauraft.protocol.acknowledged import Acknowledged
 
-ACKNOWLEDGE_EVERY: Final = 1_024  # commands; the cluster keeps the answers of about 16,000
+# With at most this many unfinished commands, listing them in every command costs next to nothing.
+FEW_OUTSTANDING: Final = 8
+# With more, one command in this many lists them. The cluster stores at most ``MAX_OUTSTANDING`` answers for a session.
+ACKNOWLEDGE_EVERY: Final = 1_024
 
 
 class Acknowledging:
-    """``outstanding``: the sequences that are not finished; ``end``: the next one to be used."""
+    """The client's record of its acknowledgements. ``sequence in acknowledging`` is true if a message has carried one.
+
+    In all methods, ``outstanding`` holds the sequences that are not finished, and ``end`` is the next unused sequence.
+    """
 
     def __init__(self) -> None:
-        self._floor = 1  # all sequences below are finished
-        self._told = Acknowledged()  # by any message
-        self._answered_bytes = 0  # of answers since the last of these messages
-        self._named_at = 0  # the command that last named the answers still wanted; 0: it may not have arrived
+        self._floor = 1  # All sequences below this one are finished.
+        self._told = Acknowledged()
+        self._listed_at = 0  # The last command that listed the unfinished sequences, or 0 if it may have been lost.
+        self._answered_bytes = 0  # The size of the answers received since that command.
 
     def __contains__(self, sequence: int) -> bool:
         return sequence in self._told
 
     def below(self, outstanding: Collection[int], end: int) -> int:
-        """The lowest sequence that is not finished. It is told to the cluster now."""
+        """Return the lowest unfinished sequence. The caller must send it as ``acked_below``."""
         floor = self._floor
         while floor < end and floor not in outstanding:
             floor += 1
@@ -33,29 +44,42 @@ class Acknowledging:
         return floor
 
     def with_command(self, sequence: int, outstanding: Collection[int], end: int) -> tuple[int, tuple[int, ...]]:
-        """``acked_below`` and ``kept`` for the command with that ``sequence``.
+        """Return ``acked_below`` and ``kept`` for the command with that ``sequence``.
 
-        While one command waits, the cluster would have to keep the answers of all later ones. So now and then a command names the few that
-        are still wanted.
+        Commands usually finish in order, and then one number is enough. A command that waits would hold that number
+        back, so later commands list the unfinished sequences in ``kept``.
         """
         floor = self.below(outstanding, end)
-        if sequence - max(floor, self._named_at) < ACKNOWLEDGE_EVERY and self._answered_bytes < ACKNOWLEDGE_BYTES:
+        if floor == sequence:
             return floor, ()
-        self._named_at, self._answered_bytes = sequence, 0
-        kept = tuple(sorted(wanted for wanted in outstanding if wanted < sequence))
+        count = len(outstanding)
+        has_gaps = end - floor > count
+        if (
+            (has_gaps and count <= FEW_OUTSTANDING)
+            or sequence - max(floor, self._listed_at) >= ACKNOWLEDGE_EVERY
+            or self._answered_bytes >= ACKNOWLEDGE_BYTES
+        ):
+            self._listed_at, self._answered_bytes = sequence, 0
+            return self.all_before(sequence, outstanding)
+        return floor, ()
+
+    def all_before(self, sequence: int, outstanding: Collection[int]) -> tuple[int, tuple[int, ...]]:
+        """Return the ``acked_below`` and ``kept`` that acknowledge every finished command before ``sequence``."""
+        kept = sorted([wanted for wanted in outstanding if wanted < sequence])
         self._told.add(sequence, kept)
-        return sequence, kept
+        return sequence, tuple(kept)
 
     def answered(self, size_bytes: int) -> None:
         self._answered_bytes += size_bytes
 
     def may_be_lost(self) -> None:
-        """A command that named answers may not have arrived, or had no effect."""
-        self._named_at = 0
+        """Note that the last command that listed the unfinished sequences may not have been applied."""
+        self._listed_at = 0
 
     def begin_anew(self, sequence: int) -> None:
-        """In a new session, from ``sequence`` on. No sequence is used twice, so whatever a caller still does with an old one finds it
-        acknowledged.
+        """Continue in a new session, starting at ``sequence``.
+
+        Sequences are never reused, so those of the old session count as acknowledged if a caller still refers to one.
         """
-        self._floor, self._named_at, self._answered_bytes = sequence, 0, 0
+        self._floor, self._listed_at, self._answered_bytes = sequence, 0, 0
         self._told.add(sequence)

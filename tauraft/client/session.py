@@ -79,9 +79,15 @@ from tauraft.protocol import (
     Welcome,
     Withdraw,
 )
+from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT
 
 GRACE_NS: Final = SECOND_NS  # after a wait's time-out, how long its caller waits for the withdrawal to be confirmed
 RETRY_NS: Final = SECOND_NS // 4  # after a replica refused for want of room
+# How long an answer waits for a command to carry its acknowledgement before one is sent just for that.
+ACKNOWLEDGE_AFTER_NS: Final = SECOND_NS // 4
+# How long ``close`` waits for callers to take or abandon the answers that have arrived, and how often it checks.
+TAKE_WITHIN_NS: Final = SECOND_NS // 2
+TAKE_POLL_NS: Final = SECOND_NS // 200
 
 
 class State(Enum):
@@ -107,6 +113,7 @@ class Session:
         reschedule: Callable[[], object] = lambda: None,
         unavailable_reason: Callable[[], str] = lambda: "",
         is_followed: Callable[[], bool] = lambda: False,
+        post: Callable[[Callable[[None], object], None], object] = lambda call, argument: call(argument),
         only_reads: bool = False,
     ) -> None:
         self.id = 0
@@ -131,6 +138,12 @@ class Session:
         self._attached = False
         self._next_sequence = 1
         self._acknowledged = Acknowledging()
+        self._acknowledge_at_ns = NEVER
+        self._acknowledgement: Submission | None = None  # The unanswered command that only acknowledges, if any.
+        self._finished_count = 0  # The number of finished commands that the last such command covered.
+        self._take_by_ns = NEVER
+        self._is_close_due = False  # Everything is acknowledged, so ``Close`` may be sent.
+        self._post = post
         self._outstanding: dict[int, Submission] = {}
         self._unsent: deque[Submission] = deque()
         self._unsent_count = 0
@@ -317,11 +330,12 @@ class Session:
         self.state = State.CLOSING
         self._renewals.stop()
         self._close_done = done
-        self._end_all(errors.AlreadyClosed, "the cluster was closed")
+        self._take_by_ns = self._clock() + TAKE_WITHIN_NS
+        self._fail_callers(errors.AlreadyClosed, "the cluster was closed")
         if self.id == 0 and self._open_sent_ns is None:
             self._closed(Closed(0))
-        elif self._attached and self._link is not None:
-            self._link.send(Close(self.id))
+        else:
+            self._acknowledge()
 
     def stop(self, kind: type[errors.TauraftError] = errors.AlreadyClosed, why: str = "the cluster was closed") -> None:
         """Send nothing more, whether the end is confirmed or not; the cluster's session expires. A caller that still waits
@@ -398,7 +412,8 @@ class Session:
     def next_deadline(self) -> int:
         """When ``on_time`` must be called next; ``reschedule`` is called when that changes."""
         # An ended session keeps its deadline, because its holders compare it; but there is nothing to do then.
-        own = NEVER if self.state in (State.LOST, State.CLOSED) else min(self.deadline_ns, self._renewals.due_ns)
+        has_ended = self.state in (State.LOST, State.CLOSED)
+        own = NEVER if has_ended else min(self.deadline_ns, self._renewals.due_ns, self._acknowledge_at_ns)
         self._armed_ns = min(self._deadlines.next_ns(), own)
         return self._armed_ns
 
@@ -408,6 +423,13 @@ class Session:
             self._lose("it could not be renewed in time")
         if now >= self._renewals.due_ns:
             self._renew(now)
+        if now >= self._acknowledge_at_ns:
+            self._acknowledge_at_ns = NEVER
+            if self._is_followed():
+                # Callers post ``taken`` without waking the engine, so let those calls run first.
+                self._post(lambda _: self._acknowledge(), None)
+            else:
+                self._acknowledge()
         for waiter in self._deadlines.due(now):
             if isinstance(waiter, Retry):
                 self._send(waiter.submission)
@@ -479,7 +501,10 @@ class Session:
             self._link.send(Withdraw(self.id, sequence, below))
         elif submission.step is Step.SENT:
             submission.times_sent += 1
-            below, kept = self._acknowledged.with_command(sequence, self._outstanding, self._next_sequence)
+            if submission is self._acknowledgement:
+                below, kept = self._acknowledged.all_before(sequence, self._outstanding)
+            else:
+                below, kept = self._acknowledged.with_command(sequence, self._outstanding, self._next_sequence)
             message = Submit(self.id, sequence, below, submission.wait_ns, submission.payload, kept)
             if submission.is_unwatched or self._is_followed():
                 self._link.send_later(message)
@@ -533,6 +558,8 @@ class Session:
         self._acknowledged.answered(len(answer.data))
         if answer.kind is AnswerKind.VALUE:
             self._declared.note(submission)
+            if self._acknowledge_at_ns == NEVER:
+                self._acknowledge_in(ACKNOWLEDGE_AFTER_NS)
             if submission.step is Step.SENT:
                 if submission.waits is False:
                     self._done_with(submission)
@@ -608,6 +635,48 @@ class Session:
     def _retry_later(self, submission: Submission) -> None:
         self._acknowledged.may_be_lost()
         self._push_deadline(Retry(submission, self._clock() + RETRY_NS))
+
+    # ---- acknowledgements ----
+
+    def _acknowledge_in(self, delay_ns: int) -> None:
+        self._acknowledge_at_ns = self._clock() + delay_ns
+        self._reschedule()
+
+    def _acknowledge(self) -> None:
+        """Acknowledge the answers that callers have taken. If the session is closing and none is left, send ``Close``.
+
+        ``Close`` waits for the answer to the acknowledgement, because it could overtake it on the way into the log.
+        """
+        if self.state not in (State.OPEN, State.CLOSING) or self._acknowledgement is not None or self._is_close_due:
+            return
+        is_closing = self.state is State.CLOSING
+        if any(submission.step is Step.ANSWERED for submission in self._outstanding.values()):
+            if not is_closing:
+                self._acknowledge_in(ACKNOWLEDGE_AFTER_NS)
+            elif self._clock() < self._take_by_ns:
+                self._acknowledge_in(TAKE_POLL_NS)
+                return
+        finished_count = self._next_sequence - 1 - len(self._outstanding)
+        if finished_count != self._finished_count:
+            self._finished_count = finished_count + 1  # The acknowledgement itself needs none.
+            self._acknowledgement = Submission(ACKNOWLEDGEMENT, False, 0, NEVER, self._acknowledgement_ended)
+            self._acknowledgement.is_unwatched = True
+            self._send_first(self._acknowledgement)
+        elif is_closing:
+            self._is_close_due = True
+            for submission in self._outstanding.values():
+                if submission.step is Step.ANSWERED:
+                    submission.step = Step.DONE  # It is too late to withdraw it; the end of the session does that.
+            if self._attached and self._link is not None:
+                self._link.send(Close(self.id))
+
+    def _acknowledgement_ended(self, data: bytes | None, error: BaseException | None) -> None:
+        self._acknowledgement = None
+        if self.state is State.CLOSING:
+            self._acknowledge()
+        elif error is not None and self.state is State.OPEN:
+            self._finished_count = 0
+            self._acknowledge_in(ACKNOWLEDGE_AFTER_NS)
 
     # ---- queries and calls ----
 
@@ -688,13 +757,14 @@ class Session:
             return
         self.seen_index = max(self.seen_index, attached.index)
         self._attached = True
-        if self.state is State.CLOSING:
-            self._link.send(Close(self.id))
-            return
         if self._renewals.unanswered or now >= self._renewals.due_ns:
             self._renew(now)
         for sequence in sorted(self._outstanding):
             self._send(self._outstanding[sequence])
+        if self.state is State.CLOSING:
+            if self._is_close_due:
+                self._link.send(Close(self.id))
+            return
         self._send_unsent()
         on_open, self._on_open = self._on_open, lambda: None
         on_open()
@@ -763,12 +833,22 @@ class Session:
             done()
 
     def _end_all(self, kind: type[errors.TauraftError], why: str) -> None:
-        # Taken out first: otherwise, ending the commands below could send queries that waited for them.
+        for submission in self._outstanding.values():
+            submission.step = Step.DONE
+        self._fail_callers(kind, why)
+        self._outstanding, self._sent_bytes = {}, 0
+
+    def _fail_callers(self, kind: type[errors.TauraftError], why: str) -> None:
+        """Give an error to every caller that still waits. Their commands stay outstanding, and so unacknowledged."""
+        # Take the requests out first. Otherwise, failing the commands below would send the queries that wait for them.
         requests = self._requests.take_all()
-        outstanding, self._outstanding, self._sent_bytes = self._outstanding, {}, 0
         unsent, self._unsent, self._unsent_count = self._unsent, deque(), 0
-        for submission in outstanding.values():
-            submission.finish(None, kind(f"{why}; it may have taken effect, once", outcome="unknown"))
+        for submission in list(self._outstanding.values()):
+            if submission is self._acknowledgement:
+                continue
+            if submission.step is Step.SENT:
+                submission.step = Step.DONE
+            submission.tell(None, kind(f"{why}; it may have taken effect, once", outcome="unknown"))
         for submission in unsent:
             if submission.step is Step.UNSENT:
                 submission.finish(None, kind(f"{why}; it was not sent", outcome="not-applied"))

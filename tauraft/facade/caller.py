@@ -8,7 +8,7 @@ The sync version, ``tauraft/facade/_blocking/caller.py``, is generated from this
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from tauraft import errors
 from tauraft.client.watch import Subscription, WatchRequest
@@ -27,6 +27,9 @@ from tauraft.fsm.payloads import decode_answer
 from tauraft.handle import AsyncSignal, Reminder
 
 R = TypeVar("R")
+
+# Ending a session takes two round trips, so even a close that is cancelled or has no time left waits this long for it.
+CLOSE_GRACE_S: Final = 0.5
 
 
 class AsyncCaller(CallerCore):
@@ -60,9 +63,13 @@ class AsyncCaller(CallerCore):
             return
         reply = self._tell(AsyncPending, self._begin_close)
         try:
-            await reply.comes_within(timeout)
+            await reply.comes_within(None if timeout is None else max(timeout, CLOSE_GRACE_S))
             if reply.error is not None:
                 raise reply.error
+        except BaseException:
+            if not reply.is_done:
+                await reply.comes_within(CLOSE_GRACE_S, is_shielded=True)
+            raise
         finally:
             self._release()
 

@@ -488,6 +488,7 @@ class CallerCore(OfThisProcess):
             reschedule=reschedule,
             unavailable_reason=lambda: self._unavailable_reason,
             is_followed=self._engine.has_posts,
+            post=self._engine.post,
             only_reads=self.only_reads,
         )
         life.renewals = HoldRenewals(self._engine, self.now_ns, life.session, life.holds_ended)

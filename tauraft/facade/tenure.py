@@ -168,7 +168,9 @@ class EngineTenure(SignalState):
             return
 
         def done(data: bytes | None, error: BaseException | None) -> None:
-            self._awaited = None
+            answered, self._awaited = self._awaited, None
+            if answered is not None:
+                self._session.taken(answered)
             if not self._caller.retry_later(error, again) and (error is None or isinstance(error, errors.Refused)):
                 self._lose()
 

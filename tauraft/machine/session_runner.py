@@ -57,6 +57,14 @@ class SessionRunner(Runner):
             return StoredState.WAITING
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
+    def has_grants(self, session_id: int, below: int, kept: Collection[int]) -> bool:
+        """Return whether the end of a session would withdraw an answer with a sequence below ``below``, except ``kept``."""
+        session, unfinished = self.sessions.get(session_id), frozenset(kept)
+        return session is not None and any(
+            answer.undo is not None and sequence < below and sequence not in unfinished
+            for sequence, answer in session.answers.items()
+        )
+
     def _store(
         self,
         session: Session,

@@ -9,6 +9,16 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Collection
+from typing import Final
+
+import msgpack
+
+from tauraft.names import SYSTEM
+
+# The payload of a command that only carries acknowledgements: an empty ``system.Transaction``. Every release applies it
+# at every level, and it changes no row and takes no revision.
+ACKNOWLEDGEMENT: Final[bytes] = msgpack.packb([SYSTEM, "Transaction", {"commands": []}])
+ACKNOWLEDGEMENT_ANSWER: Final[bytes] = msgpack.packb([])
 
 
 class Acknowledged:
@@ -31,6 +41,9 @@ class Acknowledged:
         """Acknowledge everything below ``below`` except ``but``. False if all of that was known."""
         if below <= (self.kept[0] if self.kept else self.floor):
             return False
+        if but == self.kept and below >= self.floor:  # the usual case while one command waits for long
+            is_news, self.floor = below > self.floor, below
+            return is_news
         if but:
             theirs, known = frozenset(but), len(self.kept)
             # Still wanted: what neither the old nor the new message acknowledges.

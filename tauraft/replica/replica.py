@@ -141,6 +141,7 @@ class Replica:
         self._withheld = Withheld(raft, self.applying)
         # These methods of ``ServedReplica`` are delegated to components.
         self.stored, self.answer, self.decode = machine.stored, machine.answer, parts.registry.decode
+        self.has_grants = machine.has_grants
         self.when_applied, self.attend = self.applying.when_applied, self._withheld.attend
 
         self.leadership: Leadership | None = None  # for the last term in which this replica led

@@ -94,6 +94,9 @@ class ServedReplica(Protocol):
         Raise ``SessionLost`` if the session does not exist.
         """
 
+    def has_grants(self, session: int, below: int, kept: Sequence[int], /) -> bool:
+        """Return whether the end of the session would withdraw an answer below ``below`` that is not in ``kept``."""
+
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
         """Return whether the peer ``peer_id`` may use ``session`` with this ``secret`` (SAFETY 34).
 

@@ -74,6 +74,7 @@ from tauraft.protocol import (
     decode_to_replica,
     system as system,
 )
+from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal
 from tauraft.service.client_ends import ClientEnd, LocalEnd, StreamEnd
 from tauraft.service.dead_processes import DeadProcesses
@@ -447,7 +448,8 @@ class CommandService:
         items = []
         due = [(key, pending) for key, pending in self._pending.items() if pending.next_try_ns <= now]
         for key, pending in due[:SWEPT_AT_ONCE]:
-            if not self._look(key, pending):
+            # Answering one submission can close its link, which drops the link's other submissions.
+            if self._pending.get(key) is not pending or not self._look(key, pending):
                 continue
             pending.tries += 1
             pending.next_try_ns = now + min(RETRY_NS, SWEEP_NS << min(pending.tries, 8))
@@ -586,6 +588,13 @@ class CommandService:
 
     def _submit(self, end: ClientEnd, message: Submit) -> None:
         if not self._is_attached(end, message.session):
+            return
+        if message.payload == ACKNOWLEDGEMENT and not self._replica.has_grants(
+            message.session, message.acked_below, message.kept
+        ):
+            # Nothing depends on this acknowledgement, so it needs no log entry. The next command repeats it.
+            index = self._replica.applied_index
+            end.deliver(Answer(message.session, message.sequence, index, AnswerKind.VALUE, ACKNOWLEDGEMENT_ANSWER))
             return
         refusal = self._refusal(end, "submit", message.payload)
         if refusal is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tauraft import errors
+from tauraft.client.acknowledging import FEW_OUTSTANDING
 from tauraft.client.session import Session, State
 from tauraft.client.waiters import NEVER, SWEEP_DEADLINES
 from tauraft.limits import ACKNOWLEDGE_BYTES
@@ -142,11 +143,11 @@ def test_answers_that_weigh_much_are_acknowledged_while_something_waits() -> Non
         assert isinstance(sent[-1], Submit)
         return sent[-1]
 
-    submit(waits=True)
+    waits = tuple(submit(waits=True).sequence for _ in range(FEW_OUTSTANDING))
     for _ in range(3):
         command = submit(waits=False)
         assert command.acked_below == 1, "the answers to the few before it weigh little"
         session.received(Answer(7, command.sequence, 1, AnswerKind.VALUE, bytes(ACKNOWLEDGE_BYTES // 3 + 1)))
     command = submit(waits=False)
-    assert (command.acked_below, command.kept) == (command.sequence, (1,))
+    assert (command.acked_below, command.kept) == (command.sequence, waits)
     assert submit(waits=False).kept == ()

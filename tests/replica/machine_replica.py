@@ -96,6 +96,9 @@ class MachineReplica:
     def stored(self, session: int, sequence: int) -> Outcome | StoredState:
         return self.machine.stored(session, sequence)
 
+    def has_grants(self, session: int, below: int, kept: Sequence[int]) -> bool:
+        return self.machine.has_grants(session, below, kept)
+
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
         found = self.machine.sessions.get(session)
         return found is not None and (found.peer_id, found.secret_hash) == (peer_id, sha256(secret).digest())

@@ -144,6 +144,8 @@ class MemoryReplica:
             return
         self.revision += 1
         match message:
+            case system.Transaction(()):
+                self._answer(item.session, item.sequence, [], outcomes)
             case Add(name):
                 self.counts[name] = self.counts.get(name, 0) + 1
                 self._answer(item.session, item.sequence, self.counts[name], outcomes)
@@ -226,6 +228,10 @@ class MemoryReplica:
             return StoredState.WAITING
         known = books.answers.get(sequence)
         return StoredState.UNKNOWN if known is None else Outcome(session, sequence, *known)
+
+    def has_grants(self, session: int, below: int, kept: Sequence[int]) -> bool:
+        books = self.sessions.get(session)
+        return books is not None and any(sequence < below and sequence not in kept for sequence in books.grants)
 
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
         books = self.sessions.get(session)

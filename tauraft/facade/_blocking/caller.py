@@ -9,7 +9,7 @@ The sync version, ``tauraft/facade/_blocking/caller.py``, is generated from this
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from tauraft import errors
 from tauraft.client.watch import Subscription, WatchRequest
@@ -28,6 +28,9 @@ from tauraft.fsm.payloads import decode_answer
 from tauraft.handle import Signal, Reminder
 
 R = TypeVar("R")
+
+# Ending a session takes two round trips, so even a close that is cancelled or has no time left waits this long for it.
+CLOSE_GRACE_S: Final = 0.5
 
 
 class Caller(CallerCore):
@@ -61,9 +64,13 @@ class Caller(CallerCore):
             return
         reply = self._tell(Pending, self._begin_close)
         try:
-            reply.comes_within(timeout)
+            reply.comes_within(None if timeout is None else max(timeout, CLOSE_GRACE_S))
             if reply.error is not None:
                 raise reply.error
+        except BaseException:
+            if not reply.is_done:
+                reply.comes_within(CLOSE_GRACE_S, is_shielded=True)
+            raise
         finally:
             self._release()
 

@@ -1,0 +1,260 @@
+"""An answer that its caller has taken is never withdrawn, and one that it has abandoned always is. Covers: SAFETY 4.
+
+A real session talks to a real command service and state machine, on a mock clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import pytest
+import trio
+
+from tauraft import errors
+from tauraft.client.acknowledging import FEW_OUTSTANDING
+from tauraft.client.session import State
+from tauraft.fsm.payloads import encode_answer, encode_message
+from tauraft.limits import MAX_OUTSTANDING
+from tauraft.machine.batch import Item
+from tauraft.protocol import system
+from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
+from tauraft.replica.served import Suspension
+from tauraft.service.command_service import CommandService
+from tauraft.testing import SimulatedCluster
+from tests.client.seats import GAVE_UP, SESSION_ENDED, Book, BookNow, Note, Outcomes, Seats, WaitForEver
+from tests.replica.machine_replica import MachineReplica
+from tests.replica.memory_replica import clock
+from tests.replica.test_session_over_service import Result, World, run
+
+WAITS = pytest.mark.parametrize("waits", [0, 1, FEW_OUTSTANDING + 1])
+
+
+class UnfairReplica(MachineReplica):
+    """Puts the system's commands before those of sessions, as a leader's queue may, and can lose proposals."""
+
+    lose_proposals = 0
+    acknowledgements = 0
+
+    def propose(self, items: Sequence[Item]) -> None:
+        if self.lose_proposals:
+            self.lose_proposals -= 1
+            return
+        self.acknowledgements += sum(item.payload == ACKNOWLEDGEMENT for item in items)
+        super().propose(items)
+        self._log.sort(key=lambda item: item.session != 0)
+
+
+class Shop(World):
+    def __init__(self, break_at: int | None) -> None:
+        super().__init__(break_at)
+        self.replica: Any = UnfairReplica([Seats], clock)
+        self.dialer.service = self.service = CommandService(self.replica, clock, call=self.replica.call)
+
+    @property
+    def seats(self) -> dict[int, str]:
+        return dict(self.replica.answer(Outcomes(), clock()))
+
+    async def answered(self, seat: int) -> Result:
+        """Book a seat. The answer reaches the session, and the caller does not take it yet."""
+        result = self.begin(Book(seat))
+        await result.value()
+        return result
+
+    async def close(self) -> None:
+        closed = trio.Event()
+        self.session.close(closed.set)
+        await closed.wait()
+        assert self.session.state is State.CLOSED and not self.replica.machine.sessions
+
+    async def kill(self) -> None:
+        self.dialer.is_down = True
+        self.dialer.cut()
+        await trio.sleep(30)
+        assert not self.replica.machine.sessions
+
+
+def play(story: Callable[[Shop], Awaitable[None]], waits: int = 0, break_at: int | None = None) -> Shop:
+    """Run ``story`` in a session that has so many pending waits."""
+    shops = []
+
+    async def main() -> None:
+        shops.append(shop := Shop(break_at))
+        with trio.fail_after(3_600):
+            async with trio.open_nursery() as nursery:
+                for task in (shop.replica.run, shop.service.run, shop.connector.run):
+                    nursery.start_soon(task)
+                for _ in range(waits):
+                    shop.begin(WaitForEver(), waits=True)
+                await story(shop)
+                nursery.cancel_scope.cancel()
+
+    run(main)
+    return shops[0]
+
+
+@WAITS
+def test_close_keeps_taken_answers_and_withdraws_abandoned_ones_whichever_message_is_lost(waits: int) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.do(Book(1))
+        abandoned = await shop.answered(2)
+        await shop.do(Book(3))
+        shop.session.abandon(abandoned.submission)
+        await shop.close()
+        assert shop.seats == {1: "", 2: GAVE_UP, 3: ""}
+
+    for break_at in range(play(story, waits).dialer.passed):
+        play(story, waits, break_at)
+
+
+@WAITS
+def test_an_idle_client_acknowledges_within_a_second_whichever_message_is_lost(waits: int) -> None:
+    counts = []
+
+    async def story(shop: Shop) -> None:
+        for seat in range(3):
+            await shop.do(Book(seat))
+        await trio.sleep(1)
+        counts.append(shop.dialer.passed)
+        shop.dialer.break_at = None
+        await shop.kill()
+        assert shop.seats == dict.fromkeys(range(3), "")
+
+    play(story, waits)
+    for break_at in range(counts[0]):
+        play(story, waits, break_at)
+
+
+@pytest.mark.parametrize("waits", [0, 1, FEW_OUTSTANDING - 1])
+def test_pending_waits_do_not_keep_a_command_from_acknowledging_the_earlier_ones(waits: int) -> None:
+    async def story(shop: Shop) -> None:
+        for seat in range(3):
+            await shop.do(Book(seat))
+        await shop.kill()
+        assert shop.seats == {0: "", 1: "", 2: SESSION_ENDED}
+
+    play(story, waits)
+
+
+@pytest.mark.parametrize("end", [Shop.close, Shop.kill])
+def test_the_answer_of_a_command_that_never_waits_is_acknowledged_too(end: Callable[[Shop], Awaitable[None]]) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.do(BookNow(1), waits=False)
+        await trio.sleep(1 if end is Shop.kill else 0)
+        await end(shop)
+        assert shop.seats == {1: ""}
+
+    play(story)
+
+
+@pytest.mark.parametrize(("action", "outcome"), [("taken", ""), ("abandon", GAVE_UP), (None, SESSION_ENDED)])
+def test_close_waits_briefly_for_a_caller_whose_answer_has_arrived(action: str | None, outcome: str) -> None:
+    async def story(shop: Shop) -> None:
+        result = await shop.answered(1)
+        with trio.fail_after(1):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(shop.close)
+                await trio.sleep(0.1)
+                if action is not None:
+                    getattr(shop.session, action)(result.submission)
+        assert shop.seats == {1: outcome}
+
+    play(story)
+
+
+@pytest.mark.parametrize(("action", "outcome"), [("taken", ""), ("abandon", GAVE_UP), (None, SESSION_ENDED)])
+def test_an_answer_is_acknowledged_only_after_a_slow_caller_has_taken_it(action: str | None, outcome: str) -> None:
+    async def story(shop: Shop) -> None:
+        result = await shop.answered(1)
+        await shop.do(Book(2))
+        await trio.sleep(3)
+        if action is not None:
+            getattr(shop.session, action)(result.submission)
+        await trio.sleep(1)
+        await shop.kill()
+        assert shop.seats == {1: outcome, 2: ""}
+
+    play(story)
+
+
+def test_an_answer_that_arrives_after_close_has_failed_its_caller_is_withdrawn() -> None:
+    async def story(shop: Shop) -> None:
+        await shop.do(Book(1))
+        late = shop.begin(Book(2))
+        await shop.close()
+        assert isinstance(late.error, errors.AlreadyClosed) and late.error.outcome == "unknown"
+        assert shop.seats == {1: "", 2: SESSION_ENDED}
+
+    play(story)
+
+
+@pytest.mark.parametrize("idle_s", [0, 0.3])
+def test_close_does_not_overtake_an_acknowledgement_that_was_lost_on_its_way_to_the_leader(idle_s: float) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.do(Book(1))
+        shop.replica.lose_proposals = 1
+        await trio.sleep(idle_s)
+        await shop.close()
+        assert shop.seats == {1: ""}
+
+    play(story)
+
+
+def test_an_acknowledgement_that_a_replica_refuses_is_sent_again() -> None:
+    async def story(shop: Shop) -> None:
+        await shop.do(Book(1))
+        shop.replica.suspension = Suspension("the disk is full", serves_stale=True)
+        await trio.sleep(1)
+        shop.replica.suspension = None
+        await trio.sleep(1)
+        await shop.kill()
+        assert shop.seats == {1: ""}
+
+    play(story)
+
+
+def test_acknowledgements_take_a_log_entry_only_for_an_idle_grant_and_no_revision() -> None:
+    async def story(shop: Shop) -> None:
+        for _ in range(3):
+            await shop.do(Note())
+            await trio.sleep(1)
+        assert shop.replica.acknowledgements == 0
+        await shop.do(Book(1))
+        machine = shop.replica.machine
+        before = machine.revision, machine.user_commands
+        await trio.sleep(60)
+        assert (machine.revision, machine.user_commands) == before
+        await shop.close()
+        assert shop.replica.acknowledgements == 1
+
+    play(story)
+
+
+def test_stored_answers_stay_bounded_when_no_acknowledgement_of_an_idle_client_reaches_the_log() -> None:
+    async def story(shop: Shop) -> None:
+        for _ in range(6):
+            for _ in range(500):
+                await shop.do(Note())
+            await trio.sleep(1)
+        (session,) = shop.replica.machine.sessions
+        assert len(session.answers) < MAX_OUTSTANDING // 8
+
+    play(story, FEW_OUTSTANDING + 1)
+
+
+def test_an_acknowledgement_is_an_empty_transaction() -> None:
+    assert encode_message(system.Transaction(())) == ACKNOWLEDGEMENT
+    assert encode_answer(system.Transaction(()), ()) == ACKNOWLEDGEMENT_ANSWER
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_client_that_closes_while_it_moves_to_another_member_keeps_its_answers(seed: int) -> None:
+    with SimulatedCluster(plugins=[Seats], seed=seed) as cluster:
+        client = cluster.client()
+        cluster.advance(1)
+        for seat in range(3):
+            client.submit(Book(seat))
+        cluster.kill(cluster.leader)
+        client.close()
+        cluster.advance(30)
+        assert dict(cluster.client().query(Outcomes())) == dict.fromkeys(range(3), "")
