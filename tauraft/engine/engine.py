@@ -39,7 +39,7 @@ from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
-from weakref import WeakSet, finalize
+from weakref import WeakKeyDictionary, finalize
 
 import trio
 
@@ -491,7 +491,7 @@ def _only(error: BaseException) -> BaseException:
 
 _guard = threading.RLock()  # reentrant, because a signal handler may interrupt the holder at any line
 _engine: Engine | None = None
-_open: WeakSet[Any] = WeakSet()
+_open: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # The engine's users, in the order in which they started.
 
 
 def acquire(user: Any) -> Engine:
@@ -502,7 +502,7 @@ def acquire(user: Any) -> Engine:
     global _engine
     forks.notice()
     with _guard:
-        _open.add(user)
+        _open[user] = None
         engine = _engine
         if engine is not None and not engine.has_failed:
             engine.users.add(user)
@@ -521,7 +521,7 @@ def release(user: Any, engine: Engine) -> None:
     global _engine
     forks.notice()
     with _guard:
-        _open.discard(user)
+        _open.pop(user, None)
         engine.users.discard(user)
         if engine is not _engine or engine.users:
             return  # the engine is still in use, or belongs to the parent of this forked process
@@ -532,7 +532,8 @@ def release(user: Any, engine: Engine) -> None:
 
 def _at_exit() -> None:
     forks.notice()
-    for user in list(_open):
+    # Close in reverse order, because a client needs the node that started before it in order to end its session.
+    for user in reversed(list(_open)):
         user.close_at_exit()
 
 
