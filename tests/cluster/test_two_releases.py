@@ -1,7 +1,7 @@
 """Members of several releases in one cluster: each leads, and each starts from what the other wrote. Covers: SAFETY 41.
 
-The earlier ones come out of git: the first release, and the commit before (HEAD where the tree has changes, else the one before it).  Without
-history each is this tree once more.  A later release is this tree with another list of the protocols that it speaks.
+Earlier code comes from git: the releases 26de0d3 and c2bb2a7, and the previous commit (HEAD if the tree has changes).
+Without git history, this tree stands in for each of them. A later release is this tree with another list of protocols.
 """
 
 from __future__ import annotations
@@ -16,14 +16,19 @@ from typing import Any, TypeVar
 
 import pytest
 
+from tauraft.machine.levels import NEWEST
 from tauraft.protocol import PROTOCOLS
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError, eventually
+from tests.released.releases import LEVELS
+from tools.release import declare
 
 pytestmark = pytest.mark.middle
 
 SOURCES = ("tauraft", "plugins", "primitives", "integrations")
 P = TypeVar("P", bound=Processes)
-FIRST_RELEASE = "26de0d3c6542566c509e3be0d6bad5176f52d358"
+FIRST_RELEASE = "26de0d3"
+ORDERS = "__import__('tests.released.acme_orders', fromlist=[''])"
+CONTENT = "__import__('tests.released.content', fromlist=[''])"
 
 
 def git(*arguments: str) -> bytes | None:
@@ -46,10 +51,11 @@ def tree_of(commit: str, directory: Path) -> Path:
         return ROOT
     print(f"compares this tree with {said.decode().strip()}")
     there = (git("ls-tree", "--name-only", commit) or b"").decode().split()
-    packed = git("archive", commit, *(folder for folder in SOURCES if folder in there))
+    packed = git("archive", commit, "pyproject.toml", *(folder for folder in SOURCES if folder in there))
     assert packed is not None
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", str(directory)], input=packed, check=True)
+    declare(directory, directory)  # Its entry points may differ from the installed ones.
     return directory
 
 
@@ -68,7 +74,8 @@ def tree_with(protocols: tuple[int, ...], directory: Path) -> Path:
 def of_tree(processes: P, tree: Path) -> P:
     """The same test's processes, running the packages in ``tree`` with the tests of this one."""
     found = copy(processes)
-    paths = os.pathsep.join(str(path) for path in (*(tree / folder for folder in ("", *SOURCES[1:])), ROOT))
+    folders = [*(tree / folder for folder in ("", *SOURCES[1:])), ROOT, ROOT / "examples/acme_counter/v1/src"]
+    paths = os.pathsep.join(map(str, folders))
     found.environment = {**processes.environment, "PYTHONPATH": paths}
     return found
 
@@ -161,13 +168,57 @@ def test_the_first_release_this_one_and_a_later_one_work_together(processes: Pro
         assert "release" not in worker.errors, "nobody is told to install another one"
 
 
-@pytest.mark.parametrize("commands_of", ["the first release", "this tree"])
-def test_the_command_line_and_backups_of_one_release_work_with_nodes_of_the_other(
-    processes: Processes, tmp_path: Path, commands_of: str
+def collect_and_close(processes: Processes, addresses: list[str], order: str) -> None:
+    """Get a grant in a client that has a pending wait, and close the client at once."""
+    client = processes.node(kind="Client", addresses=addresses)
+    client.ask("cluster.cron('0 3 * * *', name='nightly')(print) and None")
+    client.ask(f"cluster.lock('client').acquire() and cluster.submit({ORDERS}.Collect({order!r})) and None")
+    assert client.end() == 0
+
+
+@pytest.mark.parametrize("release", [pytest.param(FIRST_RELEASE, marks=pytest.mark.slow), "c2bb2a7"])
+def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
+    processes: Processes, tmp_path: Path, release: str
 ) -> None:
-    first = of_tree(processes, tree_of(FIRST_RELEASE, tmp_path / "first"))
-    typed, running = (first, processes) if commands_of == "the first release" else (processes, first)
-    level = {} if running is first else {"max_level": 1}
+    tree = tree_of(release, tmp_path / release)
+    released, today = of_tree(processes, tree), of_tree(processes, ROOT)
+    members = released.nodes(3, expect=3, plugins=["tests.released.acme_orders"])
+    addresses = [address for member in members for address in member.ask("cluster.addresses")]
+    old_client = released.node(kind="Client", addresses=addresses)
+
+    def level() -> int:
+        return int(members[0].ask("getattr(cluster.status(), 'level', 1)"))
+
+    eventually(lambda: level() == (NEWEST if tree == ROOT else LEVELS[release]), "the release reaches its level")
+    old_client.ask(f"{CONTENT}.place_orders(cluster, 'before')")
+    members[0].ask("cluster.snapshot()")
+    # Members of the release accept the acknowledgements of today's client, at the release's level.
+    collect_and_close(today, addresses, "before/cancelled")
+    assert not members[0].ask("cluster.lock('client').locked()")
+    assert members[0].ask(f"cluster.query({ORDERS}.CountReceipts('before/cancelled'))") == 1
+
+    written = ["before"]
+    for number in range(3):
+        assert members[number].end() == 0
+        upgraded = members[number] = today.again(members[number])
+        lead(upgraded, [member for member in members if member is not upgraded])
+        written.append(f"after {number}")
+        upgraded.ask(f"{CONTENT}.place_orders(cluster, {written[-1]!r})")
+        assert members[2].ask(f"{CONTENT}.wrong_orders(cluster, {written[-1]!r})") == []
+    eventually(lambda: level() == NEWEST, "the upgraded cluster reaches the newest level")
+    for worker in (*members, old_client):
+        assert worker.ask(f"[{CONTENT}.wrong_orders(cluster, prefix) for prefix in {written}]") == [[]] * len(written)
+        assert "differ" not in worker.errors
+
+
+@pytest.mark.parametrize("release", [FIRST_RELEASE, pytest.param("c2bb2a7", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("commands_of", ["the release", "this tree"])
+def test_the_command_line_and_backups_of_one_release_work_with_nodes_of_the_other(
+    processes: Processes, tmp_path: Path, commands_of: str, release: str
+) -> None:
+    released = of_tree(processes, tree_of(release, tmp_path / release))
+    typed, running = (released, processes) if commands_of == "the release" else (processes, released)
+    level = {} if running is released else {"max_level": LEVELS[release]}
     node = running.node(data_dir=str(processes.directory / "d0"), force_bootstrap=True, **level)
 
     def tauraft(*words: str, directory: str = "d0") -> Any:

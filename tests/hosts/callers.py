@@ -1,6 +1,6 @@
 """A process of an application at work: ``python -m tests.hosts.callers NAME DIRECTORY Cluster '{"preset": "regional"}'``.
 
-It uses registers, a lock, a queue, a counter, a cron job and a watch all the time. Each call is a line in ``DIRECTORY/NAME.calls`` when it begins, and
+It uses registers, a lock, a queue, a counter, a cron job, a watch and a third-party plugin all the time. Each call is a line in ``DIRECTORY/NAME.calls`` when it begins, and
 one more when it has returned: so what a kill interrupts is known, too. An error is a line as well, and ends the thread that met it.
 The process may run another release than the program that started it, and imports public names alone.
 
@@ -26,6 +26,7 @@ from typing import Any, Final, TypeVar
 import tauraft
 from tauraft import events
 from tauraft.commands import Ack, Put
+from tests.released import acme_orders
 
 NAMESPACE: Final = "/raft/test"
 NEW_REGISTERS_S: Final = 3.0  # so that each has a short history, which is quickly checked
@@ -44,7 +45,8 @@ class Callers:
         self._ledger = open(directory / "ledger", "a+")  # noqa: SIM115
         self._room = threading.Semaphore(MOST_ITEMS)
         self._is_finishing, self._is_ending = threading.Event(), threading.Event()
-        self._makers = [self._thread(loop) for loop in (self._use_registers, self._hold, self._make_items)]
+        loops = (self._use_registers, self._hold, self._make_items, self._collect_orders)
+        self._makers = [self._thread(loop) for loop in loops]
         self._doer, self._watcher = self._thread(self._do_items), self._thread(self._watch)
         self._is_watching = threading.Event()
 
@@ -135,6 +137,19 @@ class Callers:
             if self._is_finishing.wait(PAUSE_S):
                 return
 
+    def _collect_orders(self) -> None:
+        """Ship orders of the third-party plugin, and get a receipt for each."""
+
+        def ship(order: str) -> str:
+            self._cluster.transaction(acme_orders.Place(order), acme_orders.Settle(order))
+            return str(self._cluster.submit(acme_orders.Collect(order)).value)
+
+        for number in itertools.count():
+            order = f"{self._name}-{number}"
+            self._call("order", order, None, ship, order)
+            if self._is_finishing.wait(2 * PAUSE_S):
+                return
+
     def _do_items(self) -> None:
         """What is done, and that it is done, are one step."""
         while not self._is_ending.is_set():
@@ -164,7 +179,8 @@ def _read_line() -> None:
 
 
 def main(name: str, directory: str, kind: str, options: str) -> None:
-    cluster = getattr(tauraft, kind)(NAMESPACE, **json.loads(options))
+    plugins = {"plugins": [acme_orders]} if kind == "Cluster" else {}
+    cluster = getattr(tauraft, kind)(NAMESPACE, **json.loads(options), **plugins)
     callers = Callers(cluster, name, Path(directory))
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with cluster:

@@ -1,7 +1,7 @@
 """Updates from one release to the next while applications work: nobody but those in a killed process notices more than a pause.
 
 ``python -m tests.hosts.releases --rounds 100 --seed 1`` runs so many rounds, each with three new members and the seed after the last one's.
-In each the members run the release before this tree first, then this tree, then a build whose log entries mean something else. They are
+In each the members run a release (``--release``) first, then this tree, then a build whose log entries mean something else. They are
 replaced one after another, by SIGTERM or ``kill -9`` at random moments, and now and then one is set back half-way. See ``callers.py`` for what works
 meanwhile, in the members' processes and in clients. Printed is the longest call; ``--calm`` restarts nothing, to compare with.
 """
@@ -27,9 +27,10 @@ from typing import Any, Final, NamedTuple
 
 from tauraft.machine.levels import NEWEST
 from tests.cluster.harness import ROOT, Worker, eventually
-from tests.cluster.test_two_releases import FIRST_RELEASE, SOURCES, of_tree, tree_of
+from tests.cluster.test_two_releases import ORDERS, SOURCES, of_tree, tree_of
 from tests.hosts.callers import NAMESPACE
 from tests.hosts.network import Host, Hosts
+from tests.released.releases import RELEASES
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.history import History, Known, Operation
 
@@ -48,7 +49,7 @@ class Trees(NamedTuple):
     next: Path
 
 
-def make_trees(directory: Path) -> Trees:
+def make_trees(directory: Path, release: str) -> Trees:
     following = directory / "next"
     for folder in SOURCES:
         shutil.copytree(ROOT / folder, following / folder)
@@ -59,7 +60,7 @@ def make_trees(directory: Path) -> Trees:
         "0) + command.n",
         f"0) + command.n * {factor}",
     )
-    return Trees(tree_of(FIRST_RELEASE, directory / "released"), ROOT, following)
+    return Trees(tree_of(release, directory / "released"), ROOT, following)
 
 
 def edit(file: Path, find: str, replace: str) -> None:
@@ -190,12 +191,17 @@ class Round:
         ask_ticks = "{row.scheduled_at.isoformat(): row.state for row in cluster.schedules.history('tick', 1000)[2:]}"
         eventually(lambda: set(reader.ask(ask_ticks).values()) == {"OK"}, "each tick has run")
         ticks = reader.ask(ask_ticks)
+        files = list(self._directory.glob("calls/*.calls"))
+        orders = [call for file in files for call in calls_in(file) if call.kind == "order" and call.returned]
+        receipts = reader.ask(
+            f"{{key: cluster.query({ORDERS}.CountReceipts(key)) for key in {[call.key for call in orders]}}}"
+        )
         for worker in workers:
             worker.send("end")
         for worker in workers:  # while the others are there: with them gone nothing could be written
             assert worker.line(START_S) == "ended"
         self._stop(*workers)
-        calls = [call for file in self._directory.glob("calls/*.calls") for call in calls_in(file)]
+        calls = [call for file in files for call in calls_in(file)]
         errors = [call for call in calls if call.kind == "error"]
         assert not errors, errors
         check_registers(calls)
@@ -203,6 +209,7 @@ class Round:
         # What a process of 26de0d3 had begun when it closed, another one begins again, as after a kill.
         cut_off = {name for name in self._names.values() if name.endswith(self._trees.released.name)} | self._killed
         check_ticks([call for call in calls if call.caller not in cut_off], ticks)
+        check_orders(orders, receipts, cut_off)
         check_watches(calls)
         check_counts(calls)
         longest = self._longest(calls)
@@ -234,6 +241,13 @@ def check_items(calls: Sequence[Call], done: dict[str, int]) -> None:
     made = {f"done/{call.key}" for call in calls if call.kind == "item" and call.returned is not None}
     assert made <= set(done), f"acknowledged and lost: {sorted(made - set(done))}"
     assert set(done.values()) <= {1}, f"done twice: {sorted(key for key, version in done.items() if version > 1)}"
+
+
+def check_orders(orders: Sequence[Call], receipts: dict[str, int], cut_off: set[str]) -> None:
+    """A receipt may be withdrawn only from a process that was killed or that ran the release."""
+    assert {call.result for call in orders} == {"shipped"}
+    withdrawn = [call.key for call in orders if receipts[call.key] != 1 and call.caller not in cut_off]
+    assert not withdrawn, f"delivered and withdrawn: {withdrawn}"
 
 
 def check_ticks(calls: Sequence[Call], recorded: dict[str, str]) -> None:
@@ -268,10 +282,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--release", choices=RELEASES[1:], default=RELEASES[-1])
     parser.add_argument("--calm", action="store_true")
     given = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="tauraft-releases-"))
-    trees, failed = make_trees(directory), 0
+    trees, failed = make_trees(directory, given.release), 0
     for seed in range(given.seed, given.seed + given.rounds):
         began_s = time.monotonic()
         here = Round(directory / str(seed), trees, seed)

@@ -68,8 +68,11 @@ def test_clients_see_no_error_while_all_nodes_are_restarted_one_after_another(tm
 
 
 @pytest.mark.timeout(300)  # 20 s of processor time, of which a busy machine gives it little
-def test_applications_work_while_their_members_are_updated_to_this_release_and_to_the_next(tmp_path: Path) -> None:
-    trees = make_trees(tmp_path)
+@pytest.mark.parametrize("release", [pytest.param("26de0d3", marks=pytest.mark.slow), "c2bb2a7"])
+def test_applications_work_while_their_members_are_updated_to_this_release_and_to_the_next(
+    tmp_path: Path, release: str
+) -> None:
+    trees = make_trees(tmp_path, release)
     here = Round(tmp_path / "round", trees, seed=1)
     try:
         here.begin()
