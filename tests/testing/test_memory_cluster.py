@@ -88,7 +88,7 @@ def test_two_of_them_know_nothing_of_each_other() -> None:
 
 
 def test_time_does_not_go_back_nor_on_when_closed() -> None:
-    with MemoryCluster() as cluster, pytest.raises(ValueError, match="not back"):
+    with MemoryCluster() as cluster, pytest.raises(ValueError, match="must not be negative"):
         cluster.advance(-1)
     with pytest.raises(errors.AlreadyClosed):
         cluster.advance(1)
