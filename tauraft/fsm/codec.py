@@ -276,15 +276,3 @@ def _custom(schema: Custom, stored: ValueCodec) -> ValueCodec:
         return packed
 
     return ValueCodec(schema, pack, unpack, pack_accepted)
-
-
-def field_codecs(kind: Any, arguments: tuple[Any, ...] = ()) -> list[tuple[Any, Any]]:
-    """Return each field with an object that has its ``hint``. Only ``check_fsm`` still uses this instead of the schema."""
-    from dataclasses import fields
-    from types import SimpleNamespace
-
-    from tauraft.fsm.hints import hint_of
-    from tauraft.fsm.resolve import _bindings, _substitute
-
-    bindings = _bindings(kind, arguments)
-    return [(one, SimpleNamespace(hint=_substitute(hint_of(kind, one.name), bindings))) for one in fields(kind)]

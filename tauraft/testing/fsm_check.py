@@ -10,7 +10,6 @@ passes on one machine passes on the next.
 
 from __future__ import annotations
 
-import dataclasses
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, islice
@@ -18,6 +17,8 @@ from random import Random
 from typing import Any, Final, Literal, TypeVar, cast
 
 from tauraft.fsm import FSM, Command, Message, Query
+from tauraft.fsm.codec import message_schema
+from tauraft.fsm.flaws import flaws_of
 from tauraft.limits import SECOND_NS
 from tauraft.machine import Registry
 from tauraft.records import dataclass
@@ -36,7 +37,7 @@ from tauraft.testing.fsm_player import (
     Upgrade,
 )
 from tauraft.testing.fsm_rules import FSMViolation as FSMViolation, Referee, violation
-from tauraft.testing.fsm_values import Fact, Facts, Generator, Samples, constants_in, facts_in
+from tauraft.testing.fsm_values import Fact, Facts, Generator, Samples, checked_samples, constants_in, facts_in
 from tauraft.testing.hash_order import first_difference
 
 NEW_STEPS: Final = 10  # that each sequence adds to its starting point
@@ -86,7 +87,9 @@ def check_fsm(
         FSMViolation: A rule was broken. The message lists a short sequence of steps that reproduces it.
     """
     _check_arguments(fsm, examples, upgrade_from, unreached)
-    search = _Search(fsm, upgrade_from, _checked_samples(samples or {}))
+    if flaws := flaws_of(fsm):
+        raise FSMViolation("declaration", "a cluster would refuse to activate this version.\n  " + "\n  ".join(flaws))
+    search = _Search(fsm, upgrade_from, checked_samples(samples or {}))
     search.run(scenario, examples)
     report = search.coverage.report()
     if unreached == "raise" and report.unreached:
@@ -159,20 +162,6 @@ def _check_arguments(fsm: type[FSM], examples: int, upgrade_from: type[FSM] | No
             f"upgrade_from must be a version of {fsm.fsm_name} below {fsm.version}, "
             f"got version {upgrade_from.version} of {upgrade_from.fsm_name}"
         )
-
-
-def _checked_samples(samples: Mapping[Any, Iterable[Any]]) -> Samples:
-    checked = {}
-    for key, values in samples.items():
-        is_field = isinstance(key, tuple) and len(key) == 2 and dataclasses.is_dataclass(key[0])
-        if is_field and key[1] not in [field.name for field in dataclasses.fields(key[0])]:
-            raise ValueError(f"samples: {key[0].__name__} has no field {key[1]!r}")
-        if not is_field and isinstance(key, str | tuple):
-            raise TypeError(f"samples: a key must be a type or (dataclass, field name), got {key!r}")
-        checked[key] = () if isinstance(values, str | bytes) else tuple(values)
-        if not checked[key]:
-            raise ValueError(f"samples: {key!r} needs a list of at least one value, got {values!r}")
-    return checked
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +270,7 @@ class _Search:
         generator = Generator(random, self._samples, self._constants, run.facts, focus, random.choice((0.3, 0.9, 1.0)))
         for _ in range(MAX_ATTEMPTS):
             try:
-                run.play(_Move(len(run.moves), self._sender(session, generator.draw(kind))))
+                run.play(_Move(len(run.moves), self._sender(session, generator.draw(message_schema(kind)))))
             except _Unsendable as error:
                 self.coverage.note_unsendable(kind, error.args[0])
             else:

@@ -25,7 +25,7 @@ class FSMViolation(AssertionError):
     """A state machine broke a rule of ``check_fsm``. The message lists the steps that reproduce it.
 
     ``rule`` is one of ``clock``, ``random``, ``io``, ``state``, ``undo``, ``determinism``, ``snapshot``,
-    ``hash-order`` and ``unreached``.
+    ``hash-order``, ``declaration`` and ``unreached``.
     """
 
     def __init__(self, rule: str, message: str) -> None:

@@ -1,4 +1,4 @@
-"""Generates the commands and queries that ``check_fsm`` sends.
+"""Generates the commands and queries that ``check_fsm`` sends, from their schemas.
 
 Purely random values rarely get past a handler's first check, because nobody guesses the id of a reservation. So the
 generator also *borrows* values that earlier steps sent, answered or stored. Fresh values come from small sets, so that
@@ -11,29 +11,54 @@ builds a matching value after other steps were removed and ids have shifted. Tha
 from __future__ import annotations
 
 import dataclasses
-import enum
 import types
-import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Flag
+from functools import reduce
+from operator import or_
 from random import Random
-from typing import Any, Final, Literal, TypeAlias, Union
+from typing import Any, Final, NewType, TypeAlias
+from uuid import UUID
 
-from tauraft.fsm.codec import field_codecs
+from tauraft.fsm.frozen import OrderedFrozenSet
+from tauraft.fsm.resolve import registered, schema_of
+from tauraft.fsm.schema import (
+    Custom,
+    Enumeration,
+    FixedTuple,
+    Map,
+    OneOf,
+    Record,
+    Repeated,
+    Scalar,
+    ScalarName,
+    Schema,
+    Union,
+    Untyped,
+)
 from tauraft.records import dataclass
 
 MAX_ITEMS: Final = 3  # in a generated collection
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_SAMPLES: Final[Mapping[Any, Sequence[Any]]] = {
-    str: ("a", "a", "a", "b", "b", "c", "dd", ""),
-    bool: (False, True),
-    int: (-2, -1, 0, 1, 1, 1, 2, 2, 3, 4, 5, 1_000, 10**12, 10**12),
-    float: (0.0, 0.5, 1.0, 30.0, 30.0),
-    bytes: (b"", b"x", b"yy"),
-    datetime: tuple(_EPOCH + timedelta(seconds=seconds) for seconds in (0, 1.5, 1_700_000_000, 1_700_000_060)),
-    type(None): (None,),
+# The times lie around the wall clock of the check, which starts on 14 November 2023. Repeated values are likelier.
+_SCALARS: Final[Mapping[ScalarName, Sequence[Any]]] = {
+    "None": (None,),
+    "bool": (False, True),
+    "int": (-2, -1, 0, 1, 1, 1, 2, 2, 3, 4, 5, 1_000, 10**12, 10**12),
+    "float": (0.0, 0.5, 1.0, 30.0, 30.0),
+    "str": ("a", "a", "a", "b", "b", "c", "dd", ""),
+    "bytes": (b"", b"x", b"yy"),
+    "datetime": tuple(datetime.fromtimestamp(seconds, UTC) for seconds in (0, 1.5, 1_700_000_000, 1_700_000_060)),
+    "date": (date(1970, 1, 1), date(2023, 11, 14), date(2023, 11, 15), date(2024, 2, 29)),
+    "time": (time.min, time(9, 30), time.max),
+    "timedelta": tuple(timedelta(seconds=seconds) for seconds in (-1, 0, 0.5, 30, 30, 86_400)),
+    "Decimal": tuple(map(Decimal, ("-1", "0", "0.01", "1", "1.50", "19.99", "1000"))),
+    "UUID": (UUID(int=1), UUID(int=1), UUID(int=2), UUID(int=3)),
 }
+_CONTAINERS: Final = {"tuple": tuple, "Sequence": tuple, "list": list, "frozenset": OrderedFrozenSet}
+_PLAIN_VALUE: Final = schema_of(None | bool | int | str | tuple[int, ...] | dict[str, int])
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +79,9 @@ def facts_in(value: Any, name: str = "", *, is_answer: bool = False) -> Iterator
     """Yield ``value`` and every value nested in it."""
     yield Fact(name, value, is_answer)
     parts: Iterable[tuple[str, Any]] = ()
-    if dataclasses.is_dataclass(value):
+    if custom := registered(type(value)):
+        parts = [(name, custom.encode(value))]
+    elif dataclasses.is_dataclass(value):
         parts = [(field.name, getattr(value, field.name)) for field in dataclasses.fields(value)]
     elif isinstance(value, Mapping):
         parts = [(name, part) for pair in value.items() for part in pair]
@@ -64,6 +91,22 @@ def facts_in(value: Any, name: str = "", *, is_answer: bool = False) -> Iterator
         parts = [(name, part) for part in sorted(value, key=repr)]  # independent of this process's hash seed
     for inner, part in parts:
         yield from facts_in(part, inner, is_answer=is_answer)
+
+
+def checked_samples(samples: Mapping[Any, Iterable[Any]]) -> Samples:
+    """Validate the ``samples`` argument of ``check_fsm``, and key it the way the generator looks values up."""
+    checked = {}
+    for key, values in samples.items():
+        if isinstance(key, tuple) and len(key) == 2 and dataclasses.is_dataclass(key[0]):
+            if key[1] not in [field.name for field in dataclasses.fields(key[0])]:
+                raise ValueError(f"samples: the dataclass {key[0]!r} has no field {key[1]!r}")
+        elif isinstance(key, str | tuple | NewType):  # a NewType cannot be told from the type that it is based on
+            raise TypeError(f"samples: a key must be a class or (dataclass, field name), got {key!r}")
+        listed = () if isinstance(values, str | bytes) else tuple(values)
+        if not listed:
+            raise ValueError(f"samples: {key!r} needs a list of at least one value, got {values!r}")
+        checked[key if isinstance(key, tuple | type) else _key_of(schema_of(key))] = listed
+    return checked
 
 
 def constants_in(classes: Iterable[type]) -> list[Any]:
@@ -97,45 +140,55 @@ class Generator:
     focus: int | None
     fidelity: float
 
-    def draw(self, hint: Any, name: str = "") -> Recipe:
-        """Return a recipe for a value of type ``hint``, for a field called ``name``."""
-        random = self.random
-        origin, arguments = typing.get_origin(hint), typing.get_args(hint)
-        hint = type(None) if hint is None else hint
-        if name and (borrowed := self._borrow(hint, name)):
+    def draw(self, schema: Schema, name: str = "") -> Recipe:
+        """Return a recipe for a value of ``schema``, for a field called ``name``."""
+        random, key = self.random, _key_of(schema)
+        if name and (borrowed := self._borrow(key, name)):
             return borrowed
-        if hint in self.samples:
-            return self._one_of(self.samples[hint])
-        if hint in _SAMPLES:
-            constants = [one for one in self.constants if type(one) is hint]
-            return self._one_of(constants if constants and random.random() < 0.2 else _SAMPLES[hint])
-        if hint is Any:
-            return self.draw(None | bool | int | str | tuple[int, ...] | dict[str, int], name)
-        if origin in (Union, types.UnionType):
-            return self.draw(random.choice(arguments), name)
-        if origin is Literal:
-            return self._one_of(arguments)
-        if origin in (list, Sequence) or (origin is tuple and arguments[-1:] == (Ellipsis,)):
-            items = [self.draw(arguments[0], name) for _ in range(random.randint(0, MAX_ITEMS))]
-            return _collect(list if origin is list else tuple, items)
-        if origin is tuple:
-            return _collect(tuple, [self.draw(one, name) for one in arguments])
-        if origin in (Mapping, dict):
-            count = random.randint(0, MAX_ITEMS)
-            return _collect(dict, [_collect(tuple, [self.draw(one, name) for one in arguments]) for _ in range(count)])
-        if isinstance(hint, type) and issubclass(hint, enum.Enum):
-            return self._one_of(list(hint))
-        kind = origin or hint
+        if key in self.samples:
+            return self._one_of(self.samples[key])
+        match schema:
+            case Scalar():
+                constants = [one for one in self.constants if type(one) is schema.cls]
+                return self._one_of(constants if constants and random.random() < 0.2 else _SCALARS[schema.name])
+            case Untyped():
+                return self.draw(_PLAIN_VALUE, name)
+            case OneOf():
+                return self._one_of(schema.values)
+            case Enumeration():
+                members: list[Any] = list(schema.cls.__members__.values())
+                if issubclass(schema.cls, Flag):
+                    members += [schema.cls(0), reduce(or_, members, schema.cls(0))]
+                return self._one_of(members)
+            case Union():
+                return self.draw(random.choice(schema.parts), name)
+            case FixedTuple():
+                return _collect(tuple, [self.draw(part, name) for part in schema.parts])
+            case Repeated():
+                items = [self.draw(schema.item, name) for _ in range(random.randint(0, MAX_ITEMS))]
+                return _collect(_CONTAINERS[schema.spelling], items)
+            case Map():
+                pair = FixedTuple((schema.key, schema.value))
+                return _collect(dict, [self.draw(pair, name) for _ in range(random.randint(0, MAX_ITEMS))])
+            case Record():
+                return self._record(schema)
+            case Custom():
+                stored, decode = self.draw(schema.stored, name), schema.decode
+                return lambda facts: decode(stored(facts))
+        raise NotImplementedError(f"check_fsm cannot generate values for {type(schema).__name__}")
+
+    def _record(self, schema: Record) -> Recipe:
         fields = {}
-        for field, codec in field_codecs(kind, arguments):
-            has_default = (field.default, field.default_factory) != (dataclasses.MISSING, dataclasses.MISSING)
-            if (kind, field.name) in self.samples:
-                fields[field.name] = self._one_of(self.samples[kind, field.name])
-            elif not has_default or random.random() < 0.5:
-                fields[field.name] = self.draw(codec.hint, field.name)
-        return lambda facts: kind(**{field: recipe(facts) for field, recipe in fields.items()})
+        for field in schema.fields:
+            if (schema.cls, field.name) in self.samples:
+                fields[field.name] = self._one_of(self.samples[schema.cls, field.name])
+            elif not field.has_default or self.random.random() < 0.5:
+                fields[field.name] = self.draw(field.schema, field.name)
+        return lambda facts: schema.cls(**{name: recipe(facts) for name, recipe in fields.items()})
 
     def _one_of(self, values: Sequence[Any]) -> Recipe:
+        if not values:  # an enum without members
+            return _no_value
         value = self.random.choice(values)
         return lambda facts: value
 
@@ -169,3 +222,12 @@ class Generator:
 
 def _collect(make: Callable[[list[Any]], Any], parts: Sequence[Recipe]) -> Recipe:
     return lambda facts: make([part(facts) for part in parts])
+
+
+def _no_value(facts: Facts) -> Any:
+    raise ValueError("one of its types has no values")
+
+
+def _key_of(schema: Schema) -> Any:
+    """Return the key under which samples and earlier values of this type are found: its class, if it has one."""
+    return schema.cls if isinstance(schema, Scalar | Enumeration | Record | Custom) else schema

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, NewType
 
 import pytest
 
@@ -161,8 +161,9 @@ def test_the_tracer_of_a_debugger_or_of_coverage_is_put_back() -> None:
         ({"examples": 0}, "at least 1"),
         ({"unreached": "warn"}, "'report', 'raise' or 'ignore'"),
         ({"upgrade_from": deep.BugInTheUpgrade}, "below 1, got version 2"),
-        ({"samples": {(deep.Open, "name"): ["a"]}}, "Open has no field 'name'"),
-        ({"samples": {"show": ["a"]}}, "must be a type"),
+        ({"samples": {(deep.Open, "name"): ["a"]}}, "Open.* has no field 'name'"),
+        ({"samples": {"show": ["a"]}}, "must be a class"),
+        ({"samples": {NewType("Show", str): ["a"]}}, "must be a class"),
         ({"samples": {str: "abc"}}, "needs a list"),
         ({"scenario": [deep.Open]}, "submits commands"),
     ],
