@@ -8,12 +8,14 @@ checks.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import fields
 from functools import cache, partial
-from typing import Annotated, Any, TypeAlias, Union, get_args, get_origin, get_type_hints
+from types import UnionType
+from typing import Annotated, Any, NewType, TypeAlias, Union, get_args, get_origin, get_type_hints
 
 from tauraft.errors import InvalidArgument, TooLarge
+from tauraft.fsm.hints import is_alias
 from tauraft.limits import MAX_DURATION_S, MAX_NAME_BYTES, MAX_VALUE_BYTES
 
 Check: TypeAlias = Callable[[Any, str], Any]
@@ -39,15 +41,19 @@ class Checked:
 @cache
 def _checks_of(kind: type[Any]) -> tuple[tuple[str, Check, str, bool], ...]:
     """(field, check, the name for errors, whether None is allowed). A text after the check is another name for errors."""
-    found = []
     hints = get_type_hints(kind, include_extras=True)
-    for field in fields(kind):
-        is_union = get_origin(hints[field.name]) is Union
-        for hint in get_args(hints[field.name]) if is_union else (hints[field.name],):
-            if get_origin(hint) is Annotated:
-                check, *called = hint.__metadata__
-                found.append((field.name, check, called[0] if called else field.name, is_union))
-    return tuple(found)
+    return tuple(found for field in fields(kind) for found in _checks_in(hints[field.name], field.name, False))
+
+
+def _checks_in(hint: Any, field: str, is_optional: bool) -> Iterator[tuple[str, Check, str, bool]]:
+    if is_alias(hint) or isinstance(hint, NewType):
+        yield from _checks_in(hint.__value__ if is_alias(hint) else hint.__supertype__, field, is_optional)
+    elif get_origin(hint) in (Union, UnionType):
+        for member in get_args(hint):
+            yield from _checks_in(member, field, True)
+    elif get_origin(hint) is Annotated and callable(hint.__metadata__[0]):
+        check, *called = hint.__metadata__
+        yield field, check, called[0] if called else field, is_optional
 
 
 def plain(value: Any) -> Any:

@@ -20,6 +20,8 @@ def hint_of(kind: type, name: str) -> Any:
     owner = next(one for one in kind.__mro__ if name in vars(one).get("__annotations__", ()))
     hint = vars(owner)["__annotations__"][name]
     known = vars(sys.modules[owner.__module__])
+    if parameters := vars(owner).get("__type_params__"):  # of ``class Box[T]``, since Python 3.12
+        known = known | {parameter.__name__: parameter for parameter in parameters}
     if type(hint) is str:
         # Most are one word, for a class. A class's own names come between the module's and the built-in ones.
         found = known.get(hint) or (None if hint in vars(owner) else vars(builtins).get(hint))
@@ -65,3 +67,8 @@ def is_generated(kind: type, method: str, *, may_inherit: bool = False) -> bool:
     is_there = may_inherit or method in vars(kind)
     code = getattr(getattr(kind, method), "__code__", None) if is_there else None
     return code is not None and code.co_filename == "<string>"
+
+
+def is_alias(hint: Any) -> bool:
+    """Check whether ``hint`` was made by a ``type`` statement, or by its backport in ``typing_extensions``."""
+    return type(hint).__name__ == "TypeAliasType"

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 
 from tauraft.fsm.checks import Checked
 from tauraft.fsm.frozen import FrozenMap
-from tauraft.fsm.hints import hint_of, is_generated, parameters_of
+from tauraft.fsm.hints import hint_of, is_alias, is_generated, parameters_of
 from tauraft.fsm.schema import (
     HAS_MAPPING,
     MAY_ALTER,
@@ -121,7 +121,7 @@ def _resolve(hint: Any) -> Schema:
     if isinstance(hint, typing.NewType):
         return schema_of(hint.__supertype__)
     kind = origin or hint
-    if type(kind).__name__ == "TypeAliasType":  # from ``typing`` since Python 3.12, or from ``typing_extensions``
+    if is_alias(kind):
         bindings = dict(zip(kind.__type_params__, arguments, strict=False))
         return _within(hint, kind.__name__, lambda: schema_of(_substitute(kind.__value__, bindings)))
     if isinstance(kind, type):

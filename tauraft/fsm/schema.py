@@ -9,7 +9,7 @@ Nodes are never modified, and they compare by identity.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from enum import Enum
 from typing import Any, Final, Literal, TypeAlias
 
@@ -174,7 +174,7 @@ class Custom(Schema):
         super().__init__((stored,), HAS_CUSTOM | RUNS_CODE | SINCE_LEVEL_3)
         # A table holds the object and not its stored form, so only the object has to be immutable.
         self.traits &= ~MUTABLE
-        if vars(cls).get("__hash__", cls.__hash__) is None:
+        if not issubclass(cls, Hashable):
             self.traits |= MUTABLE
         self.cls, self.name, self.stored, self.encode, self.decode = cls, name, stored, encode, decode
 

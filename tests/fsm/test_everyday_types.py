@@ -16,7 +16,9 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType
 
+from tauraft.errors import InvalidArgument
 from tauraft.fsm import Command, register_type
+from tauraft.fsm.checks import Checked, Name
 from tauraft.fsm.codec import CodecError, compile_codec
 from tauraft.fsm.payloads import decode_answer, encode_answer, encode_message
 from tauraft.testing import MemoryCluster
@@ -269,3 +271,11 @@ def test_a_message_that_would_arrive_with_other_values_is_not_sent(value):
 def test_an_answer_is_not_converted_a_second_time():
     ask = message("Ask", Command[Cents])()
     assert decode_answer(ask, encode_answer(ask, Cents(5))).amount == 500
+
+
+@pytest.mark.parametrize("hint", [TypeAliasType("Title", Name), NewType("Title", Name) | None])
+def test_the_check_of_a_field_is_found_behind_an_alias(hint):
+    rename = record("Rename", ("title", hint), ("count", Annotated[int, "only a note"]), bases=(Checked,))
+    assert rename("a", 1).title == "a"
+    with pytest.raises(InvalidArgument, match="title is empty"):
+        rename("", 1)
