@@ -6,6 +6,7 @@ Each program runs only once. A page or an example is left out if a later release
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -86,6 +87,8 @@ def test_pages_and_examples_of_a_release_run(trees: list[Path]) -> None:
         if any(f'"{name}' in file.read_text(encoding="utf-8") for name in changed):
             tests.append(str(file.relative_to(tree)))
     if tests:
+        # The recorded tests use fixtures that reach into tauraft's internals, so these must be the current ones.
+        shutil.copy(ROOT / "tests" / "conftest.py", tree / "tests")
         run(tests, tree)
 
 
