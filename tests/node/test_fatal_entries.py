@@ -8,15 +8,18 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
 
 from tauraft.cli.main import root
 from tauraft.errors import CommandFailed, Shutdown, TauraftError
+from tauraft.fsm import Command
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine import Item
 from tauraft.node.fatal_entries import MARKER_FILE, CrashMarker, OfflineReplay, naming_out_of_memory
+from tauraft.protocol.system import Transaction
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Get, Put
 from tests.node import halls
@@ -124,9 +127,12 @@ def test_a_handler_that_returned_is_not_blamed_for_a_later_death(tmp_path: Path)
     assert (tmp_path / MARKER_FILE).exists() and CrashMarker(str(tmp_path)).last_death is None
 
 
-def test_running_out_of_memory_while_encoding_an_answer_names_the_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("command", [Build("small"), Transaction((encode_message(Build("small")),))])
+def test_running_out_of_memory_while_encoding_an_answer_names_the_handler(
+    command: Command[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     replica = Harness(Halls)
     alice = replica.open()
     monkeypatch.setattr("tauraft.machine.runner.encode_answer", lambda message, value: halls.exhaust_memory())
     with pytest.raises(Shutdown, match=f"{NAME}/Build"), naming_out_of_memory(replica.machine, NAMESPACE, None):
-        alice.run(Build("small"))
+        alice.run(command)
