@@ -1,1 +1,1 @@
-"""What people ask of a cluster: its status and members, changes to them, backups, SQL, and `tauraft doctor`."""
+"""Serves administrative requests: status, membership changes, backups, SQL and `tauraft doctor`."""

@@ -1,9 +1,10 @@
-"""Administration of a cluster, as one of its replicas does it: members, leadership, plugins, snapshots, SQL.
+"""Handles one replica's administrative requests: members, leadership, plugins, snapshots and SQL.
 
-``call`` carries out what the command ``tauraft`` and the handles ask for by name. What only a leader can do is forwarded to it. A
-membership change has ended when it is applied here; a removal, when most of the remaining voters know of it, too.
+The command line and the facades name a request, and ``Administration.call`` carries it out. A request that needs the
+leader is forwarded to it. A membership change is complete when this replica has applied it. A removal also waits until
+a majority of the remaining voters know that it is committed.
 
-Raises ``TauraftError``s that say whether anything was done.
+Failures are raised as ``TauraftError``, whose message says whether anything was done.
 """
 
 from __future__ import annotations
@@ -48,13 +49,13 @@ ALONE: Final = Surroundings()
 
 
 class IdentityInUse(Refused):
-    """Two nodes run with copies of one identity."""
+    """Two running nodes have copies of the same identity."""
 
     def __init__(self, message: str) -> None:
         super().__init__("identity-in-use", message)
 
 
-# What each call must be given, and which kinds it takes: a client can send plain values of any kind.
+# The arguments of each request and their types. They are checked because a client can send any plain value.
 _TAKES: Final[dict[str, dict[str, Any]]] = {
     "add_voter": {"peer_id": str, "address": str | None},
     "remove_server": {"peer_id": str},
@@ -64,7 +65,7 @@ _TAKES: Final[dict[str, dict[str, Any]]] = {
     "sql": {"query": str, "timeout": int | float | None},
     "browse": {
         "table": str,
-        "under": list | tuple,  # the latter from another process
+        "under": list | tuple,  # a tuple if it comes from another process
         "prefix": str,
         "limit": int,
         "reverse": bool,
@@ -75,7 +76,7 @@ _TAKES: Final[dict[str, dict[str, Any]]] = {
 
 
 class Administration:
-    """``run`` is its task; ``close`` it before the replica."""
+    """Handles the requests to one replica. Run ``run`` as a task, and call ``close`` before closing the replica."""
 
     def __init__(self, replica: Replica, around: Surroundings = ALONE) -> None:
         self._replica, self._around = replica, around
@@ -105,7 +106,7 @@ class Administration:
         }
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Do the background work until this task is cancelled."""
         await self.backups.run()
 
     def close(self) -> None:
@@ -148,7 +149,9 @@ class Administration:
         return [[one.name, one.kind, one.value, one.labels] for one in self._around.measurements()]
 
     async def _keys(self, arguments: dict[str, Any]) -> Any:
-        """The fields of ``tauraft.types.MemberKeys``: of all members, or of this one if another asks."""
+        """Return the fields of ``tauraft.types.MemberKeys`` for all members, or only for this one if the request was
+        forwarded.
+        """
         found: list[dict[str, Any]] = []
         forward = self._around.forward
 
@@ -181,10 +184,11 @@ class Administration:
         return None
 
     async def add(self, member: Member, *, is_voter: bool, timeout_s: float) -> None:
-        """Add ``member`` in place of an older incarnation of its peer. Returns when that is applied here.
+        """Add ``member``, replacing any older incarnation of its peer, and wait until this replica has applied the
+        change.
 
-        Raises ``NotLeader``; ``IdentityInUse`` if the older incarnation is alive; ``Refused`` while another change is under way;
-        ``Unavailable`` if it takes too long.
+        Raises ``NotLeader`` on a follower, ``IdentityInUse`` if the older incarnation is alive, ``Refused`` while
+        another change is in progress, and ``Unavailable`` after the timeout.
         """
         self._must_lead()
         membership = self._replica.raft.membership
@@ -198,11 +202,13 @@ class Administration:
         await self._change(MembershipChange(tuple(steps)), timeout_s)
 
     async def _refuse_if_alive(self, member: Member) -> None:
-        """A new incarnation claims that this member's disk was lost. If the member still answers heartbeats, two nodes run with copies of
-        one identity.
+        """Raise ``IdentityInUse`` if ``member`` still answers heartbeats.
+
+        A new incarnation implies that the member's disk was lost. If the member still answers, its identity was copied
+        instead.
         """
         leadership = self._replica.leadership
-        assert leadership is not None  # it leads
+        assert leadership is not None  # this replica is the leader
         has_answered, timing = leadership.new_answer_from(member), self._replica.timing
         with trio.move_on_after(timing.election_s):
             while not has_answered():
@@ -239,12 +245,12 @@ class Administration:
             raise NotLeader("the leadership changed before the membership did; nothing was changed, try again")
 
     async def _wait_or_raise(self, is_done: Callable[[], bool], timeout_s: float, what: str) -> None:
-        """Raises ``Unavailable``."""
+        """Wait until ``is_done()`` is true, or raise ``Unavailable`` with the text ``what`` after the timeout."""
         if not await self._wait_until(is_done, timeout_s):
             raise Unavailable(f"{what}: it may still take effect")
 
     async def _wait_until(self, is_done: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait until ``is_done()``, which is checked after each applied entry. False if that takes too long."""
+        """Wait until ``is_done()`` is true, checking after each applied entry. Return False after the timeout."""
         with trio.move_on_after(timeout_s):
             while not is_done():
                 applied = trio.Event()
@@ -253,7 +259,7 @@ class Administration:
         return is_done()
 
     async def _add_voter(self, arguments: dict[str, Any]) -> Any:
-        """``peer_id``: a learner, or a node at ``address`` that looks for a cluster; that one is asked to join first."""
+        """Make ``peer_id`` a voter. It is either a learner, or a node at ``address`` that is invited to join first."""
         self._must_lead()
         peer_id, address = arguments["peer_id"], arguments.get("address")
         known = self._member_named(peer_id)
@@ -285,8 +291,8 @@ class Administration:
         self._must_lead()
         me, member = self._replica.me, self._member_named(arguments["peer_id"])
         if member == me and self._around.forward is not None and self._replica.raft.membership.voters > {me}:
-            # A removed leader may be shut down as soon as the call returns, before the others know of the removal. So it hands over the
-            # leadership, and the new leader removes it.
+            # A removed leader may be shut down as soon as the call returns, before the others know of the removal. It
+            # therefore transfers leadership first, and the new leader removes it.
             return await self._around.forward(await self._transfer_to_another(), "remove_server", arguments)
         if member is not None:
             await self._change(MembershipChange((Step(StepKind.REMOVE, member),)))
@@ -295,9 +301,11 @@ class Administration:
         return None
 
     async def _wait_until_known(self) -> None:
-        """Wait until most of the remaining voters have on disk that the removal is committed. Raises ``Unavailable``.
+        """Wait until a majority of the remaining voters have stored that the removal is committed, or raise
+        ``Unavailable``.
 
-        If this leader were lost before that, they would still need the vote of the removed member, which may be switched off now.
+        If this leader failed earlier, they would still need the vote of the removed member, which may be switched off
+        by then.
         """
         term, said_at = self._replica.raft.term, 0
         with trio.move_on_after(KNOWN_TIMEOUT_S):
@@ -320,7 +328,7 @@ class Administration:
         )
 
     async def _transfer_to_another(self) -> LeaderInfo:
-        """Transfer leadership to another voter, and return which. Raises ``Refused``."""
+        """Transfer leadership to another voter and return that voter. Raises ``Refused`` if none takes over in time."""
         await self._transfer_leadership({})
         with trio.move_on_after(2 * self._replica.timing.election_s):
             while self._replica.is_leader or self._replica.leader is None:
@@ -335,7 +343,9 @@ class Administration:
         return successor
 
     async def _sql(self, arguments: dict[str, Any]) -> Any:
-        """Linearizable: it sees all that was acknowledged before the call. ``stale``: this replica's state as it is."""
+        """Run a SQL query. It sees every write acknowledged before the call, unless ``stale`` asks for this replica's
+        current state.
+        """
         from tauraft.sql.database import Question
 
         seconds = float(arguments.get("timeout") or SQL_TIMEOUT_S)
@@ -361,7 +371,9 @@ class Administration:
         return described(self._replica.machine.tables, self._replica.recorder.shapes())
 
     async def _browse(self, arguments: dict[str, Any]) -> Any:
-        """Of this replica's state as it is. Nobody else runs between the rows and the revision."""
+        """Return one page of a table from this replica's current state. Nothing is awaited, so the rows match the
+        revision.
+        """
         wanted = arguments["table"]
         machine = self._replica.machine
         for name, shape in self._replica.recorder.shapes().items():
@@ -376,7 +388,10 @@ class Administration:
         raise Refused("no-such-table", f"there is no table {wanted!r:.200}; `tables` lists them")
 
     async def use_token(self, number: str, expires_s: int, peer_id: str, uses: int, may_vote: bool) -> bool:
-        """Note that ``peer_id`` uses a join token. False: it is used up, or revoked. Raises ``Unavailable`` and the like."""
+        """Record that ``peer_id`` uses a join token. Return False if the token is used up or revoked.
+
+        Raises ``Unavailable`` or a subclass if the use cannot be committed.
+        """
         self._must_lead()
         tokens = self._replica.machine.system.tokens
         self._replica.propose_system(UseToken(number, expires_s, peer_id, uses, may_vote))
@@ -418,8 +433,10 @@ class Administration:
         )
 
     async def _retire_plugin(self, arguments: dict[str, Any]) -> Any:
-        """``{"index", "writing", "away"}``. Ask again with that index while members are ``writing`` their snapshots: until a member has one from
-        after the retirement, it starts from a log whose entries need the plugin.
+        """Retire a plugin, ask every member for a snapshot, and return ``{"index", "writing", "away"}``.
+
+        The caller repeats the request with that index while ``writing`` is not 0. Until a member has a snapshot from
+        after the retirement, it needs the plugin to replay its log.
         """
         self._must_lead()
         if arguments["name"] not in self._replica.machine.system.retired:

@@ -1,9 +1,10 @@
-"""Takes snapshots, and gives out backups (``storage.backup_file``), piece by piece, to whoever asks for them.
+"""Takes snapshots on request, and serves them to clients as backups (``storage.backup_file``) in chunks.
 
-A backup is the replica's newest snapshot. A client first asks for one that has all that was acknowledged before (``begin``). That may take
-longer than one call may, so it asks again until the snapshot is there. Then it asks for the pieces (``read``). If it has moved to another
-replica since, as clients do when the leader changes, that one fetches them here. The snapshot stays open for ``IDLE_NS`` after the last of
-these calls, also if newer ones replace it.
+A backup is the replica's newest snapshot. The client first calls ``begin`` to get a snapshot that includes every
+acknowledged write. Taking one can outlast a call, so the client polls until it exists. The client then calls ``read``
+for each chunk. If it has moved to another replica in between, as clients do when the leader changes, that replica
+forwards the reads to this one. The snapshot stays open for ``IDLE_NS`` after the last call, even if newer ones replace
+it.
 """
 
 from __future__ import annotations
@@ -27,18 +28,18 @@ if TYPE_CHECKING:
     from tauraft.storage.backup_file import BackupSource
 
 IDLE_NS: Final = 60_000_000_000
-MAX_AT_ONCE: Final = 4  # each may keep a snapshot on the disk that would be removed otherwise
+MAX_AT_ONCE: Final = 4  # each open backup can keep an otherwise obsolete snapshot on the disk
 ASK_AGAIN_S: Final = 2.0
 
 
 class Backups:
     def __init__(self, replica: Replica, around: Surroundings) -> None:
         self._replica, self._run, self._around = replica, replica.snapshots.run_in_worker, around
-        self._open: dict[bytes, tuple[BackupSource, int]] = {}  # by the snapshot's id; with the time of its last use
+        self._open: dict[bytes, tuple[BackupSource, int]] = {}  # by snapshot id, with the time of the last use
         self._has_opened = trio.Event()
 
     async def run(self) -> None:
-        """Closes snapshots that nobody asks for any more. Runs until cancelled."""
+        """Close the snapshots that no client is reading any more, until this task is cancelled."""
         while True:
             await self._has_opened.wait()
             self._has_opened = trio.Event()
@@ -47,7 +48,10 @@ class Backups:
                 self._close_idle()
 
     async def begin(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """``{"id", "size", "about", "peer_id"}``; or only ``{"index"}`` if the snapshot is not there yet: pass that in ``arguments`` and ask again."""
+        """Open a backup and return ``{"id", "size", "about", "peer_id"}``.
+
+        If the snapshot is not ready, return only ``{"index"}``. The caller then repeats the request with that index.
+        """
         replica = self._replica
         if "index" not in arguments:
             await confirm_read(replica)
@@ -69,7 +73,10 @@ class Backups:
         return {"id": identifier, "size": source.size_bytes, "about": self._about(reader), "peer_id": replica.peer_id}
 
     async def snapshot(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """``{"written": its index}`` when there is a snapshot of all that is applied now; or ``{"index"}``, as above."""
+        """Take a snapshot of everything applied so far, and return ``{"written": index}``.
+
+        If it is not ready, return ``{"index"}`` as ``begin`` does.
+        """
         found = await self._reader(arguments)
         if isinstance(found, int):
             return {"index": found}
@@ -77,7 +84,9 @@ class Backups:
         return {"written": found.meta.index}
 
     async def _reader(self, arguments: dict[str, Any]) -> SnapshotReader | int:
-        """Of a snapshot from ``index`` on, or of all that is applied now; or that index, if it takes longer."""
+        """Open a snapshot that reaches ``index``, which defaults to the applied index. Return that index if none is
+        ready in time.
+        """
         replica = self._replica
         index = arguments.get("index", replica.applied_index)
         if type(index) is not int:
@@ -103,14 +112,14 @@ class Backups:
         return piece
 
     async def write_archive(self, files: FileSystem, path: str) -> None:
-        """Write a backup of the final state of this cluster, which is dissolved, to ``path``. Raises ``OSError`` and ``StorageError``."""
+        """Write a backup of this dissolved cluster's final state to ``path``. Raises ``OSError`` or ``StorageError``."""
         replica = self._replica
         while True:
             try:
                 source = self._source(await replica.compaction.snapshot_from(replica.applied_index, ASK_AGAIN_S))
                 break
             except SnapshotNotFound:
-                pass  # it takes longer
+                pass  # the snapshot is still being written
         try:
             await self._run(lambda: _write_all(files, path, source))
         finally:
@@ -157,7 +166,7 @@ class Backups:
 
 
 def _write_all(files: FileSystem, path: str, source: BackupSource) -> None:
-    """The file has its name once it is complete and durable."""
+    """Write the backup to ``path``. The file gets that name only when it is complete and durable."""
     partial = f"{path}.partial"
     file = files.open(partial, create=True)
     try:

@@ -1,6 +1,7 @@
-"""Rows of the tables of state machines, some at a time and as they are on this replica: for those who look at a cluster.
+"""Returns pages of a table's rows from this replica's current state, for the console and ``cluster.browse``.
 
-Columns are named as in SQL (``sql/columns.py``). But this needs no second copy of the state, and takes O(log n) however large a table is.
+Columns have the same names as in SQL (``sql/columns.py``). Unlike SQL, browsing needs no second copy of the state, and
+finding a page takes O(log n) time.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ ENOUGH_BYTES: Final = 1 << 20  # the last row may exceed it
 
 
 def described(tables: Iterable[Table[Any, Any]], shapes: Mapping[str, TableShape]) -> list[dict[str, Any]]:
-    """The fields of ``tauraft.types.TableInfo``. ``shapes``: by the table's name."""
+    """Return the fields of ``tauraft.types.TableInfo`` for each table. ``shapes`` is keyed by table name."""
     return [
         {"name": shape.view, "fsm": table.owner, "columns": shape.columns, "rows": len(table)}
         for table in tables
@@ -41,9 +42,10 @@ def browse(
     longest: int | None = None,
     cursor: bytes | None = None,
 ) -> tuple[list[bytes], bytes | None]:
-    """The rows whose keys begin with the parts ``under``, and whose next part begins with ``prefix``. Texts and bytes are cut after ``longest``.
+    """Return a page of packed rows, and the cursor for the next page or None at the end.
 
-    Returns the packed rows, and a cursor to go on with, or None at the end. Raises ``InvalidArgument``.
+    The page has the rows whose keys begin with the parts in ``under``, and whose next part begins with ``prefix``. Text
+    and bytes are truncated to the length ``longest``. Raises ``InvalidArgument``.
     """
     if not 1 <= limit <= MAX_BROWSED_ROWS:
         raise InvalidArgument(f"limit is {limit}: it must be from 1 to {MAX_BROWSED_ROWS}", option="limit")
@@ -74,7 +76,7 @@ def browse(
 
 
 def _the_one(table: Table[Any, Any], shape: TableShape, key: Sequence[Any], longest: int | None) -> list[bytes]:
-    """Of a table whose keys have one part: that is the whole key."""
+    """Look up a single row. In a table whose keys have only one part, ``under`` is the whole key."""
     row = table.get(key[0], ABSENT) if len(key) == 1 and isinstance(key[0], (str, int, bytes)) else ABSENT
     return [] if row is ABSENT else [_packed(shape, key[0], row, longest)]
 
@@ -84,7 +86,7 @@ def _packed(shape: TableShape, key: Any, row: Any, longest: int | None) -> bytes
 
 
 def _bounds(under: Sequence[Any], prefix: str, has_parts: bool) -> tuple[Any, Any]:
-    """Low and high, of which the second is excluded."""
+    """Return the inclusive lower and exclusive upper bound of the matching keys."""
     if not prefix:
         return (tuple(under), (*under, BEYOND)) if under else (None, None)
     high = prefix + "\U0010ffff"
@@ -92,7 +94,7 @@ def _bounds(under: Sequence[Any], prefix: str, has_parts: bool) -> tuple[Any, An
 
 
 def _readable(value: Any, longest: int | None) -> Any:
-    """``value`` in types that SQL has."""
+    """Convert ``value`` to types that SQL results can hold."""
     custom = registered(type(value))
     if custom is not None:
         return _readable(custom.encode(value), longest)

@@ -1,6 +1,7 @@
-"""What `tauraft doctor` asks of the members: facts about each, as it sees them itself.
+"""Collects the facts that `tauraft doctor` needs from each member.
 
-One member is asked, and asks all others, over the way by which members reach each other. Nothing is judged here: ``facade.findings`` does that.
+The client asks one member, which asks all the others over the members' own connections. This module only collects.
+``facade.findings`` decides what is a problem.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Examination:
         self._replica, self._clock, self._around = replica, replica.clock, around
 
     async def examine(self, arguments: Facts) -> Facts:
-        """This member."""
+        """Return the facts about this member."""
         replica = self._replica
         others = sorted(replica.raft.membership.all_members() - {replica.me})
         addresses = [address for member in others for address in replica.addresses_of(member.peer_id)]
@@ -47,7 +48,7 @@ class Examination:
         }
 
     async def examine_all(self, arguments: Facts) -> list[Facts]:
-        """Every member. ``error``: why one gave no answer."""
+        """Return the facts about every member. For one that did not answer, ``error`` says why."""
         told: list[Facts] = []
         async with trio.open_nursery() as tasks:
             for member in sorted(self._replica.raft.membership.all_members()):
@@ -66,7 +67,9 @@ class Examination:
         }
 
     async def _ask_one(self, member: Member, told: Facts) -> None:
-        """Its clock is between ``asked_ns`` and ``answered_ns`` of ours if both show the same time."""
+        """Add a member's facts to ``told``. If its clock agrees with ours, its time lies between ``asked_ns`` and
+        ``answered_ns``.
+        """
         told["asked_ns"] = self._clock.wall_ns()
         try:
             if member == self._replica.me:
@@ -76,7 +79,7 @@ class Examination:
                     answer = await self._around.ask(LeaderInfo(member.peer_id, tuple(told["addresses"])), "examine", {})
                 if answer.get("cluster_id", self._replica.cluster_id.hex()) == self._replica.cluster_id.hex():
                     told |= answer
-                else:  # restored or recovered there: whom it is connected to says nothing about this cluster
+                else:  # it was restored or recovered, so its facts are about another cluster
                     told["error"] = f"it runs in another cluster of this name now, {answer['cluster_id']}"
         except (trio.TooSlowError, TimeoutError):
             told["error"] = f"no answer within {TIMEOUT_S:g} s"

@@ -1,9 +1,9 @@
-"""Asks another member something, or forwards an administrative call to the leader, once, and brings back the answer.
+"""Sends an administrative request to another member, usually the leader, and returns the answer. It never retries.
 
-It uses the namespace's command stream, as a client's call does. A call to the leader is marked as forwarded, so that two replicas that take each other
-for the leader do not send it back and forth; and it says who asked for it, with which rank, because the leader decides that once more. If the stream
-breaks after the call was sent, nobody knows whether it took effect:
-``Unavailable`` with the outcome unknown.
+The request uses the namespace's command stream, as a client's does. A forwarded request is marked, so that two replicas
+that each take the other for the leader do not pass it back and forth. It also carries the original caller and its rank,
+because the leader authorizes it again. If the stream breaks after the request was sent, the result is ``Unavailable``
+with the outcome unknown.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ TIMEOUT_S: Final = 15.0
 async def forward_call(
     transport: Transport, namespace: str, leader: LeaderInfo, method: str, arguments: Mapping[str, Any]
 ) -> Any:
-    """Returns what the leader answers. Raises what it raises; ``NoLeader`` if it cannot be reached; ``Unavailable``."""
+    """Forward a request to the leader, and return its answer or raise its error.
+
+    Raises ``NoLeader`` if the leader is unreachable, and ``Unavailable`` if it does not answer.
+    """
     try:
         with trio.fail_after(TIMEOUT_S):
             return await ask_member(transport, namespace, leader, method, {**arguments, FORWARDED: True})
@@ -53,8 +56,10 @@ async def forward_call(
 async def ask_member(
     transport: Transport, namespace: str, member: LeaderInfo, method: str, arguments: Mapping[str, Any]
 ) -> Any:
-    """Returns what the member answers. Raises what it raises; ``PeerUnreachable`` if it was not asked; ``StreamClosed`` or
-    ``MalformedFrame`` if nobody knows whether it did what it was asked for.
+    """Send a request to a member, and return its answer or raise its error.
+
+    Raises ``PeerUnreachable`` if the request was not sent. After ``StreamClosed`` or ``MalformedFrame``, the outcome is
+    unknown.
     """
     stream = await transport.connect(namespace, peer_id=member.peer_id, addresses=member.addresses)
     try:
@@ -67,7 +72,8 @@ async def ask_member(
 
 
 async def _answer(stream: MessageStream) -> Any:
-    # Without a leader a member says at once why it serves no sessions. It answers the call all the same, unless it closes the stream.
+    # A member without a leader first reports why it serves no sessions. It still answers the request, so that report
+    # is raised only if the stream closes.
     refusal: errors.TauraftError | None = None
     while True:
         try:

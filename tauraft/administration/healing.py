@@ -1,13 +1,13 @@
-"""Keeps one of two clusters that both have data, as people decide (`tauraft heal`, docs/internals/forming.md).
+"""Resolves a split brain by keeping the cluster that the operator chose (`tauraft heal`, docs/internals/forming.md).
 
-Any member of either cluster can be asked. If it belongs to the one that stays, it passes the request on to a member of the other one. That
-one does the work:
+Any member of either cluster accepts the request. A member of the kept cluster passes it to a member of the discarded
+one, which then drives these steps:
 
-    1. The cluster that stays commits ``Keep``. This raises its revisions above those of the other one.
-    2. The other one commits the same ``Keep``, then ``Dissolve``. From then on it takes nothing, and its members leave it
-       (``node.namespace``).
+1. The kept cluster commits ``Keep``, which raises its revision above the discarded cluster's.
+2. The discarded cluster commits the same ``Keep``, and then ``Dissolve``. From then on it accepts no commands, and its
+   members leave it (``node.namespace``).
 
-If anything fails in between, both clusters go on, and the request can be made again: then it has a greater number.
+If a step fails, both clusters keep running. The request can be repeated, and its decision then gets a higher number.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ MOST_CONTACTS: Final = 8
 PROPOSE_AGAIN_S: Final = 1.0
 COMMIT_TIMEOUT_S: Final = 8.0
 LOOK_TIMEOUT_S: Final = 3.0
-GREATEST: Final = 1 << 62  # of revisions and decisions; there is room above
-SHORTEST_ID: Final = 4  # characters of a cluster's id that are enough to name it
+GREATEST: Final = 1 << 62  # the limit for revisions and decision numbers, safely below an overflow
+SHORTEST_ID: Final = 4  # the shortest prefix of a cluster id that is accepted
 
 
 class Healing:
@@ -38,13 +38,15 @@ class Healing:
         self._replica, self._around = replica, around
 
     async def heal(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """``keep``: the id of the cluster that stays, or its beginning. ``contacts``: members of it, if one of them passes this on.
+        """Keep one cluster and dissolve the others.
 
-        Raises ``SplitBrain`` if ``keep`` is empty and there are two clusters; ``Refused``; ``Unavailable``.
+        ``keep`` is the id of the cluster to keep, or a prefix of it. ``contacts`` lists that cluster's members if one
+        of them passed the request on. Raises ``SplitBrain`` if there are two clusters and ``keep`` is empty, and
+        otherwise ``Refused`` or ``Unavailable``.
         """
         contacts = _contacts(arguments.get("contacts", ()))
         if not contacts:
-            with trio.move_on_after(LOOK_TIMEOUT_S):  # this node may have started just now, and have met nobody yet
+            with trio.move_on_after(LOOK_TIMEOUT_S):  # a node that has just started has not met the other cluster yet
                 await self._around.look_around()
         own, rivals = self._replica.cluster_id, self._replica.rivals.known()
         keep = self._meant(arguments.get("keep", ""), rivals, is_passed_on=bool(contacts))
@@ -61,7 +63,9 @@ class Healing:
         return {"kept": keep.hex(), "dissolved": dissolved}
 
     async def keep(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Asked by a member of a cluster that is to be dissolved into this one, whose id is ``cluster_id``. Returns the decision's number."""
+        """Commit the decision to keep this cluster, and return its number. A member of the discarded cluster sends this
+        request.
+        """
         cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
         if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:
             raise InvalidArgument("a decision has a number and a floor", option="number")
@@ -101,7 +105,7 @@ class Healing:
         return tuple((peer_id, replica.addresses_of(peer_id)) for peer_id in [replica.peer_id, *others][:MOST_CONTACTS])
 
     async def _ask(self, contacts: Contacts, method: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Ask one of the members of another cluster after the other."""
+        """Send a request to the members of another cluster in turn, and return the first answer."""
         forward, why = self._around.forward, "none is known"
         for peer_id, addresses in contacts if forward is not None else ():
             assert forward is not None
@@ -148,7 +152,7 @@ class Healing:
                 if replica.machine.ending is not None:
                     raise Refused("dissolved", "this cluster is dissolved already; nothing was done")
                 replica.propose_system(command)
-                with trio.move_on_after(PROPOSE_AGAIN_S):  # it may be lost with a leader
+                with trio.move_on_after(PROPOSE_AGAIN_S):  # a leader change can lose the proposal
                     while not is_done():
                         applied = trio.Event()
                         replica.when_applied(replica.machine.applied_index + 1, applied.set)

@@ -1,7 +1,7 @@
-"""The numbers of one replica, for monitoring: what ``tauraft_metrics``, ``cluster.metrics()`` and ``/metrics`` give.
+"""Builds one replica's metrics for ``tauraft_metrics``, ``cluster.metrics()`` and ``/metrics``.
 
-They are put together when somebody asks. While the replica works it only counts. docs/monitoring.md says what each one means.
-Those of a whole node are in ``tauraft/node/hook_calls.py``, which puts all together.
+The replica itself only increments counters, and the samples are built on request. ``tauraft/node/hook_calls.py`` adds
+the metrics of the whole node. docs/monitoring.md explains each metric.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""What a replica reports of itself and its cluster: status, members, and what is wrong with it, in words.
+"""Builds a replica's status: its state, the members, and warnings.
 
-Pure functions of a replica's state; nobody else is asked. ``warnings`` are what an operator should know even though the cluster serves.
+These are pure functions of one replica's state, and contact nobody else. A warning is something that an operator should
+know even though the cluster may still be serving.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ MAX_LAG: Final = 1_000  # entries
 
 
 def status(replica: Replica) -> dict[str, Any]:
-    """The fields of ``tauraft.types.Status``, as plain values."""
+    """Return the fields of ``tauraft.types.Status`` as plain values."""
     raft = replica.raft
     found = raft.status()
     rows = replica.machine.system.replicas
@@ -44,7 +45,7 @@ def status(replica: Replica) -> dict[str, Any]:
 
 
 def members(replica: Replica) -> list[dict[str, Any]]:
-    """The fields of ``tauraft.types.Member`` and the incarnation, sorted by peer id."""
+    """Return the fields of ``tauraft.types.Member`` and the incarnation for each member, sorted by peer id."""
     membership = replica.raft.membership
     leader = replica.raft.leader
     found = []
@@ -65,7 +66,7 @@ def members(replica: Replica) -> list[dict[str, Any]]:
 
 
 def warnings(replica: Replica) -> list[str]:
-    """What an operator should know, most pressing first."""
+    """Return the warnings for an operator, the most urgent first."""
     said = [unavailable_reason(replica)] if unavailable_reason(replica) else []
     if replica.suspension is not None and replica.suspension.reason not in said:
         said.append(replica.suspension.reason)
@@ -116,7 +117,7 @@ def warnings(replica: Replica) -> list[str]:
 
 
 def failures_tolerated(replica: Replica) -> int:
-    """How many more voters may fail until nothing can be written; 0 also if too many have failed already."""
+    """Return how many more voters can fail while writes still work. It is also 0 if the quorum is already lost."""
     membership = replica.raft.membership
 
     def spare(voters: frozenset[Member]) -> int:
@@ -127,7 +128,7 @@ def failures_tolerated(replica: Replica) -> int:
 
 
 def _out_of_reach(replica: Replica) -> list[str]:
-    """Somebody keeps this node to its host, on purpose or because the first program on its directory was not given where to listen."""
+    """Warn if this node listens only on loopback although other members are on other hosts."""
     at, rows = replica.upkeep.whereabouts, replica.machine.system.replicas
     others = [rows.get(member.peer_id) for member in replica.raft.membership.all_members() - {replica.me}]
     are_elsewhere = any(row is not None and row.machine_id != at.machine_id for row in others)
@@ -147,7 +148,9 @@ def unreachable(replica: Replica) -> list[str]:
 
 
 def held_back(replica: Replica) -> str:
-    """Who keeps the cluster from a higher level that this member can run. Empty if nobody does."""
+    """Name the members that keep the cluster below the newest level that this member supports, or return an empty
+    string.
+    """
     machine = replica.machine
     newest = machine.registry.newest_level
     if newest <= machine.level:
@@ -167,7 +170,7 @@ def held_back(replica: Replica) -> str:
 
 
 def _lacks(replica: Replica, member: Member) -> list[str]:
-    """The versions of plugins that are active and that a voter lacks, so that it applies nothing."""
+    """Warn about each active plugin version that ``member`` lacks, which keeps it from applying entries."""
     row = replica.machine.system.replicas.get(member.peer_id)
     if row is None or row.incarnation != member.incarnation:
         return []
@@ -208,7 +211,7 @@ def _pending_upgrades(replica: Replica) -> list[str]:
 
 
 def _of_trial(replica: Replica, name: str, trial: Trial) -> str:
-    """Why a plugin's next version is not active; empty if no voter has that version any more."""
+    """Explain why a plugin's next version is not active. Return an empty string if no voter has that version any more."""
     voters = sorted(replica.raft.membership.voters)
     rows = [replica.machine.system.replicas.get(voter.peer_id) for voter in voters]
     if not any(row is not None and (name, trial.version, trial.digest) in row.supported for row in rows):

@@ -1,4 +1,4 @@
-"""What the administration of a replica is given by its node. A replica that is alone has none of it."""
+"""Defines the services that a node provides to the administration of its replicas."""
 
 from __future__ import annotations
 
@@ -20,9 +20,15 @@ async def _nothing(addresses: Sequence[str]) -> Mapping[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """``forward`` calls a member, of this cluster or another one, on behalf of a client; ``ask`` calls one on behalf of this member.
-    ``invite`` asks a node to join this cluster. ``key_names``: the shared keys that this node accepts. ``measurements``: of this namespace.
-    ``look_around`` greets all that can be found. ``facts_of_node``: about the node, and which of these addresses it can reach.
+    """The node's services. The defaults suit a replica without a node, as in tests.
+
+    - ``forward`` calls a member of this or another cluster on behalf of a client.
+    - ``ask`` calls a member on behalf of this member.
+    - ``invite`` asks a node to join this cluster.
+    - ``key_names`` lists the shared keys that this node accepts.
+    - ``measurements`` returns the metrics of this namespace.
+    - ``look_around`` contacts every node that discovery can find.
+    - ``facts_of_node`` describes the node, including which of the given addresses it can reach.
     """
 
     forward: AskMember | None = None

@@ -1,7 +1,8 @@
-"""Logs the exceptions that a plugin's code raises, for its author.
+"""Logs the exceptions that a plugin's handlers raise.
 
-The client that sent the command gets only the name of the exception, because that is the same on every replica. Its text and traceback go
-to this replica's log, once for each place in the code: each start applies the log of commands again, and would repeat them.
+The client gets only the exception's class name, because that is the same on every replica. The message and traceback go
+to this replica's log. Each place in the code is logged once, because a start replays the commands and would repeat
+every failure.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ _log = get_logger("tauraft.plugins")
 
 
 class PluginErrors:
-    """For the plugins of one replica."""
+    """Logs the exceptions of one replica's plugins."""
 
     def __init__(self) -> None:
         self._told: set[tuple[type, str, int | None]] = set()

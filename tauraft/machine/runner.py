@@ -1,10 +1,10 @@
-"""Runs the code of plugins: each command in a scope of the tables, which is either kept or undone as a whole.
+"""Runs the code of plugins. Each command runs in a *scope* of the tables, which is committed or rolled back as a whole.
 
-``Machine`` (apply.py) is built on this: it decides what runs, in which order, and stores the answers in sessions. This module runs one
-command, one query, one part of a transaction or the upgrade of a plugin, and knows which version of each plugin is active.
+``Runner`` runs one command, query, transaction part or plugin upgrade, and tracks the active version of each plugin.
+``Machine`` (apply.py) builds on it: it decides what runs in which order, and stores the answers in the sessions.
 
-Invariants. If a plugin's code raises anything, even ``SystemExit``, its scope is undone on every replica alike. Only ``MemoryError`` is
-raised further and stops this replica: whether it happens depends on this process.
+If a plugin's code raises anything, even ``SystemExit``, its scope is rolled back identically on every replica. The
+exception is ``MemoryError``, which propagates and stops this replica, because whether it occurs depends on the process.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _Mark: TypeAlias = tuple[int, int, int, int, int]
 
 
 class Runner:
-    """The active plugins and their tables, and how their code runs."""
+    """Holds the active plugins and their tables, and runs their code."""
 
     def __init__(self, registry: Registry) -> None:
         self.registry = registry
@@ -76,15 +76,15 @@ class Runner:
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
 
     def now_of_reads_ns(self, cluster_now_ns: int) -> int:
-        """The `now` of a read between entries, when the cluster's clock shows ``cluster_now_ns`` (docs/internals/sessions.md).
+        """Return the time that a read between entries sees when the cluster clock shows ``cluster_now_ns``.
 
-        If a deadline has passed but its timer has not fired here yet, the state is still that of the moment before the deadline, and so is
-        `now`.
+        If a deadline has passed but its timer has not fired here yet, the state is still that of the moment before the
+        deadline, so the read sees that moment (docs/internals/sessions.md).
         """
         return _unless_due(self.now_ns, cluster_now_ns, self.timers.next_deadlines_ns()[0])
 
     def answer(self, query: Query[Any], now_ns: int = 0) -> Any:
-        """Run a query. ``now_ns``: from ``now_of_reads_ns``; if left out, the time of the last entry."""
+        """Run a query. ``now_ns`` comes from ``now_of_reads_ns``, and defaults to the time of the last entry."""
         fsm = self._fsms.get(query.fsm)
         handler = None if fsm is None else fsm.query_handler(type(query))
         if fsm is None or handler is None:
@@ -106,7 +106,7 @@ class Runner:
         return AnswerContext(self, fsm, now_ns, wall_ns)
 
     def measurements(self, now_ns: int) -> Iterator[Sample]:
-        """What the active plugins measure. If the code of one fails, that is logged, and it has none."""
+        """Yield the samples of the active plugins. A plugin whose code fails is logged and contributes none."""
         for name, fsm in self._fsms.items():
             if self._why_suspended(name) is not None:
                 continue
@@ -164,8 +164,9 @@ class Runner:
     def _why_inactive(
         self, payload: bytes, message: Message[Any] | None = None
     ) -> InvalidCommand | PluginSuspended | None:
-        """Why this message cannot run: its plugin is not active, or suspended. Depends on the manifest alone, not on
-        what is installed here.
+        """Return the error for a message whose plugin is inactive or suspended, or None if the message can run.
+
+        The result depends only on the manifest, not on what is installed in this process.
         """
         fsm, tag = names_of(payload) if message is None else (message.fsm, message.tag)
         if fsm == SYSTEM:
@@ -179,7 +180,7 @@ class Runner:
         return None if row is None or not row.suspended else self._why_suspended(fsm)
 
     def _kept(self, payload: bytes) -> Message[Any] | None:
-        """Decode a message that a timer or a session has kept. None: the active version no longer knows it."""
+        """Decode a message that a timer or a session stored. Return None if the active version no longer knows it."""
         if self._why_inactive(payload) is not None:
             return None
         try:
@@ -217,10 +218,10 @@ class Runner:
         return AnswerKind.VALUE, encode_answer(message, value), may_withdraw
 
     def _attempt(self, run: Callable[..., R], *arguments: Any) -> R | Raised:
-        """Run a plugin's code. If it raises, it is undone, and the exception is returned; otherwise the caller must
-        finish its scope.
+        """Run a plugin's code in a new scope. If it raises, roll the scope back and return the exception as ``Raised``.
 
-        Only ``MemoryError`` is raised: whether it happens depends on this process, so this replica stops.
+        Otherwise the caller must finish the scope. ``MemoryError`` propagates and stops this replica, because whether
+        it occurs depends on the process.
         """
         mark = self._begin()
         try:
@@ -246,7 +247,7 @@ class Runner:
         return mark
 
     def _undo(self, mark: _Mark) -> None:
-        """Undo all that was done since ``_begin``."""
+        """Roll back everything that was done since ``_begin`` returned ``mark``."""
         scopes, effects, self.revision, self.timers.order, self.user_commands = mark
         # inner scopes are still open if the stack was exhausted while they were undone
         while len(self.tables.marks) > scopes:
@@ -256,7 +257,9 @@ class Runner:
     def _own_answer(
         self, ticket: Ticket[Any], session_id: int | None, sequence: int, started_with: int
     ) -> tuple[AnswerKind, bytes] | None:
-        """The answer, if a handler has answered the ticket that it has just taken: then its command does not wait."""
+        """Return the answer if the handler has already answered the ticket that it took. The command then does not
+        wait.
+        """
         if (ticket.session, ticket.sequence) != (session_id, sequence):
             raise TypeError("a handler returned another caller's ticket")
         for place in range(started_with, len(self._effects)):
@@ -267,7 +270,10 @@ class Runner:
         return None
 
     def run_part(self, payload: bytes, session_id: int | None, sequence: int) -> bytes:
-        """Run one command or query of a transaction, in a scope of its own: if it is refused, it has no effect (docs/internals/commands.md)."""
+        """Run one command or query of a transaction in its own scope, so that a refused part has no effect.
+
+        See docs/internals/commands.md.
+        """
         if self._depth >= MAX_PART_DEPTH or self._parts >= MAX_PARTS:
             raise InvalidCommand(
                 f"a command runs at most {MAX_PARTS} parts, nested {MAX_PART_DEPTH} deep; nothing changed"
@@ -302,8 +308,9 @@ class Runner:
         return answer
 
     def _counted(self, answer: bytes) -> bytes:
-        """Count the answer of a part. All answers of one command's parts are in memory together, and usually in its
-        answer.
+        """Add a part's answer to the command's total size, or raise ``TooLarge``.
+
+        The total is limited because the answers of all parts are in memory together, and usually end up in one answer.
         """
         self._part_bytes += len(answer)
         if self._part_bytes > MAX_ANSWER_BYTES:
@@ -314,7 +321,7 @@ class Runner:
         return answer
 
     def _call(self, message: Message[Any], session_id: int | None, sequence: int) -> tuple[Any, bool]:
-        """Returns what the handler does, and whether that can be withdrawn."""
+        """Call the command's handler. Return its result and whether the command can be withdrawn."""
         self.revision += 1
         if type(message) is Barrier:
             return self.revision, False
@@ -337,7 +344,9 @@ class Runner:
         return None if fsm is None else fsm.withdraw_handler(type(message))
 
     def answer_ticket(self, ticket: Ticket[Any], value: Any) -> None:
-        """A handler answers a ticket. Raises ``TypeError`` if ``value`` is no answer to its command."""
+        """Queue a handler's answer to a waiting command. Raises ``TypeError`` if ``value`` has the wrong type for that
+        command.
+        """
         context = self._context
         if (ticket.session, ticket.sequence) == (context.session, context.sequence):
             message = context.message
@@ -354,7 +363,7 @@ class Runner:
             self._effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
 
     def _finish_scope(self, first: int = 0, session: int | None = None) -> None:
-        """Keep the changes of a scope. ``first``: its first revision, if it has several."""
+        """Commit the current scope. ``first`` is its first revision, if it spans several."""
         changes = self.tables.commit()
         if changes:
             revision = self.revision
@@ -371,8 +380,9 @@ class Runner:
     # Versions of plugins.
 
     def upgrade(self, name: str, version: int) -> BaseException | None:
-        """Switch to that version of a plugin; the caller must finish the scope. If its code raises, all is undone, and the exception is
-        returned.
+        """Switch a plugin to ``version``. The caller must finish the scope.
+
+        If the plugin's code raises, roll everything back and return the exception.
         """
         tables, fsms = list(self.tables), self._fsms
 
@@ -427,7 +437,10 @@ def _measure(fsm: FSM, context: AnswerContext) -> list[Sample]:
 
 
 def _failure(message: Message[Any], error: BaseException, level: int) -> bytes:
-    """The answer to a command whose handler raised. It must be equal on every replica, so only refusals keep their text."""
+    """Encode the answer to a command whose handler raised.
+
+    The answer must be equal on every replica, so only refusals keep their message.
+    """
     if issubclass(type(error), (Refused, TooLarge, PluginSuspended)):
         try:
             return errors.encode(cast(errors.TauraftError, error), with_details=level >= levels.DETAILED_ERRORS)

@@ -1,14 +1,14 @@
-"""Looks out for members of other clusters of this namespace, and has this cluster dissolve if it is its turn (docs/internals/forming.md).
+"""Detects other clusters of the same namespace, and dissolves this one if it must yield (docs/internals/forming.md).
 
-Every member does this, in every way in which it finds nodes. It greets each node that is found and is no member of its own cluster, and
-greets back when such a node greets it. Everything is repeated, so a lost message only delays.
+Every member runs a detector. It greets each discovered node that is not a member of its own cluster, and greets back
+when such a node greets it. Greetings are repeated, so a lost message only causes a delay.
 
-A member that was cut off while all others were replaced knows nobody of its own cluster any more, and hears only members whom it knows. So
-while it has no leader it also greets whoever speaks to it as a member.
+A member that was partitioned while all others were replaced knows none of the current members, and would ignore their
+messages. While it has no leader, it therefore also greets any peer that addresses it as a member.
 
-In:  what discoverers find, who speaks to this replica, and what other nodes report.
-Out: the entry ``Dissolve``, proposed; clusters with data, for the status and the log; that this cluster was dissolved while this member
-     was away, as one of its former members says (``told``); and, without a leader, the members whom this replica did not know (``unknown_members``).
+The detector has four results. It proposes ``Dissolve`` for an empty cluster that must yield. It reports other clusters
+with data to the status and the log. It sets ``told`` if a former member says that this cluster was dissolved. It fills
+``unknown_members`` with the members that it met while there was no leader.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tauraft.replica import Replica
 from tauraft.transport.transport import PeerUnreachable, Transport
 
 FIRST_PAUSE_S: Final = 1.0
-LONGEST_PAUSE_S: Final = 60.0  # a node may have a thousand namespaces, each with an address at which nobody is
+LONGEST_PAUSE_S: Final = 60.0  # a node may have a thousand namespaces that each poll a dead address
 AT_ONCE: Final = 4
 MOST_OTHERS: Final = 32
 _log = get_logger("tauraft.node")
@@ -46,18 +46,20 @@ class ClusterDetector:
         random: Random,
         before: Sequence[Dissolved],
     ) -> None:
-        """``before``: the clusters that this node was in before. A node that is still in one of them will follow."""
+        """``before`` lists this node's former clusters. They are ignored, because their remaining nodes will follow
+        this one.
+        """
         self.told: Dissolved | None = None
         self.was_told = trio.Event()
         self._replica, self._formation, self._discoverers = replica, formation, discoverers
         self._transport, self._random = transport, random
         self._before = frozenset(one.cluster_id for one in before)
         self._others: dict[str, tuple[str, ...]] = {}  # members of other clusters, and where they are
-        self._owners: dict[str, str] = {}  # who was met at an address that has no peer id
+        self._owners: dict[str, str] = {}  # the peer last met at each bare address
         self._news = trio.Event()
         # Members of this cluster that were met while there was no leader, and where they are.
         self.unknown_members: dict[str, tuple[str, ...]] = {}
-        self._unknown_members: set[str] = set()  # those that have spoken as members since there was a leader
+        self._unknown_members: set[str] = set()  # peers that acted as members since the leader was lost
         formation.met_another = self._was_greeted
         replica.heard_unknown_member = self._heard_unknown_member
 
@@ -72,7 +74,7 @@ class ClusterDetector:
             pause_s = min(pause_s * 1.5, LONGEST_PAUSE_S)
 
     async def look_around(self) -> None:
-        """Greet everybody, and wait for their answers."""
+        """Greet every known peer and address, and wait for the answers."""
         peers, places = await self._found()
         limit = trio.CapacityLimiter(AT_ONCE)
 
@@ -80,7 +82,7 @@ class ClusterDetector:
             async with limit:
                 report = await self._formation.meet(peer_id, addresses)
             if report is None:
-                self._others.pop(peer_id or "", None)  # it is found again, or greets this node, when it is back
+                self._others.pop(peer_id or "", None)  # when it returns, it is rediscovered or greets this node
             else:
                 if peer_id is None:
                     self._owners[addresses[0]] = report.peer_id
@@ -94,7 +96,9 @@ class ClusterDetector:
                 nursery.start_soon(greet, None, (place,))
 
     async def _found(self) -> tuple[dict[str, tuple[str, ...]], list[str]]:
-        """Whom to greet: peers, and addresses at which somebody may be. The members of this cluster are left out while it has a leader."""
+        """Return the peers and the bare addresses to greet. While there is a leader, this cluster's members are left
+        out.
+        """
         peers, nameless = dict(self._others), list[str]()
         for discoverer in self._discoverers:
             for found in discoverer.look():
@@ -115,7 +119,7 @@ class ClusterDetector:
             try:
                 places += await self._transport.resolve(address) if is_name(address) else (address,)
             except PeerUnreachable:
-                pass  # formation has said that this name is not known
+                pass  # formation has already reported the unknown name
         known = {split_address(address)[0] for peer_id in ours for address in replica.addresses_of(peer_id)}
         return (
             {peer_id: addresses for peer_id, addresses in peers.items() if peer_id not in ours},
@@ -135,8 +139,9 @@ class ClusterDetector:
             self._news.set()
 
     def _introduce(self, report: PeerReport) -> None:
-        """Take a member's word that it is one, as this node did when it joined. (Without a member's key it could not speak Raft to this replica
-        all the same: SAFETY 43.)
+        """Accept a peer's claim that it is a member, as this node did when it joined.
+
+        This is safe because a peer without a member key still cannot send Raft messages to this replica (SAFETY 43).
         """
         replica = self._replica
         if replica.raft.leader is None and (report.cluster_id, report.state) == (replica.cluster_id, State.MEMBER):
@@ -147,7 +152,7 @@ class ClusterDetector:
 
     def _was_greeted(self, report: PeerReport) -> None:
         if report.peer_id not in self._others:
-            self._news.set()  # greet back: the answer says more
+            self._news.set()  # greet back, because the answer has more details than the greeting
         self._heard(report)
 
     def _heard(self, report: PeerReport) -> None:
@@ -169,7 +174,7 @@ class ClusterDetector:
                 self._others[peer_id] = addresses
         replica.rivals.is_at(other, tuple(contacts))
         if report.is_pristine is None:
-            return  # it may be the rest of a cluster that works no more
+            return  # the peer may be the remnant of a cluster that has no quorum
         match meet(Side(replica.cluster_id, replica.machine.is_pristine), Side(other, report.is_pristine)):
             case Outcome.DISSOLVE:
                 try:
@@ -181,4 +186,4 @@ class ClusterDetector:
                 if text:
                     _log.warning("%s: %s", replica.namespace, text)
             case Outcome.STAY:
-                pass  # it was greeted just now, and does the same
+                pass  # the other cluster was just greeted, and will dissolve itself

@@ -1,8 +1,8 @@
-"""Replaces a directory by a new one as a whole, whatever moment the process or the power ends at.
+"""Replaces a directory atomically, even across a crash or a power failure.
 
-    <path>.making   being filled; after a crash it is removed by the next attempt
-    <path>.ready    complete and durable: it takes the place of <path>, and if a crash interrupts that, ``finish`` goes on
-    <path>.old-N    what was there before. Nothing reads it, and nothing removes it
+    <path>.making   is being filled. After a crash, the next attempt removes it.
+    <path>.ready    is complete and durable, and is about to become <path>. After a crash, ``finish`` renames it.
+    <path>.old-N    is the previous directory. Nothing reads or removes it.
 
 Call ``finish`` before each use of <path>.
 """
@@ -18,7 +18,9 @@ from tauraft.storage.file_system import FileSystem, remove_tree
 
 @contextmanager
 def making(files: FileSystem, path: str) -> Iterator[str]:
-    """An empty directory to fill; everything in it must be synced before ``put_in_place``. Without that it is removed again."""
+    """Yield an empty directory to fill. Sync its contents and call ``put_in_place`` inside the block, or it is removed
+    on exit.
+    """
     finish(files, path)
     made = f"{path}.making"
     remove_tree(files, made)
@@ -30,7 +32,7 @@ def making(files: FileSystem, path: str) -> Iterator[str]:
 
 
 def put_in_place(files: FileSystem, path: str) -> str:
-    """Give what is in ``making`` the name ``path``. Returns where the old directory is now; empty if there was none."""
+    """Rename the directory from ``making`` to ``path``. Return the old directory's new path, or "" if there was none."""
     files.sync_directory(f"{path}.making")
     files.rename(f"{path}.making", f"{path}.ready")
     files.sync_directory(posixpath.dirname(path))
@@ -38,7 +40,7 @@ def put_in_place(files: FileSystem, path: str) -> str:
 
 
 def set_aside(files: FileSystem, path: str) -> str:
-    """Rename the directory, so that nobody finds it any more. Returns its new path."""
+    """Rename the directory to the first free ``<path>.old-N``, and return that path."""
     number = 1
     while files.exists(aside := f"{path}.old-{number}"):
         number += 1
@@ -48,7 +50,9 @@ def set_aside(files: FileSystem, path: str) -> str:
 
 
 def finish(files: FileSystem, path: str) -> str:
-    """Go on where a crash has interrupted ``put_in_place``. Returns as that does."""
+    """Complete a ``put_in_place`` that a crash interrupted, if any. Return the old directory's new path, or an empty
+    string.
+    """
     ready, aside = f"{path}.ready", ""
     if files.exists(ready):
         if files.exists(path):

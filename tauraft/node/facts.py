@@ -1,4 +1,4 @@
-"""What `tauraft doctor` wants to know of a node: its disk, clock, release and limits."""
+"""Collects the facts about a node that `tauraft doctor` checks: its disk, clock, release and limits."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ CONNECT_S: Final = 2.0
 
 
 async def facts_of(node: NodeHost, others: Sequence[str]) -> dict[str, Any]:
-    """``out_of_reach``: those addresses of ``others`` where nobody takes a connection. ``sync_ms`` and ``free_bytes`` are only there if the
-    node has a disk.
+    """Return the facts about ``node``.
+
+    ``out_of_reach`` lists the addresses in ``others`` that accept no connection. ``sync_ms`` and ``free_bytes`` are
+    present only if the node has a disk.
     """
     facts: dict[str, Any] = {
         "release": tauraft.__version__,
@@ -53,7 +55,7 @@ async def _try_out(address: str, out_of_reach: list[str]) -> None:
 
 
 def sync_ms(directory: str, clock: Clock) -> float:
-    """How long the disk takes to make a small write durable: the median of some, to a file of their own. Raises ``OSError``."""
+    """Measure the median time to write and sync a small block in a temporary file. Raises ``OSError``."""
     taken = []
     with tempfile.TemporaryFile(dir=directory) as file:
         for _ in range(WRITES):

@@ -146,7 +146,10 @@ class HookCalls:
         return is_allowed
 
     def authority(self, namespace: str) -> Authority | None:
-        """Returns a function (peer id, its rank, action) -> why it is refused; None if no plugin wants to be asked."""
+        """Return a function that takes a peer id, its rank and an action, and returns the refusal or None.
+
+        Return None instead if no plugin implements ``tauraft_authorize``.
+        """
         if not self.is_implemented("tauraft_authorize"):
             return None
 
@@ -254,7 +257,7 @@ def _call_all(calls: list[_Call]) -> list[tuple[str, str, BaseException]]:
 
 
 class _Leadership:
-    """A ``ReplicaListener``."""
+    """A ``ReplicaListener`` that passes leader changes on to the plugins."""
 
     def __init__(self, calls: HookCalls, replica: Replica) -> None:
         self._calls, self._replica = calls, replica
@@ -269,7 +272,7 @@ class _Leadership:
 
 
 def samples(host: NodeHost, only: str | None = None) -> list[Sample]:
-    """The present measurements of a node. ``only``: of its namespaces, this one alone."""
+    """Return the node's current metrics. ``only`` restricts them to one namespace."""
     found = [
         Sample("tauraft_loop_lag_seconds", "gauge", host.engine.lag_s),
         Sample("tauraft_hook_failures_total", "counter", float(host.hook_calls.failures.count)),

@@ -1,14 +1,16 @@
-"""A node: one data directory, one identity, one libp2p host, one flock, one Unix socket, and any number of namespaces.
+"""Runs a node: one data directory, identity, libp2p host and Unix socket, with any number of namespaces.
 
-One data directory is one node. The process that holds its flock runs the replicas, and serves the host's other processes on the Unix socket
-in the directory. These are clients of that socket and *standbys*: they try to get the flock again and again. When the holder has ended, the
-first one that gets it opens the same disk under the same identity (SAFETY 7).
+The process that holds the directory's flock runs the replicas, and serves the host's other processes through the Unix
+socket in the directory. Those processes are clients of that socket and also *standbys*: they keep trying to acquire the
+flock. When the holder exits, the first standby to get it opens the same disk with the same identity (SAFETY 7).
 
-    flock -> identity -> network, socket -> each namespace that is used (namespace.py)
+    flock -> identity -> network, socket -> each namespace in use (namespace.py)
 
-``Cluster("/raft/a")`` has a node of its own (``open_host``); ``Node`` has many namespaces (``open_node``, ``open_namespace``). If a
-namespace fails, by a lost disk or a missing plugin, only that one ends; if the node fails, all end. With ``storage="memory"`` nothing is on
-disk, and there are no standbys. Everything here runs in the engine's loop; a context manager must be left in the task that entered it.
+``Cluster("/raft/a")`` has a node of its own (``open_host``). ``Node`` has many namespaces (``open_node``,
+``open_namespace``). If a namespace fails, for example because a plugin is missing, only that namespace ends. If the
+node fails, all of them end. With ``storage="memory"`` there is no disk and there are no standbys.
+
+Everything here runs in the engine's loop. A context manager must be exited in the task that entered it.
 """
 
 from __future__ import annotations
@@ -60,7 +62,10 @@ _log = get_logger("tauraft.node")
 
 @asynccontextmanager
 async def open_host(options: ClusterOptions, engine: Engine) -> AsyncIterator[Namespace]:
-    """A node with one namespace. Raises ``DataDirectoryError``, ``PluginMissing``, ``InvalidOption``, ``WrongKey``."""
+    """Open a node with a single namespace.
+
+    Raises ``DataDirectoryError``, ``PluginMissing``, ``InvalidOption`` or ``WrongKey``.
+    """
     async with (
         open_node(options.node(), engine, namespace=options.namespace) as node,
         open_namespace(node, options) as opened,
@@ -72,9 +77,7 @@ async def open_host(options: ClusterOptions, engine: Engine) -> AsyncIterator[Na
 
 @asynccontextmanager
 async def open_node(options: NodeOptions, engine: Engine, *, namespace: str = "") -> AsyncIterator[NodeHost]:
-    """A started node or standby. ``namespace``: if no data directory is given, the default one of this namespace is
-    used.
-    """
+    """Start a node or a standby. Without a ``data_dir`` option, it uses the default directory of ``namespace``."""
     node = NodeHost(options, load_plugins(options.plugins), engine.clock, Random(engine.entropy(16)), engine)
     try:
         node.prepare(namespace)
@@ -93,7 +96,7 @@ async def open_node(options: NodeOptions, engine: Engine, *, namespace: str = ""
 
 @asynccontextmanager
 async def open_namespace(node: NodeHost, options: ClusterOptions) -> AsyncIterator[Namespace]:
-    """This process's part in a namespace, shared by all facades in it that use ``node``."""
+    """Open a namespace on ``node``. All facades of this process that use the same node share it."""
     opened = node.enter(options)
     try:
         async with trio.open_nursery() as nursery:
@@ -108,21 +111,21 @@ async def open_namespace(node: NodeHost, options: ClusterOptions) -> AsyncIterat
 
 
 class NodeHost:
-    """See the module's docstring."""
+    """One process's view of a node, as its holder or as a standby. The module's docstring explains the roles."""
 
     def __init__(self, options: NodeOptions, registry: Registry, clock: Clock, random: Random, engine: Engine) -> None:
         self.options = options
         self.engine = engine
         self.registry, self.clock, self.random = registry, clock, random
         self.hook_calls = HookCalls(registry.hooks, clock.monotonic_ns)
-        self.is_settled = trio.Event()  # it is clear whether this process runs the node or is a standby
-        self.is_closing = False  # nothing is opened for standbys any more: one of them will run the node
+        self.is_settled = trio.Event()  # set once this process is either the holder or a standby
+        self.is_closing = False  # no more namespaces are opened for standbys, because one will take over
         # Plugins that the user lists must be active; those that are merely installed need not be, since an upgrade may
         # be under way.
         self.required_plugins = _names_of(options.plugins)
         self._directory: DataDirectory | None = None
-        self.keys = options.encryption_key  # those in use: members', or a join token
-        self._has_saved_keys = trio.Event()  # members' keys, which it got by a join token
+        self.keys = options.encryption_key  # the member keys in use, or a join token
+        self._has_saved_keys = trio.Event()  # set once a join token has yielded the member keys
         self._presence: presence.Presence | None = None
         self._memory_files: MemoryFileSystem | None = None
         self._machine_id, self._device = "memory", 0
@@ -132,13 +135,13 @@ class NodeHost:
         self._local: LocalSocketServer | None = None
         self._ways: Ways | None = None  # None: in memory, or not running
         self._namespaces: dict[str, Namespace] = {}
-        self._last: dict[str, Namespace] = {}  # the last one of each name, even if it is ending
+        self._last: dict[str, Namespace] = {}  # the newest of each name, even if it is shutting down
         self._lock_wanted = trio.Event()
         self._stopped_since_ns: int | None = None
         self._has_told_lacking = False
         self._began_ns = clock.monotonic_ns()
 
-    # For its namespaces.
+    # Used by the namespaces.
 
     @property
     def is_in_memory(self) -> bool:
@@ -146,12 +149,12 @@ class NodeHost:
 
     @property
     def is_holder(self) -> bool:
-        """Does this process run the replicas, or is it about to?"""
+        """Whether this process runs the replicas, or is about to."""
         return self._directory is None or self._directory.is_locked
 
     @property
     def peer_id(self) -> str:
-        """The node's peer id. A standby learns it from the holder, when it has first reached a namespace there."""
+        """The node's peer id. A standby learns it when it first connects to a namespace of the holder."""
         if self._transport is not None:
             return self._transport.peer_id
         return next((one.seen.peer_id for one in self._namespaces.values() if one.seen.peer_id), "")
@@ -176,7 +179,7 @@ class NodeHost:
 
     @property
     def presence(self) -> str:
-        """The name of this process's presence in the data directory; its sessions have that name."""
+        """The name under which this process is registered in the data directory. Its sessions carry that name."""
         return "" if self._presence is None else self._presence.name
 
     def has_ended(self, name: str) -> bool:
@@ -193,14 +196,14 @@ class NodeHost:
         return self._directory.socket_path
 
     def admits(self, peer_id: str, namespace: str) -> bool:
-        """May this peer belong to the namespace's cluster?"""
+        """Return whether this peer may join the namespace's cluster."""
         return self._admit(peer_id, formation_protocol(namespace), "join", Rank.MEMBER)
 
     def age_s(self) -> float:
         return (self.clock.monotonic_ns() - self._began_ns) / 1e9
 
     def disk(self, namespace: str) -> tuple[FileSystem, NamespacePaths]:
-        """A namespace's file system, and its directory, which is made."""
+        """Return a namespace's file system and paths, creating its directory if necessary."""
         if self._directory is not None:
             disk, paths = RealFileSystem(), self._directory.namespace(namespace)
             directory_swap.finish(disk, paths.path)
@@ -217,7 +220,7 @@ class NodeHost:
         return files, NamespacePaths(root)
 
     async def run_apart(self, work: Callable[[], Any]) -> Any:
-        """Run ``work`` in a thread; for a node in memory it takes no time and runs here."""
+        """Run ``work`` in a worker thread. A node in memory runs it directly, because it does no I/O."""
         if not self.is_in_memory:
             return await run_in_thread(work)
         await trio.lowlevel.checkpoint()
@@ -240,7 +243,7 @@ class NodeHost:
     def _data_dir(self) -> str | None:
         return None if self._directory is None else self._directory.path
 
-    # Who uses it: facades of this process.
+    # Used by the facades of this process.
 
     def enter(self, options: ClusterOptions) -> Namespace:
         found = self._namespaces.get(options.namespace)
@@ -287,7 +290,7 @@ class NodeHost:
         if self._last.get(name) is namespace:
             del self._last[name]
 
-    # For commands that work on the disk of a node that does not run.
+    # Used by commands that work on the disk of a stopped node.
 
     @property
     def data_dir(self) -> str:
@@ -295,7 +298,9 @@ class NodeHost:
         return self._directory.path
 
     def must_be_stopped(self) -> None:
-        """Hold the data directory, so that no process runs the node meanwhile. Raises ``DataDirectoryError`` if one does."""
+        """Lock the data directory so that no process can start the node. Raises ``DataDirectoryError`` if it is
+        running.
+        """
         assert self._directory is not None
         if not self._directory.try_lock():
             raise DataDirectoryError(
@@ -303,7 +308,7 @@ class NodeHost:
             )
 
     def identify(self) -> str:
-        """The node's peer id. If it has no identity yet, that is made. ``snapshot_secret`` is known then, too."""
+        """Return the node's peer id, creating its identity if necessary. This also sets ``snapshot_secret``."""
         peer_id: str = self._make_transport(()).peer_id
         return peer_id
 
@@ -325,18 +330,18 @@ class NodeHost:
             self._directory.close()
 
     async def close(self) -> None:
-        """End all namespaces, each with its disk in order."""
+        """Shut down all namespaces gracefully."""
         self.is_closing = True
         async with trio.open_nursery() as nursery:
             for namespace in list(self._namespaces.values()):
                 nursery.start_soon(self._end, namespace)
 
     def try_lock_now(self) -> None:
-        """The holder of the lock cannot be reached: try to get the lock now, it may have ended."""
+        """Try to acquire the lock right away. Call this when the holder is unreachable, because it may have exited."""
         self._lock_wanted.set()
 
     async def run(self) -> None:
-        """Be a standby until this process gets the lock, then run the node. A failure here ends every namespace."""
+        """Wait as a standby until this process gets the lock, then run the node. A failure here ends every namespace."""
         try:
             self._refuse_to_hide()
             await self._stand_by()
@@ -374,10 +379,14 @@ class NodeHost:
             self._lock_wanted = trio.Event()
             with trio.move_on_after(TRY_LOCK_S * self.random.uniform(0.5, 1.0)):
                 await self._lock_wanted.wait()
-            await trio.sleep(TRY_LOCK_S / 10)  # at least so long between two attempts
+            await trio.sleep(TRY_LOCK_S / 10)  # the minimum pause between two attempts
 
     def _may_take_over(self, is_waiting: bool) -> bool:
-        """``is_waiting``: another process has run the node since this one started."""
+        """Return whether this process has the plugins that the node needs.
+
+        This is checked only if ``is_waiting``, which means that another process has run the node since this one
+        started.
+        """
         lacking = needed.lacking(self.data_dir, self.registry) if is_waiting else []
         if lacking and not self._has_told_lacking:
             self._has_told_lacking = True
@@ -390,9 +399,7 @@ class NodeHost:
         return not lacking
 
     def _warn_of_stopped_holder(self, directory: DataDirectory) -> None:
-        """Warn if the process that holds the flock is stopped (SIGSTOP, a debugger). It keeps the lock, so a standby
-        can only report it.
-        """
+        """Warn if the holder is stopped by SIGSTOP or a debugger. It keeps the flock, so a standby cannot take over."""
         unavailable_reason, now = directory.unavailable_reason(), self.clock.monotonic_ns()
         if not unavailable_reason:
             self._stopped_since_ns = None
@@ -407,7 +414,7 @@ class NodeHost:
 
     async def _run_node(self) -> None:
         self.keys = self.keys or self._own_keys()
-        # Others' transports know raw keys, as they were before there were ranks; a join token is longer.
+        # Member keys are passed raw, because plugins' transports may predate ranks. Other keys are passed encoded.
         async with self._make_transport(
             tuple(key.secret if key.rank is Rank.MEMBER else key.encode() for key in self.keys)
         ) as transport:
@@ -441,8 +448,9 @@ class NodeHost:
                     self._nursery = self._local = self._ways = None
 
     async def _follow_changes(self, transport: Transport) -> None:
-        """Tell the namespaces when this node's addresses change, since a network interface may come up or get another
-        address. Remember the plugins that their clusters run.
+        """Regularly pass this node's addresses to the namespaces, and record which plugins their clusters run.
+
+        The addresses change when a network interface comes up or gets a new address.
         """
         while True:
             await trio.sleep(LOOK_AT_CHANGES_S)
@@ -464,7 +472,7 @@ class NodeHost:
     # For other processes of this host.
 
     def _refuse(self, namespace: str, wants: Mapping[str, Any]) -> TauraftError | None:
-        """Why a standby cannot be served here; None if it can. The standby raises that error."""
+        """Return the error that a standby must raise because it cannot be served here, or None if it can."""
         lacking = sorted(set(wants.get("plugins", ())) - {name for name, _, _ in self.registry.supported()})
         if lacking:
             return PluginMissing(
@@ -478,7 +486,7 @@ class NodeHost:
         return None
 
     async def _open_for_another(self, stream: LocalStream, namespace: str, wants: Mapping[str, Any]) -> None:
-        """Open a namespace that a standby uses and nobody in this process does. It stays open."""
+        """Serve a standby that uses a namespace which this process does not. The namespace stays open afterwards."""
         found = self._namespaces.get(namespace)
         if found is None:
             if self.is_closing:
@@ -488,7 +496,11 @@ class NodeHost:
         await found.serve_local(stream)
 
     def _own_keys(self) -> tuple[Key, ...]:
-        """Where none was given: those that this node got by a join token, the token, or this user's, if only this host can connect."""
+        """Return the keys to use when the options have none.
+
+        These are the keys received through a join token, or else the token itself. A node that listens only on loopback
+        uses this user's key.
+        """
         if self.options.insecure or self._directory is None:
             return ()
         if self.options.join_token is not None:
@@ -499,19 +511,24 @@ class NodeHost:
         return (Key(Rank.MEMBER, user_key()),) if all(map(is_loopback, self.options.listen)) else ()
 
     def join_proof(self, peer_id: str) -> tuple[bytes, bytes]:
-        """What the join token says, and the proof that this node has it; both empty once it has the members' keys."""
+        """Return the join token's contents and the proof that this node has it. Both are empty once it has the member
+        keys.
+        """
         if not self.keys or self.keys[0].rank is not Rank.GUEST:
             return b"", b""
         return self.keys[0].invitation, self.keys[0].proof_for(peer_id)
 
     def keep_keys(self, secrets: tuple[bytes, ...]) -> None:
-        """A join token has let this node in."""
+        """Store and use the member keys that this node received by joining with a token."""
         assert self._directory is not None
         self._use_keys(join_tokens.save_keys(self._directory.path, secrets))
         self._has_saved_keys.set()
 
     async def follow_keys(self) -> None:
-        """Use the keys in the file of ``key_file``, or in that of a join token, when they change. A standby will need them later."""
+        """Reload the keys whenever ``key_file``, or the file saved after joining with a token, changes.
+
+        A standby does this too, because it needs the current keys when it takes over.
+        """
         file = self.options.key_file
         if file is None:
             await self._has_saved_keys.wait()
@@ -554,8 +571,10 @@ class NodeHost:
         )
 
     def _admit(self, peer_id: str, namespace: str, action: str, rank: Rank) -> bool:
-        """Is this peer admitted? Only with a member's key may it do more than send commands (SAFETY 43), and with a join token it may only
-        ask to join. With an allow-list, others may not join either. They may send commands, if they have proven a shared key.
+        """Return whether a peer may perform ``action``.
+
+        Only a member key allows more than sending commands (SAFETY 43), and a join token only allows asking to join.
+        With an allow-list, unlisted peers may only send commands, and only if they have proven a shared key.
         """
         forming, is_meeting = formation_namespace(namespace), namespace == RENDEZVOUS
         is_command = action == "commands" and not forming and not is_meeting
@@ -570,7 +589,7 @@ class NodeHost:
         ):
             return False
         if is_meeting:
-            return True  # it asks plugins itself, when it knows for which namespace
+            return True  # the rendezvous asks the plugins itself, once it knows the namespace
         return self.hook_calls.may(peer_id, rank, forming or namespace, "join" if forming else action)
 
 

@@ -1,7 +1,8 @@
-"""Who may join with a join token, and where a node keeps the key that it then gets (SAFETY 35, docs/internals/connections.md).
+"""Validates join tokens, and stores the keys that a node receives by joining (SAFETY 35,
+docs/internals/connections.md).
 
-The leader checks what the token says: the cluster, its end, and the peers it is for. How many have used it, and whether it was revoked, is in the
-replicated state (``protocol.system.UseToken``).
+The leader checks the token's own claims here: its cluster, its expiry and the peers that it is for. How often it was
+used and whether it was revoked are in the replicated state (``protocol.system.UseToken``).
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from tauraft.storage.file_system import RealFileSystem, write_atomically
 
 
 def invitation_of(request: JoinRequest, keys: Sequence[Key]) -> Invitation | None:
-    """What the token of ``request`` says; None if it was not made from one of ``keys``, or belongs to another peer."""
+    """Decode the request's token. Return None if it was not derived from one of ``keys``, or if its proof is for
+    another peer.
+    """
     for key in keys:
         if hmac.compare_digest(key.invite(request.token).proof_for(request.peer_id), request.proof):
             return Invitation.decode(request.token)
@@ -24,7 +27,7 @@ def invitation_of(request: JoinRequest, keys: Sequence[Key]) -> Invitation | Non
 
 
 def why_not(invitation: Invitation | None, peer_id: str, cluster_id: bytes, now_s: float) -> str:
-    """Why it is not valid for this peer; empty if it is."""
+    """Return the reason why the invitation is not valid for this peer, or an empty string if it is valid."""
     if invitation is None:
         return "it was made with another key: make a new one"
     if invitation.cluster_id != cluster_id:
@@ -41,7 +44,7 @@ def key_file(data_dir: str) -> str:
 
 
 def save_keys(data_dir: str, secrets: Sequence[bytes]) -> tuple[Key, ...]:
-    """Keep the members' keys for the next start. The file is as one of ``key_file=``."""
+    """Store the member keys for the next start, in the format of ``key_file=``."""
     keys = tuple(Key(Rank.MEMBER, secret) for secret in secrets)
     write_atomically(RealFileSystem(), key_file(data_dir), b"\n".join(key.encode() for key in keys))
     return keys

@@ -1,15 +1,17 @@
-"""One namespace of a node: its formation, its replica, and how this process reaches it.
+"""Runs one namespace of a node: it forms or joins the cluster, opens the replica, and serves clients.
 
-    who are we (member record, or formation) -> log, snapshot, Raft -> serve
+If the cluster is dissolved into another one, the namespace starts again with an empty folder and joins that one
+(docs/internals/forming.md).
 
-If its cluster is dissolved into another one, the namespace begins again with an empty folder, and joins that one (docs/internals/forming.md).
+A ``Namespace`` lives as long as this process uses it. One that was opened for a standby lives as long as the node. Its
+replica runs only in the process that holds the data directory (``run``). In other processes, it connects to the
+holder's socket and asks the holder to open the namespace if necessary. ``dialer`` connects to the replica wherever it
+currently runs.
 
-A ``Namespace`` lives as long as anybody in this process uses it or, if it was opened for a standby, as long as its node. Its replica runs
-only in the process that holds the data directory (``run``). In other processes, it connects to the holder's socket, and asks the holder to
-open the namespace if that has not been done. ``dialer`` connects to the replica, wherever it is at the moment. ``unavailable_reason`` says in a clause
-why nothing is served at present; ``fatal_error`` says why nothing ever will be: the namespace has failed, or its replica only votes.
+``unavailable_reason`` says why nothing is served at the moment. ``fatal_error`` says why nothing ever will be: the
+namespace has failed, or its replica only votes.
 
-A node may have a thousand namespaces, so each must cost little while nothing happens in it.
+A node may have a thousand namespaces, so an idle one must cost little.
 """
 
 from __future__ import annotations
@@ -92,20 +94,20 @@ State: TypeAlias = Literal["stopped", "starting", "leader", "follower", "candida
 R = TypeVar("R")
 
 JOIN_TIMEOUT_S = 5.0
-CONFIRM_S = 1.0  # less than a greeting may take
+CONFIRM_S = 1.0  # below the timeout of a greeting
 FAREWELL_HEARTBEATS = 3
 DIAL_TIMEOUT_S = 4.0  # less than the time within which a link must get its Welcome
 LOOK_AGAIN_S = 0.1
-# The options of a standby that count if the holder has to open the namespace for it.
+# The standby's options that apply if the holder opens the namespace on its behalf.
 ASKED_OPTIONS = ("expect", "max_voters", "bootstrap_timeout", "bootstrap_threshold", "force_bootstrap")
 _log = get_logger("tauraft.node")
 
 
 class Namespace:
-    """See the module's docstring. Facades use it as their ``tauraft.facade.cluster.ClusterHost``."""
+    """One namespace as this process sees it. Facades use it as their ``tauraft.facade.cluster.ClusterHost``."""
 
     def __init__(self, node: NodeHost, options: ClusterOptions, earlier: Namespace | None) -> None:
-        """``earlier``: the last ``Namespace`` of this name; it may still use the same files."""
+        """``earlier`` is the previous ``Namespace`` of this name, which may still be using the same files."""
         self.node = node
         self._earlier = earlier
         self.options = options
@@ -120,7 +122,7 @@ class Namespace:
         self.has_failed = trio.Event()
         self.has_ended = trio.Event()
         self.has_ended.set()
-        self.changed = trio.Event()  # set, and replaced, whenever the way to the replica changes
+        self.changed = trio.Event()  # set and replaced whenever the route to the replica changes
         self.seen = Seen()
         self._waiting_for = ""
         self._scope = trio.CancelScope()
@@ -163,7 +165,7 @@ class Namespace:
 
     @property
     def unavailable_reason(self) -> str:
-        """Why nothing is served at the moment; empty if it is."""
+        """The reason why clients are not served at the moment, or an empty string if they are."""
         if not self.node.is_holder:
             return self.node.why_holder_is_away()
         if self.replica is None:
@@ -179,7 +181,7 @@ class Namespace:
     # Start and end.
 
     def fail(self, error: BaseException) -> None:
-        """The namespace has failed for good. Its users get the error."""
+        """Mark the namespace as permanently failed, and pass the error to its users."""
         if not self.has_failed.is_set():
             self.fatal_error = _shown_error(error)
             if isinstance(self.fatal_error, Shutdown):  # caused by an error in tauraft; the traceback helps to find it
@@ -200,15 +202,17 @@ class Namespace:
         changed.set()
 
     async def run(self, transport: Transport) -> None:
-        """Runs until it is ended, or fails; then ``fatal_error`` is set. Only in the process that holds the directory."""
+        """Run until the namespace is stopped, or fails and sets ``fatal_error``. Only the directory's holder calls
+        this.
+        """
         try:
             if self._earlier is not None:
-                await self._earlier.has_ended.wait()  # even if this one is to end, too: the next one waits only for it
+                await self._earlier.has_ended.wait()  # even if this one is stopping: its successor waits only for it
                 self._earlier = None
             with self._scope, self.node.hook_calls.naming_transport():
                 while True:
                     await self._take_part(transport)
-        except Exception as error:  # only this namespace ends: other ones go on
+        except Exception as error:  # only this namespace ends, and the others continue
             self.fail(only(error))
         finally:
             self.has_ended.set()
@@ -225,7 +229,9 @@ class Namespace:
         await self.has_ended.wait()
 
     async def is_at(self, addresses: tuple[str, ...]) -> None:
-        """This node may have new addresses: make them known. The replica tells the members, discoverers tell others."""
+        """Publish this node's addresses if they have changed. The replica informs the members, and the discoverers
+        everyone else.
+        """
         if self._formation is not None:
             await self._formation.is_at(addresses)
         replica = self.replica
@@ -233,10 +239,10 @@ class Namespace:
             replica.upkeep.whereabouts = replace(replica.upkeep.whereabouts, addresses=addresses)
 
     def note_problem(self, peer_id: str, error: Exception) -> None:
-        """Note an error of the transport, for the status. It never ends anything, because anyone may connect with
-        another key.
+        """Record a transport error for the status. It never stops anything, because anyone can connect with a wrong
+        key.
 
-        While a node is still forming, only errors of its own calls count (``formation.driver``).
+        While the node is still forming its cluster, only the errors of its own calls count (``formation.driver``).
         """
         replica = self.replica
         if isinstance(error, WrongKey | AnotherRelease) and replica is not None:
@@ -332,7 +338,7 @@ class Namespace:
         discoverers: Sequence[Discoverer],
         before: Sequence[Dissolved],
     ) -> Dissolved:
-        """Run the replica, and serve clients. Returns when the cluster is dissolved."""
+        """Run the replica and serve clients. Return when the cluster is dissolved."""
         options, node, genesis = self.options, self.node, formed.genesis
         timing = options.timing
         snapshots = SnapshotStore(paths.snapshots, files=files, secret=node.snapshot_secret)
@@ -460,8 +466,9 @@ class Namespace:
     async def _serve_while_it_applies(
         self, replica: Replica, service: CommandService, transport: Transport, scope: trio.CancelScope
     ) -> None:
-        """Serve clients until ``scope`` is cancelled, or an entry needs a plugin that this process lacks. Then the replica still votes, and
-        its clients go to others (SAFETY 27).
+        """Serve clients until ``scope`` is cancelled, or until an entry needs a plugin that this process lacks.
+
+        In the second case the replica still votes, and its clients move to other members (SAFETY 27).
         """
         with scope:
             async with trio.open_nursery() as nursery:
@@ -474,7 +481,9 @@ class Namespace:
         self.notify_changed()
 
     async def serve_local(self, stream: LocalStream) -> None:
-        """Serve one client of this host. Until the replica is here, the client waits and is told why; it has a time-out of its own."""
+        """Serve one client on this host. Until the replica runs, the client is told why it waits, and its own timeout
+        applies.
+        """
         with trio.move_on_after(WELCOME_TIMEOUT_S):
             while self.service is None:
                 if self.unavailable_reason:
@@ -488,9 +497,10 @@ class Namespace:
     async def _ask_to_be_let_in_again(
         self, replica: Replica, formation: Formation, detector: ClusterDetector, discoverers: Sequence[Discoverer]
     ) -> None:
-        """A removed member that restarts asks to rejoin. It gets back in as a learner, with the same incarnation.
+        """Ask to rejoin, in case this member was removed while it was down. It returns as a learner with the same
+        incarnation.
 
-        It asks only until it has heard a leader once: a member that is removed while it runs stays out.
+        The requests stop once a leader has been heard, so a member that is removed while it runs stays out.
         """
         pause_s = 2 * self.options.timing.election_s
         while True:
@@ -513,7 +523,7 @@ class Namespace:
 
 
 class HostDialer:
-    """Connects to the replica in this process, or through the socket of the process that runs it."""
+    """Connects to the replica, either directly in this process or through the socket of the process that runs it."""
 
     has_choice = False
 
@@ -563,7 +573,7 @@ class HostDialer:
 
 
 async def _until_dissolved(replica: Replica, detector: ClusterDetector) -> Dissolved:
-    """Wait until this cluster is dissolved: by an entry that was applied here, or as a former member says."""
+    """Wait until this cluster is dissolved, as shown by an applied entry or by the report of a former member."""
     async with trio.open_nursery() as nursery:
 
         async def end_with(event: trio.Event | trio.Event) -> None:
@@ -578,18 +588,18 @@ async def _until_dissolved(replica: Replica, detector: ClusterDetector) -> Disso
         assert told is not None
         return replace(told, had_data=told.had_data or replica.machine.has_data)
     if replica.is_leader or ending.had_data:
-        # The others hear that the entry is committed, and whoever asked for it that it is done.
+        # Give the followers time to learn of the commit, and the caller time to get its answer.
         await trio.sleep(FAREWELL_HEARTBEATS * replica.timing.heartbeat_s)
     return Dissolved(replica.cluster_id, ending.into, ending.had_data, ending.contacts)
 
 
 async def _run_on_a_copy(work: Callable[[], Any]) -> Any:
-    """Run a trial upgrade in a thread. If it never returns, the node can still close."""
+    """Run a trial upgrade in a worker thread, which is abandoned on cancellation so that the node can always close."""
     return await run_in_thread(work, abandon_on_cancel=True)
 
 
 class _Joins:
-    """Answers requests to join: the leader adds a learner; any other member names the leader."""
+    """Answers requests to join. The leader adds a learner, and any other member refers the node to the leader."""
 
     def __init__(
         self,
@@ -639,7 +649,7 @@ class _Joins:
         return JoinAccepted(self._genesis, members, keys)
 
     async def _why_not(self, request: JoinRequest) -> str:
-        """Why its join token does not let a node in; empty if it does. Raises ``TauraftError``."""
+        """Return the reason why the request's join token is refused, or "" if it is accepted. Raises ``TauraftError``."""
         invitation = join_tokens.invitation_of(request, self._node.keys)
         now_s = self._node.clock.wall_ns() / 1e9
         why = join_tokens.why_not(invitation, request.peer_id, self._genesis.cluster_id, now_s)
@@ -652,8 +662,9 @@ class _Joins:
 
 
 def _set_aside_snapshots(files: FileSystem, paths: NamespacePaths) -> None:
-    """A new member has no snapshots. Any that are in its directory belong to another one and would be taken for its
-    own: rename their directory.
+    """Rename a new member's snapshot directory if it is not empty.
+
+    Snapshots in it belong to another member, and would be mistaken for this member's own.
     """
     if not files.list_directory(paths.snapshots):
         return
@@ -667,14 +678,14 @@ def _set_aside_snapshots(files: FileSystem, paths: NamespacePaths) -> None:
 
 
 async def _keep_learning(discoverer: Discoverer, transport: Transport) -> None:
-    """Keep learning members' addresses, since a member may restart at another port."""
+    """Pass discovered addresses to the transport, because a member may restart on another port."""
     async for found in discoverer.find():
         if found.peer_id is not None and found.peer_id != transport.peer_id:
             transport.learn(found.peer_id, found.addresses)
 
 
 def only(error: BaseException) -> BaseException:
-    """The single error in a nursery's exception group; one of tauraft's own, if there is any."""
+    """Return one error from a nursery's exception group, preferring a ``TauraftError``."""
     while isinstance(error, BaseExceptionGroup):
         ours, _ = error.split(TauraftError)
         error = (ours or error).exceptions[0]

@@ -1,9 +1,10 @@
-"""Which plugins a node needs besides those of tauraft, remembered in its data directory, so that no standby without them takes it over.
+"""Records which third-party plugins a node needs, so that a standby without them does not take the node over.
 
-A node without a plugin that its cluster runs serves nobody, and while it holds the directory, no process that has the plugin can run it. So
-`tauraft up` beside an application with a plugin of its own waits for the application to come back.
+A node that lacks one of its cluster's plugins serves no clients. While it holds the data directory, a process that has
+the plugin cannot run the node either. So when `tauraft up` runs beside an application with its own plugin, it waits for
+that application to return.
 
-The file has a plugin's name and version in each line.
+Each line of the file in the data directory has a plugin's name and version.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _log = get_logger("tauraft.node")
 
 
 def remember(data_dir: str, plugins: Iterable[tuple[str, int]]) -> None:
-    """This process runs the node, with these ``plugins`` (name, version) among others."""
+    """Record the active ``plugins`` as (name, version) pairs. Only the process that runs the node calls this."""
     needed = {(name, version) for name, version in plugins if not name.startswith("tauraft.")}
     if needed == _remembered(data_dir):
         return
@@ -34,7 +35,7 @@ def remember(data_dir: str, plugins: Iterable[tuple[str, int]]) -> None:
 
 
 def lacking(data_dir: str, registry: Registry) -> list[str]:
-    """The names of those that this process lacks."""
+    """Return the names of the recorded plugins that this process lacks."""
     return sorted(name for name, version in _remembered(data_dir) if not registry.has(name, version))
 
 

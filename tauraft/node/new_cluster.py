@@ -1,10 +1,11 @@
-"""Begins a new cluster with an old state: that of a backup, or that on the disk of a surviving member (docs/internals/new-clusters.md).
+"""Begins a new cluster from a backup or from a surviving member's disk (docs/internals/new-clusters.md).
 
-``stopped_node`` opens a data directory that no process runs. ``read_disk``, ``read_first_release`` and ``read_backup`` read a state into
-memory; ``begin_cluster`` writes it as the first state of a cluster whose only voter is this node. The next start of the node serves it, and others join.
-``read_archive`` reads a backup only to look at it.
+``stopped_node`` opens a data directory that no process is using. ``read_disk``, ``read_first_release`` and
+``read_backup`` load a state into memory. ``begin_cluster`` writes it as the initial state of a cluster whose only voter
+is this node. The node serves it from its next start, and others can join. ``read_archive`` loads a backup only to query
+it.
 
-Nothing here uses the network, and everything is done in the calling task: a command has nothing else to do.
+Nothing here uses the network. All work runs in the calling task, because the command has nothing else to do.
 """
 
 from __future__ import annotations
@@ -49,19 +50,21 @@ _files: Final = RealFileSystem()
 
 @dataclass(frozen=True, slots=True)
 class OldState:
-    """A state in memory, and where it is from. ``members``: those of the old cluster, as far as this disk knows."""
+    """A state in memory and its origin. ``members`` lists the old cluster's members, as far as this disk knows them."""
 
     machine: Machine
     cluster_id: str
     members: tuple[Member, ...] = ()
     is_tail_suspect: bool = False  # the last records of the log may be lost
-    not_run: int = 0  # commands since the last snapshot of plugins that were left out, or that had parts of them
+    not_run: int = 0  # commands since the last snapshot that needed a plugin which was left out
     replay: OfflineReplay | None = None  # set if the state came from a member's log
 
 
 @contextmanager
 def stopped_node(options: ClusterOptions) -> Iterator[NodeHost]:
-    """The node of a data directory, held by this process and not running. Raises ``DataDirectoryError`` if another process has it."""
+    """Lock a data directory and yield its node without starting it. Raises ``DataDirectoryError`` if another process
+    has the lock.
+    """
     if options.snapshot_dir is not None:
         raise InvalidOption(
             "this does not work with snapshot_dir; nothing was done: run it without that option, and start the node without it, too",
@@ -152,7 +155,7 @@ def _forget_left_out(machine: Machine) -> None:
 
 
 def _apply(machine: Machine, entry: Entry) -> int:
-    """Returns how many of its commands could not be run for want of plugins that are left out."""
+    """Apply one entry, and return how many of its commands could not run because their plugin is left out."""
     if entry.kind is EntryKind.BATCH:
         machine.apply(entry)
         left_out = machine.registry.left_out
@@ -181,9 +184,10 @@ def _needs(payload: bytes, plugins: Collection[str]) -> bool:
 def read_first_release(
     node: NodeHost, options: ClusterOptions, snapshot_dir: str | None, plugins: Sequence[str]
 ) -> OldState | None:
-    """The same of a disk that the first release has written. None if it has not, or if this was done before.
+    """Load the state from a data directory in the first release's format.
 
-    ``snapshot_dir``: as the old cluster had it. ``plugins``: as ``first_release.read_state`` takes them.
+    Return None if the directory has another format or has already been migrated. ``snapshot_dir`` is the old cluster's
+    option of that name. ``plugins`` is passed to ``first_release.read_state``.
     """
     from tauraft.node.first_release import read_state
 
@@ -202,7 +206,10 @@ def read_first_release(
 async def read_backup(
     node: NodeHost, options: ClusterOptions, backup: BackupFile, without: Collection[str] = ()
 ) -> OldState:
-    """The state in a backup. Raises ``InvalidArgument`` if that is damaged, and ``DataDirectoryError`` if this disk is a member already."""
+    """Load the state from a backup.
+
+    Raises ``InvalidArgument`` if the backup is damaged, and ``DataDirectoryError`` if this disk already has a member.
+    """
     path = _path(node, options)
     directory_swap.finish(_files, path)
     if _files.exists(path):
@@ -219,7 +226,7 @@ async def read_backup(
 
 
 def read_archive(path: str) -> Machine:
-    """The state in a backup, for queries. Raises ``InvalidArgument`` if it is damaged, and ``PluginMissing``."""
+    """Load the state from a backup for queries. Raises ``InvalidArgument`` if it is damaged, or ``PluginMissing``."""
     machine = Machine(load_plugins())
     with tempfile.TemporaryDirectory() as directory:
         _restore(BackupFile(path), SnapshotStore(directory), machine)
@@ -227,7 +234,7 @@ def read_archive(path: str) -> Machine:
 
 
 def _restore(backup: BackupFile, store: SnapshotStore, machine: Machine) -> None:
-    """Read ``backup`` into ``machine``, by way of ``store``, which is empty."""
+    """Load ``backup`` into ``machine``, using the empty ``store`` to hold its snapshot."""
     backup.copy_into(store)
     mover = SnapshotMover(store, SystemClock(), run_at_once)
     mover.restore_newest(machine, 0)
@@ -236,7 +243,9 @@ def _restore(backup: BackupFile, store: SnapshotStore, machine: Machine) -> None
 
 
 async def begin_cluster(node: NodeHost, options: ClusterOptions, old: OldState) -> tuple[str, str]:
-    """Write the new cluster to the disk. Returns its id, and where the old folder of the namespace is now ("" if there was none)."""
+    """Write the new cluster to disk. Return its id and the new path of the namespace's old folder ("" if there was
+    none).
+    """
     path, machine, peer_id = _path(node, options), old.machine, node.identify()
     cluster_id = os.urandom(CLUSTER_ID_BYTES)
     with directory_swap.making(_files, path) as made:
@@ -262,14 +271,16 @@ async def begin_cluster(node: NodeHost, options: ClusterOptions, old: OldState) 
 
 
 def set_aside(node: NodeHost, options: ClusterOptions) -> str:
-    """Rename the namespace's folder, so that the next start joins as a new member. Returns where it is; "" if there is none."""
+    """Rename the namespace's folder, so that the next start joins as a new member. Return its new path, or "" if there
+    is none.
+    """
     path = _path(node, options)
     directory_swap.finish(_files, path)
     return directory_swap.set_aside(_files, path) if _files.exists(path) else ""
 
 
 def _end_sessions(machine: Machine, proposer: str) -> None:
-    """End all sessions: what they held is free. One with many waits ends in steps."""
+    """End all sessions, which releases everything that they held. A session with many waits takes several entries."""
     while len(machine.sessions):
         ended = [session.id for session in machine.sessions][:SESSIONS_AT_ONCE]
         items = [Item(0, 0, 0, 0, encode_message(Close(session))) for session in ended]
@@ -286,6 +297,6 @@ def _mover(node: NodeHost, directory: str) -> SnapshotMover:
 
 
 def _store(node: NodeHost, directory: str) -> SnapshotStore:
-    """``directory``: where the snapshots are."""
-    node.identify()  # its snapshots are sealed with a secret of its own
+    """Return the store for the snapshots in ``directory``."""
+    node.identify()  # derives the secret with which this node seals its snapshots
     return SnapshotStore(directory, secret=node.snapshot_secret)

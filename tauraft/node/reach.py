@@ -1,11 +1,12 @@
-"""How others reach a node, remembered in its data directory, so that nobody takes it off the network by leaving something out.
+"""Records how other hosts reach a node, so that a program cannot take it off the network by omitting an option.
 
-A program with ``tauraft.Cluster`` runs the node as soon as ``tauraft up`` on the same directory ends. If it were given neither ``listen`` nor
-the key, the node would go on on loopback alone, and members on other hosts would lose it. ``refuse_to_hide`` refuses such a program when it
-starts. A program that gives ``listen`` has said where the node is to be reached, so that is never refused: ``127.0.0.1:0`` is how an operator takes a
-node off the network on purpose.
+A program that uses ``tauraft.Cluster`` takes over the node as soon as ``tauraft up`` on the same directory exits.
+Without ``listen`` and the key, it would run the node on loopback only, and members on other hosts would lose it.
+``refuse_to_hide`` refuses such a program at its start. A program that passes ``listen`` is never refused, so an
+operator can isolate a node on purpose with ``127.0.0.1:0``.
 
-The file has an address in each line, and ``with a key`` if there was one. There is none as long as a node was only given defaults.
+The file in the data directory has one address per line, and the line ``with a key`` if a key was set. It does not exist
+while the node has only run with the defaults.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _log = get_logger("tauraft.node")
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """``listen`` as it was given, and whether there was a key that other nodes know."""
+    """The ``listen`` option as it was passed, and whether the node had a key that other nodes know."""
 
     listen: tuple[str, ...] = ()
     has_key: bool = False
@@ -39,7 +40,7 @@ class Reach:
 
 
 def remember(data_dir: str, options: NodeOptions) -> None:
-    """This process runs the node now, and listens."""
+    """Record how this node is reached. Call this once the process runs the node and listens."""
     reach = Reach.by(options)
     if reach == _remembered(data_dir):
         return
@@ -51,7 +52,7 @@ def remember(data_dir: str, options: NodeOptions) -> None:
 
 
 def refuse_to_hide(data_dir: str, options: NodeOptions) -> None:
-    """Raises ``DataDirectoryError`` if others reached the node, and could not any more because ``options`` do not say how."""
+    """Raise ``DataDirectoryError`` if other hosts could reach the node before, and could not with these ``options``."""
     before, now = _remembered(data_dir), Reach.by(options)
     was_open = not all(map(is_loopback, before.listen))
     lost_its_key = before.has_key and not now.has_key and not options.insecure

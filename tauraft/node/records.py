@@ -1,6 +1,6 @@
-"""What a namespace's folder has beside its snapshots: the records of formation, the disk's incarnation, and the log.
+"""Reads and writes a namespace's formation records and incarnation, and creates its log store.
 
-Not here: which member this disk is (``storage.member_record``).
+``storage.member_record`` has the record that says which member this disk is.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ MAX_DISSOLVED: Final = 8  # how many former clusters a node remembers
 
 
 class Records:
-    """The records of formation in the namespace's directory. Durable when a method that saves returns."""
+    """The formation records in a namespace's directory. A record is durable when its ``save`` method returns."""
 
     def __init__(self, files: FileSystem, paths: NamespacePaths) -> None:
         self._files = files
@@ -55,7 +55,7 @@ class Records:
         write_checked(self._files, self._acceptor, encode_acceptor(record))
 
     def load_dissolved(self) -> tuple[Dissolved, ...]:
-        """The clusters that this node was in before, the last one at the end."""
+        """Return this node's former clusters, oldest first."""
         return self._read(self._dissolved, decode_dissolved) or ()
 
     def save_dissolved(self, clusters: Sequence[Dissolved]) -> None:
@@ -75,10 +75,10 @@ class Records:
 
 
 def leave_cluster(files: FileSystem, paths: NamespacePaths, ended: Dissolved) -> str:
-    """The cluster of this folder was dissolved: put a new folder in its place, which only has that to say. Returns where the old one is; ""
-    if it was removed, because nobody had written anything.
+    """Replace the folder of a dissolved cluster with a new one that only records the dissolution.
 
-    A crash leaves the old folder or the new one, and the old one leads here again.
+    Return the old folder's new path, or "" if it was removed because the cluster had no data. A crash leaves either the
+    old or the new folder, and starting from the old one leads here again.
     """
     before = Records(files, paths).load_dissolved()
     with directory_swap.making(files, paths.path) as made:
@@ -91,8 +91,9 @@ def leave_cluster(files: FileSystem, paths: NamespacePaths, ended: Dissolved) ->
 
 
 def incarnation_of(files: FileSystem, paths: NamespacePaths, random: Random) -> int:
-    """The incarnation of this disk, a random number made once: a peer with an emptied disk is another member (SAFETY
-    14).
+    """Return this disk's incarnation, creating the random number on first use.
+
+    It makes a peer whose disk was emptied a different member (SAFETY 14).
     """
     path = f"{paths.path}/incarnation"
     if files.exists(path):
@@ -105,7 +106,7 @@ def incarnation_of(files: FileSystem, paths: NamespacePaths, random: Random) -> 
 def open_log(
     hooks: HookCalls, options: ClusterOptions, files: FileSystem, paths: NamespacePaths, *, must_exist: bool
 ) -> LogStore:
-    """The log store that ``storage=`` names, not opened yet. Raises ``InvalidOption`` if no plugin has it."""
+    """Return the log store that ``storage=`` names, unopened. Raises ``InvalidOption`` if no plugin provides it."""
     storage = options.storage
     if "." in storage:
         return hooks.log_store(LogStoreConfig(storage, options.namespace, paths.log, must_exist))

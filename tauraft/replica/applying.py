@@ -1,11 +1,12 @@
-"""Applies committed entries to the machine, in their order, once each.
+"""Applies committed entries to the machine, in order and exactly once.
 
-It stops for good before an entry whose plugin this process lacks (SAFETY 27); the replica still persists and votes. It also replaces the
-whole state: by a snapshot that the leader sent, or, if rows of a plugin differ from those of the majority, by the leader's state (docs/internals/releases.md).
+It passes the outcomes to the ``AppliedListener``, and calls those who wait for an index (``when_applied``). If an entry
+needs a plugin that this process lacks, it stops applying for good, while the replica still stores entries and votes
+(SAFETY 27).
 
-In:  committed entries and snapshots from the core; what the majority's state is (``Verdict``).
-Out: the outcomes, to ``AppliedListener``; calls to those who wait for an index (``when_applied``).
-Not here: what entries mean (``machine``), how snapshots get here (``snapshots``).
+It also replaces the whole state, either with a snapshot from the leader or, when a plugin's rows differ from the
+majority's, with the leader's state (docs/internals/releases.md). ``machine`` defines what entries mean, and
+``snapshots`` transfers the snapshots.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ MAX_READ_BYTES: Final = 4 << 20  # of the log at a time
 
 
 class AppliedListener(Protocol):
-    """What is told of each applied entry: the replica."""
+    """Is notified of each applied entry. The replica implements this."""
 
     def entry_applied(self, index: Index, outcomes: Sequence[Outcome], events: Sequence[SessionEvent]) -> None: ...
 
@@ -65,11 +66,13 @@ class Applying:
 
     @property
     def is_in_doubt(self) -> bool:
-        """The rows here differ from those of other replicas, or theirs from each other. To apply the log again may put them right."""
+        """Whether this replica's rows differ from the majority's, or no majority agrees. Replaying the log may repair
+        that.
+        """
         return self.is_renewing or self.is_split
 
     def when_applied(self, index: Index, done: Callable[[], object]) -> None:
-        """Call ``done`` once ``index`` is applied; at once if it is."""
+        """Call ``done`` once ``index`` is applied, or immediately if it already is."""
         if self._machine.applied_index >= index:
             done()
             return
@@ -122,8 +125,9 @@ class Applying:
             self._answer_waiting()
 
     def stop(self, missing: PluginMissing) -> None:
-        """Stop applying: the next entry needs a plugin that this process lacks. It still persists and votes, but never
-        leads (SAFETY 27).
+        """Stop applying, because the next entry needs a plugin that this process lacks.
+
+        The replica still stores entries and votes, but never leads (SAFETY 27).
         """
         self.missing_plugin = missing
         self._raft.never_lead()
@@ -131,7 +135,7 @@ class Applying:
         self._listener.applying_stopped()
 
     def install(self, meta: SnapshotMeta, hard_state: HardState | None) -> None:
-        """Replace the state and the log by a snapshot that was fetched before."""
+        """Replace the state and the log with a snapshot that has already been fetched."""
         if self.missing_plugin is None:
             try:
                 self._snapshots.restore(meta, self._machine)
@@ -155,8 +159,9 @@ class Applying:
     # A state that differs from the majority's.
 
     def compare_with_majority(self, verdict: Verdict | None) -> str:
-        """Compare this state with the majority's at ``verdict.index``. Returns why this replica must halt for good, or
-        an empty string.
+        """Compare this state with the majority's at ``verdict.index``.
+
+        Return the reason why this replica must halt permanently, or an empty string.
         """
         self.is_split = verdict is not None and not verdict.parts
         if verdict is None or not verdict.parts or self.is_renewing:
@@ -176,13 +181,13 @@ class Applying:
         return ""
 
     def renew(self, plugins: str) -> None:
-        """Replace the rows of ``plugins`` by the leader's, with which the majority agrees."""
+        """Begin to replace the rows of ``plugins`` with the leader's, which the majority agrees with."""
         _log.warning("the rows of %s differ from those of the majority: they are taken from there again", plugins)
         self.is_renewing = True
         self._raft.never_lead()  # until the rows are replaced
 
     def take_renewed(self, meta: SnapshotMeta) -> bool:
-        """The leader's state has arrived. True if the core must install it as a snapshot, because the log ends before it."""
+        """Handle the arrival of the leader's state. Return True if the log ends before it, so the core must install it."""
         if not self.is_renewing or meta.index < self._machine.applied_index:
             return False
         if self._committed < meta.index <= self._log.last_index():
@@ -197,9 +202,10 @@ class Applying:
         return False
 
     def stop_renewing(self) -> None:
-        """There is no leader to take the majority's state from, and perhaps only this replica's log is long enough for it to be elected.
+        """Continue with this replica's own rows, because there is no leader to copy the state from.
 
-        So it goes on with its own rows, as after a restart; the next leader finds again that they differ.
+        This replica may be the only one whose log is long enough to win an election. As after a restart, the next
+        leader detects the difference again.
         """
         _log.warning(
             "there is no leader to take the majority's rows from: this replica goes on with its own until there is one"
@@ -207,7 +213,7 @@ class Applying:
         self._resume()
 
     def _resume(self) -> None:
-        """Apply the entries that were left out meanwhile."""
+        """Apply the entries that were committed while the state was being replaced."""
         self._has_renewed()
         machine = self._machine
         try:

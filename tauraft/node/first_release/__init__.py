@@ -1,11 +1,12 @@
-"""Reads the state on a disk that the first release (816798e) has written, so that a new cluster can begin with it (``new_cluster``).
+"""Loads the state from a disk that the first release (816798e) wrote, so that ``new_cluster`` can continue with it.
 
-What an entry of a log does is decided by the code that made it: today revisions are counted in another way, and commands refer to revisions.
-So the released code itself applies the log. Its sources are in the archive beside this module, and run in a process of their own
-(``replay``). The result is only rows, and those fit today's tables, which have got more fields since, with defaults.
+Only the released code knows what its log entries do: revisions are counted differently today, and commands refer to
+revisions. That code therefore applies the log itself. Its sources are in the archive beside this module, and run in a
+child process (``replay``). The result is a set of rows. They fit today's tables, because every field added since has a
+default.
 
-Nothing in the old folder is changed. What is needed meanwhile is in ``<folder>.making`` (``node.directory_swap``).
-``python -m tools.first_release`` makes the archive; docs/internals/new-clusters.md has the reasons.
+The old folder is not changed. Temporary files go into ``<folder>.making`` (``node.directory_swap``). ``python -m
+tools.first_release`` builds the archive, and docs/internals/new-clusters.md explains the design.
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ ARCHIVE: Final = HERE / "816798e.tar.xz"
 def read_state(
     files: FileSystem, folder: str, snapshots: str, registry: Registry, plugins: Sequence[str]
 ) -> tuple[Machine, MemberRecord, bool]:
-    """The state on this disk, with its whole log and without sessions; which member it was; and whether the last records of the log may be
-    lost.
+    """Apply the whole log on this disk.
 
-    ``snapshots``: the directory that has them. ``plugins``: as MODULE or MODULE:NAME, beside those that are installed; ``registry`` has
-    them, too.
+    Return the state without sessions, the member record, and whether the last records of the log may be lost.
+    ``snapshots`` is the snapshot directory. ``plugins`` names plugins that are not installed, as MODULE or MODULE:NAME,
+    and ``registry`` must have them too.
 
-    Raises ``DataDirectoryError``, ``PluginMissing``.
+    Raises ``DataDirectoryError`` or ``PluginMissing``.
     """
     path = f"{folder}/{MEMBER_FILE}"
     if files.exists(f"{folder}/{HALTED_FILE}"):
@@ -115,7 +116,9 @@ def _machine(registry: Registry, facts: dict[str, Any], slices: Iterable[Any]) -
 
 
 def _encoded_anew(tables: Iterable[Table[Any, Any]], slices: Iterable[Any]) -> Iterator[tuple[str, bytes, bytes]]:
-    """The rows as this release encodes them: without fields that have their default. Digests are of these bytes."""
+    """Yield the rows as this release encodes them, without fields that have their default. Digests depend on these
+    bytes.
+    """
     codecs = {table.name: (table.key_codec, table.row_codec) for table in tables}
     for rows in slices:
         for name, key, row in rows:
