@@ -119,7 +119,7 @@ class Administration:
         for name, kinds in _TAKES.get(method, {}).items():
             if not isinstance(arguments.get(name), kinds):
                 raise InvalidCommand(
-                    f"{method} was asked for with {name}={arguments.get(name)!r:.50}; nothing was done"
+                    f"the request {method} has an argument of the wrong type, {name}={arguments.get(name)!r:.50}; nothing was done"
                 )
         if method in FOR_THE_LEADER and not self._replica.is_leader and self._around.forward is not None:
             leader = self._replica.leader
@@ -133,7 +133,7 @@ class Administration:
         if not self._replica.is_leader:
             leader = self._replica.leader
             error = NotLeader(
-                "this replica does not lead; nothing was done: send it to "
+                "this replica is not the leader, and nothing was done: send the request to "
                 + ("the leader, once there is one" if leader is None else leader.peer_id)
             )
             error.leader = leader
@@ -237,12 +237,14 @@ class Administration:
             found = self._replica.raft.log.term(index)
         except Compacted as gone:
             raise Unavailable(
-                "the leadership changed before the membership did: ask for the members, it may have taken effect"
+                "the leader changed during the membership change, which may have taken effect: check `tauraft members`"
             ) from gone
         if found != term:
             # Another leader has overwritten the entry: the change did not happen.
             self._must_lead()
-            raise NotLeader("the leadership changed before the membership did; nothing was changed, try again")
+            raise NotLeader(
+                "the leader changed before the membership change was committed; nothing was changed, try again"
+            )
 
     async def _wait_or_raise(self, is_done: Callable[[], bool], timeout_s: float, what: str) -> None:
         """Wait until ``is_done()`` is true, or raise ``Unavailable`` with the text ``what`` after the timeout."""
@@ -268,7 +270,7 @@ class Administration:
         if known is None:
             raise Refused(
                 "not-a-member",
-                f"{peer_id} is no member, and nothing changed: start it with a way to find this cluster, or give its address",
+                f"{peer_id} is not a member, and nothing changed: start it with `peers` or `discovery`, or pass its address",
             )
         await self.add(known, is_voter=True, timeout_s=10.0)
 
@@ -324,7 +326,7 @@ class Administration:
         if said_at and await self._wait_until(lambda: self._replica.machine.applied_index >= said_at, KNOWN_TIMEOUT_S):
             return
         raise Unavailable(
-            "the member was removed, and most of those that are left have not said yet that they know: leave it running until they do"
+            "the member was removed, but a majority of the remaining voters has not confirmed that yet: leave it running until they do"
         )
 
     async def _transfer_to_another(self) -> LeaderInfo:
@@ -337,7 +339,7 @@ class Administration:
         if self._replica.is_leader or successor is None:
             raise Refused(
                 "no-successor",
-                "this member leads, and no other voter has taken over in time, so it was not removed; try again shortly",
+                "this member is the leader, and no other voter has taken over in time, so it was not removed; try again shortly",
                 retry_after=1.0,
             )
         return successor
@@ -400,7 +402,7 @@ class Administration:
             row = tokens.get(number)
             return row is not None and (peer_id in row.peer_ids or row.is_revoked or len(row.peer_ids) >= uses)
 
-        await self._wait_or_raise(is_decided, 5.0, "that a join token is used was proposed, and is not committed yet")
+        await self._wait_or_raise(is_decided, 5.0, "the use of the join token is not committed yet")
         row = tokens.get(number)
         return row is not None and peer_id in row.peer_ids and not row.is_revoked
 
@@ -429,7 +431,7 @@ class Administration:
         await self._wait_or_raise(
             runs,
             10.0,
-            f"to resume {name} was proposed, and is not committed yet",
+            f"the request to resume {name} is not committed yet",
         )
 
     async def _retire_plugin(self, arguments: dict[str, Any]) -> Any:
@@ -471,7 +473,7 @@ class Administration:
         if machine.level < levels.RETIRES_PLUGINS:
             raise Refused("older-members", f"nothing was done: {report.held_back(self._replica)}")
         if name.startswith("tauraft."):
-            raise Refused("bundled", f"{name} comes with tauraft, whose members always have it; nothing was done")
+            raise Refused("bundled", f"{name} comes with tauraft and cannot be retired; nothing was done")
         readers = [reader for reader, fsm in active.items() if any(read.fsm_name == name for read in type(fsm).reads)]
         if readers:
             raise Refused(
@@ -479,7 +481,7 @@ class Administration:
             )
         self._replica.propose_system(Retire(name))
         await self._wait_or_raise(
-            lambda: name in machine.system.retired, 10.0, f"to retire {name} was proposed, and is not committed yet"
+            lambda: name in machine.system.retired, 10.0, f"the request to retire {name} is not committed yet"
         )
 
     async def _transfer_leadership(self, arguments: dict[str, Any]) -> Any:
@@ -499,7 +501,7 @@ class Administration:
 
             target = max(others, key=fitness, default=None)
         if target is None or target not in raft.membership.voters:
-            raise Refused("no-target", "there is no other voter that leadership could be given to; nothing changed")
+            raise Refused("no-target", "there is no other voter to transfer leadership to; nothing changed")
         raft.transfer(target)
         self._replica.wake()
         return None

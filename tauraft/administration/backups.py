@@ -65,7 +65,9 @@ class Backups:
             reader.close()
         elif len(self._open) >= MAX_AT_ONCE:
             reader.close()
-            raise Overloaded(f"this node gives out {MAX_AT_ONCE} backups already", retry_after=IDLE_NS / 1e9)
+            raise Overloaded(
+                f"this node is already serving {MAX_AT_ONCE} backups; try again later", retry_after=IDLE_NS / 1e9
+            )
         else:
             self._open[identifier] = self._source(reader), 0
             self._has_opened.set()
@@ -90,7 +92,7 @@ class Backups:
         replica = self._replica
         index = arguments.get("index", replica.applied_index)
         if type(index) is not int:
-            raise InvalidArgument("the index is the one that the first call returned", option="index")
+            raise InvalidArgument("index must be the int that the first call returned", option="index")
         try:
             return await replica.compaction.snapshot_from(index, ASK_AGAIN_S)
         except SnapshotNotFound:
@@ -101,7 +103,7 @@ class Backups:
     async def read(self, arguments: dict[str, Any]) -> bytes:
         identifier, offset = arguments.get("id"), arguments.get("offset")
         if not isinstance(identifier, bytes) or type(offset) is not int or offset < 0:
-            raise InvalidArgument("a piece of a backup has an id and an offset", option="id")
+            raise InvalidArgument("reading a backup needs its id (bytes) and an offset of 0 or more", option="id")
         replica, holder = self._replica, arguments.get("peer_id")
         forward = self._around.forward
         if holder != replica.peer_id and isinstance(holder, str) and forward is not None and FORWARDED not in arguments:

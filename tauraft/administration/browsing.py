@@ -68,10 +68,10 @@ def browse(
             last = key
     except TypeError as error:
         raise InvalidArgument(
-            f"the keys of {table.name} are of another type than those asked for", option="under"
+            f"the keys of {table.name} have a different type than the values in `under` or `prefix`", option="under"
         ) from error
     except CodecError as error:
-        raise InvalidArgument(f"the cursor is none of {table.name}: {error}", option="cursor") from error
+        raise InvalidArgument(f"the cursor does not belong to {table.name}: {error}", option="cursor") from error
     return found, None
 
 

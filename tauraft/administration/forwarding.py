@@ -47,8 +47,8 @@ async def forward_call(
         raise errors.NoLeader(f"the member {leader.peer_id} cannot be reached ({error}); nothing was done") from error
     except (StreamClosed, MalformedFrame, trio.TooSlowError, TimeoutError) as error:
         raise errors.Unavailable(
-            f"the member {leader.peer_id} was asked for {method} and gave no answer; it may have been done: look at the "
-            "members before asking again",
+            f"the member {leader.peer_id} did not answer the request {method}, which may have taken effect: check "
+            "`tauraft status` before you repeat it",
             outcome="unknown",
         ) from error
 

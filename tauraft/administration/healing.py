@@ -68,7 +68,7 @@ class Healing:
         """
         cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
         if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:
-            raise InvalidArgument("a decision has a number and a floor", option="number")
+            raise InvalidArgument("number and floor must be ints within the range of revisions", option="number")
         if cluster_id != self._replica.cluster_id.hex():
             raise Refused(
                 "another-cluster", f"this node is in cluster {self._replica.cluster_id.hex()}; nothing was done"
@@ -81,20 +81,20 @@ class Healing:
         own = self._replica.cluster_id
         known = [own, *(rival.cluster_id for rival in rivals)]
         if not isinstance(said, str):
-            raise InvalidArgument("a cluster's id is a text", option="keep")
+            raise InvalidArgument("keep must be a cluster id as a str", option="keep")
         if is_passed_on:
             return _cluster_id(said)
         if not said and len(known) > 1:
             raise SplitBrain(
                 f"there are {len(known)} clusters of this name with data: {', '.join(one.hex() for one in known)}; nothing was done: "
-                "say which one to keep",
+                "choose the one to keep with --keep",
                 clusters=tuple(one.hex() for one in known),
             )
         found = [one for one in known if not said or (len(said) >= SHORTEST_ID and one.hex().startswith(said.lower()))]
         if len(found) != 1:
             raise Refused(
                 "no-such-cluster",
-                f"{said!r} is none of the clusters that this node knows ({', '.join(one.hex() for one in known)}); nothing was done: "
+                f"{said!r} is not the id of a cluster that this node knows ({', '.join(one.hex() for one in known)}); nothing was done: "
                 "`tauraft status` on a node of the other cluster has its id",
             )
         return found[0]
@@ -115,7 +115,7 @@ class Healing:
             except Unavailable as error:
                 why = str(error)
         raise Unavailable(
-            f"no member of the other cluster has done its part ({why}): look at the status of both, and run this again, perhaps on another node"
+            f"no member of the other cluster completed the request ({why}): check the status of both, and run this again, perhaps on another node"
         )
 
     async def _dissolve_into(self, keep: bytes, contacts: Contacts) -> None:
@@ -159,7 +159,7 @@ class Healing:
                         await applied.wait()
         if not is_done():
             raise Unavailable(
-                "the decision was proposed, and is not committed yet: look at the status, and run this again"
+                "the decision was proposed, but is not committed yet: check the status, and run this again"
             )
 
 
@@ -167,11 +167,11 @@ def _cluster_id(said: str) -> bytes:
     try:
         return bytes.fromhex(said)
     except ValueError as error:
-        raise InvalidArgument(f"{said!r} is no cluster's id", option="keep") from error
+        raise InvalidArgument(f"{said!r} is not a cluster id: expected hexadecimal digits", option="keep") from error
 
 
 def _contacts(said: Any) -> Contacts:
     try:
         return tuple((str(peer_id), tuple(map(str, addresses))) for peer_id, addresses in said)[:MOST_CONTACTS]
     except (TypeError, ValueError) as error:
-        raise InvalidArgument("contacts are peer ids with their addresses", option="contacts") from error
+        raise InvalidArgument("contacts must be pairs of a peer id and its addresses", option="contacts") from error

@@ -80,14 +80,14 @@ def warnings(replica: Replica) -> list[str]:
     rows = replica.machine.system.replicas
     voters = sorted(membership.voters)
     if replica.me not in membership.all_members():
-        said.append("this node is no member of the cluster any more: start it again to ask for its place, or close it")
+        said.append("this node is no longer a member of the cluster: restart it to rejoin, or stop it")
     said += _out_of_reach(replica)
     disks = [(row.machine_id, row.disk) for member in voters if (row := rows.get(member.peer_id)) is not None]
     most = max((disks.count(disk) for disk in disks), default=0)
     if most > len(voters) // 2:
         # If that disk is lost, so is a majority, and with it what was acknowledged (SAFETY 8).
-        how_many = "the one voter" if len(voters) == 1 else f"{most} of {len(voters)} voters"
-        said.append(f"survives processes, not this disk: {how_many} on one disk")
+        who = "the only voter stores its" if len(voters) == 1 else f"{most} of {len(voters)} voters store their"
+        said.append(f"{who} data on one disk; if that disk fails, data is lost")
     if len(voters) == 2:
         said.append("two voters: the loss of either stops the cluster; a third one would survive it")
     progress = replica.raft.status().progress
@@ -105,7 +105,7 @@ def warnings(replica: Replica) -> list[str]:
     said += replica.refusals.texts(with_age=True)
     said += replica.rivals.texts()
     said += [
-        f"{name} is suspended: {row.suspended}; it runs again with a new version of it, and everything else goes on"
+        f"{name} is suspended: {row.suspended}; install a new version or run `tauraft resume-plugin`; other plugins are not affected"
         for name, row in replica.machine.system.manifest.items()
         if row.suspended
     ]
@@ -165,7 +165,7 @@ def held_back(replica: Replica) -> str:
         return ""
     return (
         f"the cluster stays at level {machine.level}, and not {newest}, because of {', '.join(behind)}: an earlier release runs there, or "
-        "max_level is set; until that is over, every member can be set back to the release before"
+        "max_level is set; until the level rises, any member can be rolled back to the previous release"
     )
 
 
@@ -226,8 +226,8 @@ def _of_trial(replica: Replica, name: str, trial: Trial) -> str:
     elif trial.failure:
         why = f"activating it failed on all members alike ({trial.failure})"
     elif judge(trial, voters) is TrialState.FAILED:
-        why = f"its upgrade makes another state on each of {', '.join(name_of(replica, voter) for voter in voters)}"
+        why = f"its upgrade gives different states on {', '.join(name_of(replica, voter) for voter in voters)}"
     else:
         missing = ", ".join(name_of(replica, voter) for voter in voters if voter not in results)
-        return f"{name} version {trial.version} {stays}: it is being tried, and {missing or 'the leader'} has yet to say how it went"
-    return f"{name} version {trial.version} {stays}: {why}; repair it, and start a member again to have it tried anew"
+        return f"{name} version {trial.version} {stays}: its trial is waiting for the result from {missing or 'the leader'}"
+    return f"{name} version {trial.version} {stays}: {why}; fix it and restart a member to trigger a new trial"

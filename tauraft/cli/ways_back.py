@@ -1,4 +1,4 @@
-"""`tauraft backup`, and what helps when a cluster is lost: `restore`, `recover`, `migrate`, `set-aside`."""
+"""The commands for backups and disasters: `backup`, `restore`, `recover`, `migrate`, `set-aside` and `adopt`."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ from tauraft.types import instant
 @click.argument("file")
 @pass_target
 def backup(target: Target, file: str) -> None:
-    """Write the whole state to FILE, at one revision, while the cluster works.
+    """Write a backup of the running cluster to FILE.
 
-    FILE is a path, `-` for stdout, or a URL like s3://bucket/app.tar if tauraft[fsspec] is installed, and s3fs. An existing file is replaced once
-    the backup is complete. It is not encrypted: keep it as you keep the cluster's key.
+    FILE is a path, `-` for stdout, or a URL such as s3://bucket/app.tar, which needs tauraft[fsspec] and s3fs. The
+    backup holds the whole state at one revision. An existing file is replaced only when the backup is complete. The
+    backup is not encrypted, so protect it like the cluster's key.
     """
     with target.client() as client, written(file) as out:
         size = 0
@@ -40,7 +41,7 @@ _without = click.option(
     "--without",
     metavar="PLUGIN",
     multiple=True,
-    help="Drop this plugin with its data, because it is gone. May be repeated.",
+    help="Leave out this plugin and delete its data. May be repeated.",
 )
 
 
@@ -50,10 +51,11 @@ _without = click.option(
 @plugin_option
 @pass_target
 def restore(target: Target, file: str, without: tuple[str, ...], plugins: tuple[str, ...]) -> None:
-    """Begin a new cluster from the backup FILE (a path or a URL, as of `backup`), on this host.
+    """Begin a new cluster on this host from the backup FILE, which is a path or a URL.
 
-    This node is its first member; start it with `tauraft up` as usual. Others join when they are started without data of the old cluster
-    (`tauraft set-aside`). All sessions have ended, so that locks are free; revisions and fencing tokens go on above the old ones.
+    This node becomes the first member: start it as usual. Other nodes join when you start them without the old
+    cluster's data (see `tauraft set-aside`). All sessions have ended, so all locks are free. Revisions and fencing
+    tokens continue above the old ones.
     """
     from tauraft.node import new_cluster
     from tauraft.storage.backup_file import BackupFile
@@ -87,8 +89,8 @@ def _parse_skipped(context: click.Context, option: click.Parameter, values: Sequ
 
 
 @click.command()
-@click.option("--dry-run", is_flag=True, help="Only say what this disk has.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--dry-run", is_flag=True, help="Show what this disk contains, and change no data.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @_without
 @click.option(
     "--skip-entry",
@@ -128,17 +130,17 @@ def recover(
 
 
 @click.command()
-@click.option("--dry-run", is_flag=True, help="Only say what this disk has.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--dry-run", is_flag=True, help="Show what this disk contains, and change no data.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @plugin_option
 @click.option("--snapshot-dir", help="The snapshot_dir of the old cluster, if it had one.")
 @pass_target
 def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], snapshot_dir: str | None) -> None:
-    """Go on with the data of the first release of tauraft (816798e).
+    """Convert the data of tauraft 0.1.0 to the current format.
 
-    Stop all nodes first. If the cluster has several members, run this with --dry-run on each, and then without it on one alone: that with
-    the greatest term, and of those the greatest entry. It has everything. The others join it when they are started without their old data
-    (`tauraft set-aside`).
+    Stop all nodes first. If the cluster has several members, run this with --dry-run on each. Then run it for real on
+    only one: the member with the highest term, and among those the highest entry, which has all the data. The others
+    join when you start them without their old data (see `tauraft set-aside`).
     """
     from tauraft.node import new_cluster
 
@@ -149,7 +151,7 @@ def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], 
         if old is None:
             text = f"{node.data_dir} has no data of the first release for {namespace}, and nothing was done: start the node"
             return {"found": {"namespace": namespace, "old_data": ""}, "text": text}
-        advice = "Go on with one member alone: that with the greatest term, and of those the greatest entry."
+        advice = "Migrate only one member: the one with the highest term, and among those the highest entry."
         is_clear = len(old.members) == 1 and not old.is_tail_suspect
         return await _go_on_with(old, node, options, advice, target, dry_run=dry_run, yes=yes or is_clear)
 
@@ -160,7 +162,10 @@ def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], 
 async def _go_on_with(
     old: Any, node: Any, options: ClusterOptions, advice: str, target: Target, *, dry_run: bool, yes: bool
 ) -> dict[str, Any]:
-    """Begin a new cluster with the state of a disk, after asking. Returns what to print. ``advice``: if there are several members."""
+    """Ask for confirmation, begin a new cluster from a disk's state, and return what to print.
+
+    ``advice`` is shown if the old cluster had several members.
+    """
     from tauraft.node import new_cluster
 
     machine = old.machine
@@ -180,12 +185,12 @@ async def _go_on_with(
         return {"found": found, "text": said}
     if not yes:
         if target.as_json or not sys.stdin.isatty():
-            raise click.UsageError("nothing was done: look at what --dry-run says, then give --yes")
+            raise click.UsageError("nothing was done: check the output of --dry-run, then pass --yes")
         click.confirm(f"{said}\nBegin a new cluster from this, with this node as its only member?", abort=True)
     cluster_id, aside = await new_cluster.begin_cluster(node, options, old)
     others = ", then the others, without their old data (`tauraft set-aside` on each)" if len(old.members) > 1 else ""
     text = (
-        f"{options.namespace} is a new cluster now, of this node alone; its old data is in {aside}.\n"
+        f"{options.namespace} is now a new cluster with this node as its only member; its old data is in {aside}.\n"
         f"Start this node{others}."
     )
     found |= {"skipped": _skipped(old), "cluster_id": cluster_id, "old_data": aside}
@@ -212,7 +217,7 @@ def _said(found: dict[str, Any], last: datetime, advice: str) -> str:
         lines.append("The end of this log is damaged: entries may be missing. Another member may have more.")
     if found["not_run"]:
         lines.append(
-            f"{found['not_run']} commands since the last snapshot need a plugin that is left out, and have no effect, also on other data."
+            f"{found['not_run']} commands since the last snapshot need a plugin that is left out. They have no effect, not even on other plugins' data."
         )
     return "\n".join([*lines, *_skipped_lines(found)])
 
@@ -220,7 +225,7 @@ def _said(found: dict[str, Any], last: datetime, advice: str) -> str:
 @click.command("set-aside")
 @pass_target
 def set_aside(target: Target) -> None:
-    """Put this node's data of a namespace aside, so that its next start joins the cluster as a new member. Nothing is deleted."""
+    """Move this node's data for a namespace out of the way, so that it next joins as a new member. Nothing is deleted."""
     from tauraft.node import new_cluster
 
     namespace = target.required_namespace()
@@ -236,9 +241,10 @@ def set_aside(target: Target) -> None:
 @click.command()
 @pass_target
 def adopt(target: Target) -> None:
-    """Let this machine run the node of a data directory that was made on another one. All its data stay.
+    """Let this machine use a data directory that was created on another machine. All data is kept.
 
-    Only for a disk that was moved here for good. If the old machine, or another copy, runs the node as well, the cluster takes both out of service.
+    Use this only for a disk that has moved here permanently. If the old machine or another copy also runs the node, the
+    cluster takes both out of service.
     """
     from tauraft.storage.data_dir import DataDirectory, default_data_directory, read_machine_id
 

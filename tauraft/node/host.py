@@ -391,7 +391,7 @@ class NodeHost:
         if lacking and not self._has_told_lacking:
             self._has_told_lacking = True
             _log.warning(
-                "this process lacks %s, which the node of %s needs, and does not take it over when the process that runs it ends: give it "
+                "this process lacks %s, which the node of %s needs, so it will not take over that node: pass it "
                 "the plugin too (plugins=, or `tauraft up --plugin MODULE:CLASS`)",
                 ", ".join(lacking),
                 self.data_dir,
@@ -477,7 +477,7 @@ class NodeHost:
         if lacking:
             return PluginMissing(
                 f"process {os.getpid()} holds the data directory, and lacks the plugin {', '.join(lacking)}; nothing was "
-                "started: end it or give it the plugin too, or use another data_dir",
+                "started: stop that process, restart it with the plugin, or use another data_dir",
                 package=lacking[0],
             )
         found = self._namespaces.get(namespace)

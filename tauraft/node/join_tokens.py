@@ -35,7 +35,7 @@ def why_not(invitation: Invitation | None, peer_id: str, cluster_id: bytes, now_
     if invitation.expires_s <= now_s:
         return "it has expired: make a new one"
     if invitation.peer_ids and peer_id not in invitation.peer_ids:
-        return f"it is for other nodes, and not for {peer_id}"
+        return f"it is for other nodes, not for {peer_id}"
     return ""
 
 

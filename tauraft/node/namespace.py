@@ -658,7 +658,7 @@ class _Joins:
         may = await self._administration.use_token(
             invitation.number, invitation.expires_s, request.peer_id, invitation.uses, invitation.may_vote
         )
-        return "" if may else "it was revoked, or as many nodes have used it as may"
+        return "" if may else "it was revoked, or it has reached its limit of uses"
 
 
 def _set_aside_snapshots(files: FileSystem, paths: NamespacePaths) -> None:
@@ -674,7 +674,7 @@ def _set_aside_snapshots(files: FileSystem, paths: NamespacePaths) -> None:
     files.rename(paths.snapshots, aside)
     files.make_directory(paths.snapshots)
     files.sync_directory(os.path.dirname(paths.snapshots))
-    _log.warning("%s held snapshots of another member: they are in %s now, and nothing reads them", paths.path, aside)
+    _log.warning("%s contained another member's snapshots; they were moved to %s and are not used", paths.path, aside)
 
 
 async def _keep_learning(discoverer: Discoverer, transport: Transport) -> None:
@@ -698,23 +698,23 @@ def _shown_error(error: BaseException) -> TauraftError:
     refused = error if isinstance(error, PermissionError) else error.__cause__
     if isinstance(refused, PermissionError):
         told: TauraftError = DataDirectoryError(
-            f"{refused.filename} may not be used by this node's user ({os.geteuid()}): a copy or another program has left it to another "
-            "one. Nothing is lost: give the whole data directory to this user (chown -R) and start again",
+            f"{refused.filename} may not be used by this node's user ({os.geteuid()}): it belongs to another user. "
+            "Nothing is lost: make this user the owner of the whole data directory (chown -R) and start again",
             path=str(refused.filename or ""),
         )
     elif is_transient(error) or is_transient(error.__cause__):
         told = DataDirectoryError(
-            f"the node's files cannot be used now, and nothing is lost: {error}. Make room, and start again"
+            f"the node's files are temporarily unusable, and nothing is lost: {error}. Free some space or memory, and start again"
         )
     elif isinstance(error, OSError):
         told = DataDirectoryError(
-            f"the disk failed ({os.strerror(error.errno) if error.errno else error}); what was acknowledged is safe: make room, "
+            f"the disk failed ({os.strerror(error.errno) if error.errno else error}); acknowledged writes are safe: free some space "
             "or repair the disk, and start again",
             path=str(error.filename or ""),
         )
     elif isinstance(error, StorageFailed | StorageFull):
         told = DataDirectoryError(f"the disk failed: {error}")
     else:
-        told = Shutdown(f"the replica stopped by an error of its own ({type(error).__name__}: {error})")
+        told = Shutdown(f"the replica stopped because of an internal error ({type(error).__name__}: {error})")
     told.__cause__ = error
     return told

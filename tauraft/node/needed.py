@@ -31,7 +31,7 @@ def remember(data_dir: str, plugins: Iterable[tuple[str, int]]) -> None:
     try:
         write_atomically(_files, os.path.join(data_dir, _FILE), lines.encode())
     except OSError as error:  # a full disk must not keep a member from voting
-        _log.warning("%s does not remember which plugins its node needs: %s", data_dir, error)
+        _log.warning("could not record in %s which plugins the node needs: %s", data_dir, error)
 
 
 def lacking(data_dir: str, registry: Registry) -> list[str]:

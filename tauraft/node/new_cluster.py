@@ -67,7 +67,7 @@ def stopped_node(options: ClusterOptions) -> Iterator[NodeHost]:
     """
     if options.snapshot_dir is not None:
         raise InvalidOption(
-            "this does not work with snapshot_dir; nothing was done: run it without that option, and start the node without it, too",
+            "this command does not support snapshot_dir, and nothing was done: run both it and the node without that option",
             option="snapshot_dir",
         )
     engine = Engine()
@@ -97,7 +97,7 @@ async def read_disk(
     file = f"{paths.path}/{MEMBER_FILE}"
     if not _files.exists(file):
         raise DataDirectoryError(
-            f"{node.data_dir} has no member of {options.namespace}, and nothing was done: name the data directory of one",
+            f"{node.data_dir} has no member of {options.namespace}, and nothing was done: pass a member's data directory with --data-dir",
             path=paths.path,
         )
     record = MemberRecord.decode(read_record(_files, file), file)
@@ -119,7 +119,7 @@ async def read_disk(
         if index < recovered.first_index - 1:
             raise DataDirectoryError(
                 f"the log of {paths.path} starts at entry {recovered.first_index}, and no snapshot that reaches it is intact; nothing "
-                "was done: take another member's disk, or a backup",
+                "was done: use another member's disk or a backup",
                 path=paths.path,
             )
         # If the log differs from the snapshot, it is older: the snapshot came from the leader.

@@ -61,7 +61,8 @@ def missing_from_plugins(option: str, name: str, failed: Sequence[str]) -> Inval
     if failed:
         return InvalidOption(f"{option}={name!r}: no plugin provided it, and {'; '.join(failed)}", option=option)
     return InvalidOption(
-        f"{option}={name!r}: no plugin of this process brings it; install or give the one that does", option=option
+        f"{option}={name!r}: no plugin of this process provides it; install that plugin or pass it in plugins=",
+        option=option,
     )
 
 

@@ -48,7 +48,7 @@ def remember(data_dir: str, options: NodeOptions) -> None:
     try:
         write_atomically(_files, os.path.join(data_dir, _FILE), "".join(f"{line}\n" for line in lines).encode())
     except OSError as error:  # a full disk must not keep a member from voting
-        _log.warning("%s does not remember where its node listens: %s", data_dir, error)
+        _log.warning("could not record in %s where the node listens: %s", data_dir, error)
 
 
 def refuse_to_hide(data_dir: str, options: NodeOptions) -> None:
@@ -61,9 +61,9 @@ def refuse_to_hide(data_dir: str, options: NodeOptions) -> None:
     listen = f"listen=[{', '.join(repr(plain(address)) for address in before.listen)}]"
     lacking = " and ".join([listen] * was_open + ["the node's encryption_key or key_file"] * lost_its_key)
     raise DataDirectoryError(
-        f"others reach the node of {data_dir}, and would lose it if this program ran it: it was not given {lacking}. Nothing was started. Give "
-        "it that too, or use tauraft.Client(..., data_dir=...), which never runs a node. To keep the node to this host from now on, say so: "
-        "listen=['127.0.0.1:0']",
+        f"other hosts connect to the node of {data_dir}, and could no longer do so if this program ran it: it was not "
+        f"given {lacking}. Nothing was started. Pass that too, or use tauraft.Client(..., data_dir=...), which never "
+        "runs a node. To restrict the node to this host on purpose, pass listen=['127.0.0.1:0']",
         path=data_dir,
     )
 

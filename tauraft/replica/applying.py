@@ -182,7 +182,7 @@ class Applying:
 
     def renew(self, plugins: str) -> None:
         """Begin to replace the rows of ``plugins`` with the leader's, which the majority agrees with."""
-        _log.warning("the rows of %s differ from those of the majority: they are taken from there again", plugins)
+        _log.warning("the rows of %s differ from those of the majority; copying them from the leader", plugins)
         self.is_renewing = True
         self._raft.never_lead()  # until the rows are replaced
 
@@ -208,7 +208,7 @@ class Applying:
         leader detects the difference again.
         """
         _log.warning(
-            "there is no leader to take the majority's rows from: this replica goes on with its own until there is one"
+            "there is no leader to copy the majority's rows from; this replica keeps its own rows until there is one"
         )
         self._resume()
 

@@ -48,13 +48,13 @@ def test_a_node_with_a_join_token_becomes_a_member_and_needs_the_token_once(node
     second.close(10)
     tauraft_key(first, "revoke", options["join_token"])
     assert nodes.make("b", **options).start(timeout=30).get("k") == b"v"
-    with pytest.raises(tauraft.TauraftError, match="it was revoked, or as many nodes have used it as may"):
+    with pytest.raises(tauraft.TauraftError, match="it was revoked, or it has reached its limit of uses"):
         nodes.make("c", **options).start(timeout=20)
     assert len(first.members()) == 2
 
 
 REFUSED = {
-    "used by another": ({}, "as many nodes have used it as may"),
+    "used by another": ({}, "it has reached its limit of uses"),
     "expired": ({"number": "two", "expires_s": 1}, "it has expired"),
     "of another cluster": ({"number": "two", "cluster_id": bytes(16)}, "it is for another cluster"),
     "for another node": ({"number": "two", "peer_ids": ("12D3KooWSomebodyElse",)}, "it is for other nodes"),

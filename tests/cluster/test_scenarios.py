@@ -166,13 +166,13 @@ def test_a_single_node_does_all_alone(nodes: Nodes) -> None:
         node.transfer_leadership()
     with pytest.raises(tauraft.Refused, match="no other voter"):
         node.transfer_leadership("12D3KooWNobody")
-    with pytest.raises(tauraft.Refused, match="is no member"):
+    with pytest.raises(tauraft.Refused, match="is not a member"):
         node.add_voter("12D3KooWNobody")
     node.remove_server("12D3KooWNobody")  # not a member, as was wanted
     with pytest.raises(tauraft.Refused):
         node.remove_server(node.peer_id)
     assert node.snapshot() > 0
-    assert node.status().warnings == ("survives processes, not this disk: the one voter on one disk",)
+    assert node.status().warnings == ("the only voter stores its data on one disk; if that disk fails, data is lost",)
 
 
 def test_barriers_and_timeouts_out_of_bounds_are_refused_before_anything_is_sent(nodes: Nodes) -> None:
@@ -332,7 +332,7 @@ def test_snapshots_that_another_member_left_in_the_directory_are_set_aside(
     fresh.snapshot()
     fresh.close()
     assert nodes.make("b", discovery=()).start(timeout=20).keys() == ["k"]
-    assert "held snapshots of another member" in caplog.text
+    assert "contained another member's snapshots" in caplog.text
     assert len(list((tmp_path / "b" / "raft-test" / "snapshots-of-another-1").iterdir())) == 1
 
 

@@ -67,9 +67,9 @@ def reports(node: Worker) -> bool:
 
 def test_two_with_data_are_reported_once_and_one_of_them_is_kept_by_command(processes: Processes) -> None:
     one, other, keep, gone = split(processes)
-    with pytest.raises(WorkerError, match=r"SplitBrain: .* say which one to keep"):
+    with pytest.raises(WorkerError, match=r"SplitBrain: .* choose the one to keep"):
         one.ask("cluster.heal()")
-    with pytest.raises(WorkerError, match="none of the clusters"):
+    with pytest.raises(WorkerError, match="not the id of a cluster"):
         one.ask("cluster.heal('ffff0000ffff')")
     token = other.ask("kept.update(hold=cluster.lock('nightly').acquire()) or kept['hold'].token")
 

@@ -131,7 +131,7 @@ def test_one_survivor_of_three_is_a_new_cluster_and_the_others_join_it(processes
         node.kill()
     found = tauraft(processes, "recover", "--dry-run", directory="d0")
     assert len(found["members"]) == 3 and found["entry"] > 5 and found["is_whole"]
-    assert "give --yes" in tauraft(processes, "recover", directory="d0")
+    assert "pass --yes" in tauraft(processes, "recover", directory="d0")
     done = tauraft(processes, "recover", "--yes", directory="d0")
     assert Path(done["old_data"]).is_dir()
     survivor = processes.again(nodes[0])

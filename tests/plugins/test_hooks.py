@@ -353,7 +353,7 @@ def test_a_peer_that_a_plugin_refuses_does_not_join() -> None:
 def test_a_name_that_no_plugin_brings_is_told_at_the_start(tmp_path: Path, option: str, value: Any) -> None:
     room = MemoryRoom()
     cluster = Cluster("/raft/room", data_dir=tmp_path / "node", plugins=[room], **{option: value})
-    with pytest.raises(errors.InvalidOption, match="no plugin of this process brings it") as told:
+    with pytest.raises(errors.InvalidOption, match="no plugin of this process provides it") as told:
         cluster.start(timeout=WAIT_S)
     assert told.value.option == option
 

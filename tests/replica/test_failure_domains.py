@@ -13,8 +13,8 @@ from tests.replica.cluster import Cluster
     ("disks", "said"),
     [
         ("xyz", None),
-        ("xxy", "survives processes, not this disk: 2 of 3 voters on one disk"),
-        ("xxx", "survives processes, not this disk: 3 of 3 voters on one disk"),
+        ("xxy", "2 of 3 voters store their data on one disk; if that disk fails, data is lost"),
+        ("xxx", "3 of 3 voters store their data on one disk; if that disk fails, data is lost"),
     ],
 )
 def test_a_majority_on_one_disk_is_said_on_every_replica(disks: str, said: str | None) -> None:
@@ -24,7 +24,7 @@ def test_a_majority_on_one_disk_is_said_on_every_replica(disks: str, said: str |
     cluster.elect("a")
     cluster.tick(30)
     for letter in "abc":
-        lines = [line for line in report.warnings(cluster[letter]) if "this disk" in line]
+        lines = [line for line in report.warnings(cluster[letter]) if "one disk" in line]
         assert lines == ([] if said is None else [said])
     assert report.status(cluster["b"])["disks"] == len(set(disks))
 
@@ -36,7 +36,7 @@ def test_the_same_device_of_two_machines_is_two_disks() -> None:
     cluster.elect("a")
     cluster.tick(30)
     assert report.status(cluster["a"])["disks"] == report.status(cluster["a"])["hosts"] == 3
-    assert not [line for line in report.warnings(cluster["a"]) if "this disk" in line]
+    assert not [line for line in report.warnings(cluster["a"]) if "one disk" in line]
 
 
 @pytest.mark.parametrize(("machine", "is_said"), [("one machine", False), ("another machine", True)])

@@ -331,7 +331,7 @@ async def warned(nodes: Sequence[SimulatedNode], *words: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("how", "why"), [("raises", "KeyError: 'not there'"), ("differs", "makes another state on each of")]
+    ("how", "why"), [("raises", "KeyError: 'not there'"), ("differs", "gives different states on")]
 )
 def test_a_version_that_cannot_take_over_is_not_activated_until_it_is_repaired(how: str, why: str) -> None:
     async def story(world: World) -> None:
