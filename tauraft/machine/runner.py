@@ -297,10 +297,10 @@ class Runner:
                     f"{message.tag} would wait: that is not possible in a transaction; nothing changed"
                 )
             answer = self._counted(encode_answer(message, value))
-        except BaseException as raised:
+        except BaseException as failure:
             self._undo(mark)
-            if isinstance(raised, MemoryError):
-                blame(raised, (message.fsm, message.tag))
+            if isinstance(failure, MemoryError):
+                blame(failure, (message.fsm, message.tag))
             raise
         finally:
             self._depth -= 1
