@@ -1,13 +1,15 @@
-"""Keeps a session connected to a replica: in this process, through the host's socket, or at an address.
+"""Keeps a session connected to a replica: in this process, through the host's socket, or at a network address.
 
-A ``Dialer`` makes links; ``Connector`` keeps the session on one of them. After a failure it waits before it dials again, twice as long each
-time, at most 2 s, and with a random part, so that clients do not all come at once. A client that dials addresses moves to the leader when
-its replica names one. It dials the leader before it drops the old link, so the session is hardly interrupted.
+A ``Dialer`` creates links, and ``Connector`` keeps the session on one of them. After a failure it redials with
+exponential backoff, up to 2 s, and with jitter so that clients do not all return at once. A client that dials addresses
+moves to the leader when its replica names one. It dials the leader before it drops the old link, so the session is
+barely interrupted.
 
-If there is a choice, a replica is left for another one when it answers but cannot attach the session in time, or when it has known no
-leader for a while and the other one does: it may be cut off from a majority that the client can reach.
+If other replicas are available, the client also leaves a replica that cannot attach the session in time, or that has
+known no leader for a while when another one does. That replica may be cut off from a majority which the client can
+still reach.
 
-All of it runs in the engine's loop; random numbers and the clock are passed in. Submissions are not looked into here.
+Everything here runs in the engine's loop. The clock and the random numbers are parameters.
 """
 
 from __future__ import annotations
@@ -49,22 +51,22 @@ logger = get_logger("tauraft.client")
 
 FIRST_BACKOFF_S: Final = 0.05
 LONGEST_BACKOFF_S: Final = 2.0
-# More of them are left to a task, so that others of the loop have their turn.
+# Larger batches of frames are left to a task, so that they do not block the loop.
 FRAMES_AT_ONCE: Final = 16
-# This host's own node is looked for more often, since it may be starting: that costs a millisecond, and burdens no other host. Not for
-# ever: hundreds of processes may wait for it.
+# The node on this host is redialled more often, because it may be starting and an attempt costs only a millisecond. The
+# number of fast attempts is limited, because hundreds of processes may be waiting for the node.
 BACKOFF_HERE_S: Final = 0.2
 TRIES_HERE: Final = 25
 WELCOME_TIMEOUT_S: Final = 5.0
 ATTACH_TIMEOUT_S: Final = 5.0
-# Most elections are over by then. Including the time to notice the loss of the leader, a session with a ttl of 10 s is
-# still renewed.
+# Most elections finish within this time. It is short enough to renew a session with a TTL of 10 s elsewhere, including
+# the time needed to notice that the leader is gone.
 LEADERLESS_TIMEOUT_S: Final = 2.0
 MOVE_JITTER_S: Final = 0.2
 
 
 class LinkFailed(Exception):
-    """No replica could be reached this time. ``args[0]`` is one sentence. ``fatal_error``: set if trying again cannot help."""
+    """This attempt reached no replica. The message is one sentence. ``fatal_error`` is set if retrying cannot help."""
 
     def __init__(self, why: str, fatal_error: TauraftError | None = None) -> None:
         super().__init__(why)
@@ -72,18 +74,18 @@ class LinkFailed(Exception):
 
 
 class Dialer(Protocol):
-    """Makes links. Called by one ``Connector``, one call at a time."""
+    """Creates links. One ``Connector`` calls it, one call at a time."""
 
     @property
     def has_choice(self) -> bool:
-        """May another dial reach another replica? Only then does it help to leave one, or to follow the leader."""
+        """Whether another dial may reach another replica. Only then is it useful to leave one or to follow the leader."""
 
     async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
-        """A link, to ``leader`` if possible. Its tasks run in ``nursery``. Raises ``LinkFailed``."""
+        """Return a link, to ``leader`` if possible, whose tasks run in ``nursery``. Raises ``LinkFailed``."""
 
 
 class LocalDialer:
-    """Dials the replica in this process. ``connect``: ``CommandService.connect_local``."""
+    """Dials the replica in this process through ``connect``, which is ``CommandService.connect_local``."""
 
     has_choice = False
 
@@ -95,7 +97,7 @@ class LocalDialer:
 
 
 class StreamDialer:
-    """Dials over message streams. ``open_stream(leader)`` opens one to the given leader, or to any known replica."""
+    """Dials over message streams. ``open_stream(leader)`` opens one to that leader, or else to any known replica."""
 
     def __init__(self, open_stream: Callable[[LeaderIs | None], Awaitable[MessageStream]], *, has_choice: bool) -> None:
         self.has_choice = has_choice
@@ -114,8 +116,9 @@ class StreamDialer:
 
 
 class StreamLink:
-    """A link over a message stream. If the stream cannot take a message, the link ends, and everything is sent again on
-    the next one.
+    """A link over a message stream.
+
+    If the stream cannot accept a message, the link closes, and the session resends everything on the next one.
     """
 
     is_local = False
@@ -149,7 +152,7 @@ class StreamLink:
         try:
             messages = [decode_to_client(frame) for frame in frames]
         except MalformedFrame:
-            return False  # ``receive_all`` ends the link
+            return False  # ``receive_all`` closes the link.
         for message in messages:
             if self._user is not None:
                 self._user.received(message)
@@ -177,9 +180,7 @@ class StreamLink:
 
 
 class Seen:
-    """What a client has learnt of the cluster from its links, without asking: the replica in use, the leader, the
-    members' addresses.
-    """
+    """What a client has learned from its links: the current replica, the leader and the members' addresses."""
 
     def __init__(self) -> None:
         self.peer_id = ""
@@ -188,7 +189,7 @@ class Seen:
 
     @property
     def own_addresses(self) -> tuple[str, ...]:
-        """The addresses of the replica that was reached."""
+        """The addresses of the current replica."""
         return self.members.get(self.peer_id, ())
 
     def note(self, message: ToClient) -> None:
@@ -203,7 +204,7 @@ class Seen:
 
 
 class LinkObserver:
-    """Passes a link's messages on to ``user``, and notes in ``seen`` what they say of the cluster."""
+    """Forwards a link's messages to ``user``, and records in ``seen`` what they reveal about the cluster."""
 
     def __init__(self, user: LinkUser, seen: Seen) -> None:
         self._user, self._seen = user, seen
@@ -218,7 +219,7 @@ class LinkObserver:
 
 
 class _Attempt:
-    """A link, from dialling to its end."""
+    """The state of one link, from dialling until it closes."""
 
     def __init__(self, connector: Connector) -> None:
         self._connector = connector
@@ -226,8 +227,8 @@ class _Attempt:
         self.welcomed = trio.Event()
         self.is_closed = False
         self.is_current = False
-        self.was_settled = False  # the replica had attached the session when the link was left
-        self.changed = trio.Event()  # set when the link closes, or the leader changes or is lost
+        self.was_settled = False  # True if the session was attached when the client left this link.
+        self.changed = trio.Event()  # This is set when the link closes or the leader changes.
         self.move_to: LeaderIs | None = None
         self.is_leaderless = False
 
@@ -237,7 +238,7 @@ class _Attempt:
             self.welcomed.set()
         elif isinstance(message, LeaderIs):
             self._leader_is(message)
-        # A failure before anything was asked concerns the session: a node that does not serve yet says why.
+        # A failure can arrive before any request, because a node that does not serve yet reports the reason.
         if self.is_current or isinstance(message, Welcome | Moved | LeaderIs | Failed):
             self._connector.session.received(message)
 
@@ -259,9 +260,9 @@ class _Attempt:
 
 
 class Connector:
-    """While ``run`` runs, keeps ``session`` attached to a replica, and calls it at its deadlines.
+    """Keeps ``session`` attached to a replica and calls it at its deadlines, for as long as ``run`` runs.
 
-    ``waits_for_plugins``: do not give up because a replica lacks a plugin, as it still votes.
+    With ``waits_for_plugins``, a replica that lacks a plugin is not a fatal error, because it still votes.
     """
 
     def __init__(
@@ -276,7 +277,7 @@ class Connector:
     ) -> None:
         self.dialer = dialer
         self._waits_for_plugins = waits_for_plugins
-        self._sleep = trio.CancelScope()  # the sleep of ``_keep_time``, until the session's next deadline
+        self._sleep = trio.CancelScope()  # ``_keep_time`` sleeps in this scope until the session's next deadline.
         self.session = make_session(self._reschedule)
         self._clock = clock
         self._random = random
@@ -284,10 +285,10 @@ class Connector:
         self.last_failure = ""
         self._make_session = make_session
         self._has_lost_one = False
-        self._attempt: _Attempt | None = None  # whose link the session uses
+        self._attempt: _Attempt | None = None  # The attempt whose link the session uses.
 
     def begin_next_session(self) -> None:
-        """The present one is lost: another takes its place, over a link of its own."""
+        """Replace the lost session with a new one, which gets a new link."""
         self._has_lost_one = True
         lost, self.session = self.session, self._make_session(self._reschedule)
         self.session.follow(lost)
@@ -336,7 +337,8 @@ class Connector:
             is_waited_for = self._waits_for_plugins and isinstance(fatal_error, PluginMissing)
             is_new = self.session.state is State.OPENING and not self._has_lost_one
             if fatal_error is not None and not is_waited_for and is_new:
-                # A client that starts gets the error at once. One that was served before may be served again, for example by another process.
+                # A starting client gets the error at once. One that has been served before keeps trying, because
+                # another process may take over the node.
                 raise fatal_error from None
             return None
         return None if attempt.is_closed else attempt
@@ -355,7 +357,7 @@ class Connector:
             attempt.link.close()
 
     async def _until_next(self, attempt: _Attempt, nursery: trio.Nursery) -> _Attempt | None:
-        """Wait until this link ends (None), or a better one is ready."""
+        """Wait until a better link is ready and return it, or return None when this one closes."""
         while True:
             timeout_s = float("inf")
             if self.dialer.has_choice and not self._is_settled():
@@ -385,7 +387,7 @@ class Connector:
                 attempt.changed.set()
 
     async def _with_leader(self, nursery: trio.Nursery) -> _Attempt | None:
-        """A link to another replica, if that knows a leader."""
+        """Dial another replica, and return the link if that replica knows a leader."""
         other = await self._connect(None, nursery)
         if other is not None and other.is_leaderless:
             assert other.link is not None
@@ -404,6 +406,6 @@ class Connector:
             self.session.on_time()
 
     def _reschedule(self) -> None:
-        """Move the wake-up time of the sleeping task, without waking it."""
+        """Move the wake-up time of ``_keep_time`` without waking it."""
         left_s = (self.session.next_deadline() - self._clock()) / 1e9
         self._sleep.deadline = trio.current_time() + max(0.0, left_s)

@@ -1,5 +1,7 @@
-"""What a session does again in another cluster: if its own was dissolved into that one before anybody wrote to it (docs/internals/forming.md), or if
-it follows a session that was lost in its own.
+"""Selects the commands that a session repeats when it continues in another cluster.
+
+This happens when its cluster was dissolved into another one before anybody wrote to it (docs/internals/forming.md), or
+when it replaces a session that was lost in another cluster.
 """
 
 from __future__ import annotations
@@ -17,21 +19,21 @@ MAX_DECLARED: Final = 1_000
 
 
 class Declared:
-    """What the callers have declared, in that order: the newest ``MAX_DECLARED``."""
+    """The most recent ``MAX_DECLARED`` declarations of this client, in the order in which they were answered."""
 
     def __init__(self) -> None:
         self._payloads: dict[bytes, None] = {}
 
     def note(self, submission: Submission) -> None:
-        """It was executed."""
-        if submission.declares and not submission.waits:  # nobody would take what a wait is answered with
+        """Record an answered command if it is a declaration."""
+        if submission.declares and not submission.waits:  # No caller would take the answer of a repeated wait.
             self._payloads.pop(submission.payload, None)
             self._payloads[submission.payload] = None
             if len(self._payloads) > MAX_DECLARED:
                 del self._payloads[next(iter(self._payloads))]
 
     def again(self) -> list[Submission]:
-        """What to send first in the other cluster."""
+        """Return the submissions to send first in the other cluster."""
         again = [Submission(payload, False, 0, NEVER, _declared_again) for payload in self._payloads]
         for submission in again:
             submission.is_unwatched = submission.declares = True
@@ -39,7 +41,7 @@ class Declared:
 
 
 def unanswered(outstanding: Iterable[Submission]) -> list[Submission]:
-    """Those of the dissolved cluster that are sent again. The others are finished here."""
+    """Return the outstanding commands of a dissolved cluster that must be resent, and finish all the others."""
     again: list[Submission] = []
     for submission in outstanding:
         if submission.step is Step.SENT:

@@ -1,7 +1,8 @@
-"""Follows the file of ``key_file=``, so that keys are changed while nodes and clients run (docs/internals/connections.md).
+"""Polls the file named by ``key_file=``, so that keys can be rotated while nodes and clients run.
 
-The file need not be replaced in one step: its keys are taken once two looks in a row have found the same. What cannot be read is
-reported, and the present keys stay in use. The file is read in a thread, since it may be on a network's disk.
+The file need not be replaced atomically, because new keys are used only after two consecutive polls have found them. If
+the file cannot be read, the problem is logged and the current keys stay in use. The file is read in a thread, because
+it may be on a network disk. See docs/internals/connections.md.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ LOOK_S: Final = 3.0
 
 
 async def follow_key_file(path: str, keys: Sequence[Key], use: Callable[[tuple[Key, ...]], object]) -> NoReturn:
-    """Call ``use`` with the file's keys whenever they are others than before; ``keys`` are the first. Runs until cancelled."""
+    """Call ``use`` whenever the keys in the file change, starting from ``keys``. Runs until cancelled."""
     used = seen = tuple(keys)
     complaint = ""
     while True:

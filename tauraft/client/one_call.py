@@ -1,8 +1,8 @@
-"""One administrative call to this host's node, over a blocking socket.
+"""Makes a single administrative call to this host's node, over a blocking socket.
 
-For commands such as ``tauraft status``, which health checks run all day: to import and start a whole client takes twice as long as everything
-else in them. It has no session, tries nothing twice, and explains nothing. Where the answer does not come at once, ``ask_node`` returns None,
-and the caller starts a client, which finds out why.
+This is for commands such as ``tauraft status``, which health checks run all day. Importing and starting a full client
+would take twice as long as the rest of such a command. There is no session and no retry. If the answer does not come at
+once, ``ask_node`` returns None, and the caller starts a full client, which can diagnose the problem.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ TIMEOUT_S: Final = 1.0
 
 
 def ask_node(directory: str, namespace: str, method: str, label: str, timeout_s: float = TIMEOUT_S) -> Any:
-    """The answer of the node whose data directory this is. ``method``: a call without arguments that changes nothing."""
+    """Call ``method`` on the node that owns ``directory``, and return its answer, or None if anything fails.
+
+    The method must be read-only and take no arguments.
+    """
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
             sock.settimeout(min(timeout_s, TIMEOUT_S))
@@ -31,7 +34,7 @@ def ask_node(directory: str, namespace: str, method: str, label: str, timeout_s:
             if peer_credentials(sock)[0] != os.geteuid():
                 return None
             return _ask(sock, namespace, method, label)
-    except (OSError, ValueError, MalformedStream):  # a message that does not decode is a ValueError
+    except (OSError, ValueError, MalformedStream):  # A malformed message raises ValueError.
         return None
 
 
@@ -54,11 +57,11 @@ def _ask(sock: socket.socket, namespace: str, method: str, label: str) -> Any:
             case Failed():
                 return None
             case _:
-                pass  # what every client is told
+                pass  # Ignore the notifications that every client receives.
     return None
 
 
 def _frames(sock: socket.socket, splitter: FrameSplitter) -> Iterator[bytes]:
-    """Until the node closes the connection, as it does if it does not serve this, or not by this protocol."""
+    """Yield frames until the node closes the connection, as it does for an unknown namespace or protocol."""
     while data := sock.recv(64 << 10):
         yield from splitter.feed(data)

@@ -1,13 +1,14 @@
-"""How a client without a node of its own reaches a cluster: at addresses, over a transport, following the leader.
+"""Connects a client that has no node of its own to a cluster at network addresses, and follows the leader.
 
-``AddressHost`` is the ``Host`` of such a client (``tauraft.facade.caller_core``). It starts with the addresses that it was given, and every
-replica that it talks to names more: the members in its welcome, the leader when that changes. The leader's known addresses are tried first;
-if none answers, all known addresses, in random order.
+``AddressHost`` is the ``Host`` of such a client (``tauraft.facade.caller_core``). It starts with the addresses that the
+user passed. It learns more from each replica, which names the members in its welcome and reports changes of leader. It
+tries the leader's addresses first, and then all known addresses in random order.
 
-An address where somebody has another key is passed over. Only if that is so at every address that was given, the user's key must be wrong.
+An address whose peer has another key is skipped. The user's key is reported as wrong only if that is true of every
+address that the user passed.
 
-Clients that share a node's data directory use its Unix socket instead: a ``StreamDialer`` over ``transport.local_socket``, which does not
-follow the leader.
+Clients that share a node's data directory use its Unix socket instead, through a ``StreamDialer`` over
+``transport.local_socket``. They do not follow the leader.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from tauraft.transport.transport import MessageStream, PeerUnreachable, Transpor
 
 
 class AddressHost:
-    """Dials ``addresses`` of ``namespace`` over ``transport``; the caller opens and closes the transport."""
+    """Dials ``addresses`` of ``namespace`` over ``transport``. The caller opens and closes the transport."""
 
     def __init__(self, transport: Transport, namespace: str, addresses: Sequence[str], random: Random) -> None:
         self.fatal_error: BaseException | None = None
@@ -35,7 +36,7 @@ class AddressHost:
         self._namespace = namespace
         self._addresses = tuple(addresses)
         self._random = random
-        self._with_other_key: set[str] = set()  # addresses where somebody has another key
+        self._with_other_key: set[str] = set()  # The addresses whose peers have another key.
         self._dialer = _AddressDialer(self)
 
     @property
@@ -44,11 +45,11 @@ class AddressHost:
 
     @property
     def unavailable_reason(self) -> str:
-        """Why no node has answered yet: a name or port may be mistyped. Empty once one has."""
+        """A hint that an address may be mistyped, for as long as no node has answered. It is empty afterwards."""
         return "" if self._has_found else f"no node of {self._namespace} answers at {', '.join(self._addresses)}"
 
     async def raise_fatal_error(self) -> None:
-        """Wait for ``fatal_error``, and raise it. Never returns."""
+        """Wait until ``fatal_error`` is set, and raise it."""
         await self.has_failed.wait()
         assert self.fatal_error is not None
         raise self.fatal_error
@@ -65,7 +66,7 @@ class AddressHost:
             try:
                 return await self._transport.connect(self._namespace, peer_id=leader.peer_id, addresses=addresses)
             except (PeerUnreachable, WrongKey):
-                pass  # the leader may have died: any other replica knows the next one
+                pass  # The leader may have died. Any other replica will know the next one.
         learned = [address for addresses in members.values() for address in addresses]
         known = list(dict.fromkeys([*self._addresses, *learned]))
         known = [address for address in known if address not in self._with_other_key] or known
@@ -76,8 +77,9 @@ class AddressHost:
             return await self._ask_one_by_one(known, error)
 
     async def _ask_one_by_one(self, known: Sequence[str], refusal: WrongKey) -> MessageStream:
-        """At one of the addresses somebody has another key. That address may belong to somebody else by now, so try the
-        others one by one.
+        """Try each address separately, after one of them turned out to have another key.
+
+        That address may have been reassigned to a node of another cluster.
         """
         for address in known:
             try:
@@ -88,14 +90,14 @@ class AddressHost:
             except PeerUnreachable:
                 pass
         if not self.seen.members and self._with_other_key.issuperset(self._addresses):
-            # With this key, no member of the cluster will ever accept this client.
+            # No member of the cluster will ever accept this client's key.
             self.fatal_error = refusal
             self.has_failed.set()
         raise PeerUnreachable(str(refusal)) from refusal
 
 
 class _AddressDialer:
-    """A stream dialer that notes in ``AddressHost.seen`` what its links say of the cluster."""
+    """A stream dialer that records in ``AddressHost.seen`` what its links reveal about the cluster."""
 
     has_choice = True
 

@@ -1,6 +1,7 @@
-"""Until when a session can be relied on, and when to renew it: earlier than the cluster would end it (SAFETY 2, 17, 18).
+"""Computes when to renew a session, and its local deadline, which is earlier than the cluster's (SAFETY 2, 17, 18).
 
-Times are CLOCK_BOOTTIME in ns. A renewal counts from its sending, because the cluster may have stamped it right then.
+Times are CLOCK_BOOTTIME in ns. A renewal counts from the moment it was sent, because the cluster may have stamped it
+right then.
 """
 
 from __future__ import annotations
@@ -10,25 +11,27 @@ from tauraft.limits import SECOND_NS
 
 
 def margin_ns(ttl_ns: int) -> int:
-    """How much earlier than the cluster a holder considers a hold of ``ttl_ns`` expired: two clocks at 1 %, and the factor 1.01 of SAFETY
-    18.
+    """Return how much earlier than the cluster a holder must treat a hold of ``ttl_ns`` as expired.
+
+    The margin covers a drift of 1 % in each of two clocks, and the factor 1.01 of SAFETY 18.
     """
     return max(ttl_ns * 3 // 100, SECOND_NS // 10)
 
 
 class Renewals:
-    """Of one session."""
+    """The deadline and the keepalives of one session."""
 
     def __init__(self, ttl_ns: int) -> None:
         self.ttl_ns = ttl_ns
-        self.deadline_ns = NEVER  # of the session
-        self.due_ns = NEVER  # when to send the next one
-        self.unanswered: dict[int, int] = {}  # by serial, when each was sent
+        self.deadline_ns = NEVER  # The session is lost at this time unless it is renewed.
+        self.due_ns = NEVER  # The next keepalive is sent at this time.
+        self.unanswered: dict[int, int] = {}  # The send time of each unanswered keepalive, by serial number.
         self._serial = 0
 
     def begin(self, opened_ns: int, now_ns: int) -> bool:
-        """The request for the session was first sent at ``opened_ns``. False: the answer took more than half of the time, and the first renewal
-        may come too late.
+        """Start the deadline of a session that was first requested at ``opened_ns``.
+
+        Return False if opening it took more than half of its lifetime, because the first renewal might come too late.
         """
         deadline_ns = opened_ns + self.ttl_ns - margin_ns(self.ttl_ns)
         if now_ns - opened_ns > deadline_ns - now_ns:
@@ -39,11 +42,11 @@ class Renewals:
         return True
 
     def try_again_soon(self, now_ns: int) -> None:
-        """Until the one that is sent now is answered, the next follows sooner than usual."""
+        """Schedule an early retry, in case the keepalive that is being sent gets no answer."""
         self.due_ns = now_ns + self.ttl_ns // 6
 
     def sent(self, now_ns: int) -> int:
-        """Returns the serial by which its answer is known."""
+        """Record a keepalive, and return the serial number that identifies its answer."""
         self._serial += 1
         self.unanswered[self._serial] = now_ns
         return self._serial

@@ -1,6 +1,6 @@
-"""The queries and administrative calls of one session that have no answer yet, over one link after another.
+"""Tracks the unanswered queries and administrative calls of one session, and resends them on each new link.
 
-``session.py`` makes them and hands out their answers.
+``session.py`` creates the requests and delivers their answers.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from tauraft import errors
 from tauraft.client.waiters import Request, Step
 from tauraft.protocol import Link
 
-# Calls that are sent again on the next link; the others might be done twice.
+# These calls are resent on the next link. Any other call could take effect twice.
 IDEMPOTENT_CALLS: Final = frozenset(
     {
         "status",
@@ -33,8 +33,8 @@ class Requests:
     def __init__(self, is_followed: Callable[[], bool]) -> None:
         self._is_followed = is_followed
         self._unanswered: dict[int, Request] = {}
-        self._held: dict[int, Request] = {}  # not sent: they wait for commands
-        self._awaited = 0  # commands for which they wait
+        self._held: dict[int, Request] = {}  # The requests that are held back until earlier commands are answered.
+        self._awaited = 0  # The number of those commands.
         self._newest = 0
         self._link: Link | None = None
 
@@ -45,7 +45,7 @@ class Requests:
         self._newest = others._newest
 
     def next_number(self) -> int:
-        """For a request, or for a watch: its answers carry it."""
+        """Return a new number that identifies a request or a watch in the replica's answers."""
         self._newest += 1
         return self._newest
 
@@ -54,12 +54,15 @@ class Requests:
         self._send(request)
 
     def take(self, number: int) -> Request | None:
-        """It is answered, or nobody waits for it any more."""
+        """Remove and return a request that was answered or is no longer wanted. Return None if it is unknown."""
         self._held.pop(number, None)
         return self._unanswered.pop(number, None)
 
     def wait_for_command(self) -> None:
-        """Its caller does not wait for its answer, so what is asked ``in_order`` from now on is held back until it has come."""
+        """Hold back later ``in_order`` requests until ``command_answered`` is called.
+
+        This lets a caller read the effect of a command whose answer it did not wait for.
+        """
         self._awaited += 1
 
     def command_answered(self) -> None:
@@ -77,7 +80,7 @@ class Requests:
 
     @property
     def need_their_link(self) -> bool:
-        """One is under way that must not be sent again: it can be answered on this link alone."""
+        """Whether a call is in flight that must not be resent, and so can only be answered on the current link."""
         return any(map(_is_bound, self._unanswered.values()))
 
     def link_down(self) -> None:

@@ -1,24 +1,31 @@
-"""One client's session, as the client sees it: which commands are unanswered, which answers are acknowledged, and until when the session
-can be relied on.
+"""The client's side of one session: its unanswered commands, its acknowledgements and its deadline.
 
-Everything here runs in the engine's loop, and nothing here awaits: messages and the passing of time come in as calls, messages go out over
-the current link, results by callbacks. The clock (CLOCK_BOOTTIME, ns) and random bytes are passed in, so a test drives it step by step.
-``connector.py`` gives it links and calls it at its deadlines.
+Everything here runs in the engine's loop and never awaits. Messages and the passing of time come in as method calls.
+Messages go out over the current link, and results go out through callbacks. The clock (CLOCK_BOOTTIME, in ns) and the
+source of random bytes are parameters, so a test can drive a session step by step. ``connector.py`` supplies the links
+and calls the session at its deadlines.
 
-A submission is *unsent* (it has no sequence yet, so giving up has no effect on the cluster), *sent* (sent again after each attach, with the
-same bytes, until it is answered), *withdrawing* (its ``Withdraw`` is sent again until WITHDRAWN, STANDS or ERROR comes, and is never given
-up), or *answered*. The answer to a wait stays unacknowledged until its caller has taken it, so that a grant which came just when the caller
-was cancelled can still be undone (SAFETY 4). ``acked_below`` is the lowest sequence that is not finished. If a wait keeps that low for
-long, now and then a command also names the answers that are still wanted (``acknowledging.py``).
+A submitted command is in one of these steps:
 
-A session that *only reads* is unknown to the cluster: nothing is opened, renewed or held. So it works as soon as any replica answers, even
-without a majority. It takes no commands, and its queries are answered from the replica's state as it is.
+- *Unsent*: it has no sequence number yet, so giving it up has no effect on the cluster.
+- *Sent*: it is resent with the same bytes after each attach, until it is answered.
+- *Withdrawing*: its ``Withdraw`` is resent until the answer is WITHDRAWN, STANDS or ERROR.
+- *Answered*: its value has arrived, but its caller has not taken it yet.
+- *Done*: its caller has the value or an error.
 
-The session is lost when its local deadline passes, which is earlier than the cluster's (SAFETY 2, 17), or when a replica says that it has
-ended. Then the outcome of everything outstanding is unknown, and nothing is ever sent again (SAFETY 5).
+An answer is acknowledged only after its caller has taken it, so that a grant can still be undone if the caller was
+cancelled just as it arrived (SAFETY 4). The next command carries the acknowledgement (``acknowledging.py``). A session
+that is idle or closing sends a command just for that.
 
-There is one exception. If the session's cluster was dissolved into another one before anybody wrote to it, no command had any effect there.
-So a new session in the other cluster takes over what is unanswered (``declared.py``), and the caller notices nothing.
+A read-only session is unknown to the cluster: nothing is opened, renewed or held. It works as soon as any replica
+answers, even without a majority. It accepts no commands, and its queries are stale reads.
+
+The session is lost when a replica reports its end, or when its local deadline passes, which is earlier than the
+cluster's (SAFETY 2, 17). The outcome of every outstanding command is then unknown, and none is ever resent (SAFETY 5).
+
+There is one exception. If the session's cluster was dissolved into another one before anybody wrote to it, no command
+can have taken effect. A new session in the other cluster then takes over the unanswered commands (``declared.py``), and
+the callers notice nothing.
 """
 
 from __future__ import annotations
@@ -81,8 +88,8 @@ from tauraft.protocol import (
 )
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT
 
-GRACE_NS: Final = SECOND_NS  # after a wait's time-out, how long its caller waits for the withdrawal to be confirmed
-RETRY_NS: Final = SECOND_NS // 4  # after a replica refused for want of room
+GRACE_NS: Final = SECOND_NS  # How long a caller whose wait has timed out waits for the withdrawal to be confirmed.
+RETRY_NS: Final = SECOND_NS // 4  # The delay before resending a command that an overloaded replica refused.
 # How long an answer waits for a command to carry its acknowledgement before one is sent just for that.
 ACKNOWLEDGE_AFTER_NS: Final = SECOND_NS // 4
 # How long ``close`` waits for callers to take or abandon the answers that have arrived, and how often it checks.
@@ -99,7 +106,11 @@ class State(Enum):
 
 
 class Session:
-    """See the module's docstring. ``on_lost`` and ``on_open`` are called once; ``reschedule`` whenever ``next_deadline`` has changed."""
+    """One session of a client.
+
+    ``on_open`` and ``on_lost`` are called at most once. ``reschedule`` is called whenever ``next_deadline`` changes.
+    ``post`` runs a call in the engine after the calls that callers have posted so far.
+    """
 
     def __init__(
         self,
@@ -119,7 +130,7 @@ class Session:
         self.id = 0
         self.state = State.OPENING
         self.refusal = ""
-        self._why_leaderless = ""  # why there is no leader, as the replica says; empty while there is one
+        self._why_leaderless = ""  # The replica's explanation of why there is no leader; empty while there is one.
         self._only_reads = only_reads
         self.seen_index = 0
         self._seen_now_ns = 0
@@ -129,10 +140,11 @@ class Session:
         self._nonce = random_bytes(16)
         self._on_open = on_open
         self._on_lost = on_lost
-        # called with the leader's peer id and that of the replica in use, while both are known
+        # This is called with the peer ids of the leader and of the current replica, whenever both are known.
         self._on_leader = on_leader
         self._reschedule = reschedule
-        self._unavailable_reason = unavailable_reason  # why nobody answers, if known: part of the errors
+        # This returns why no replica answers, if known, for error messages.
+        self._unavailable_reason = unavailable_reason
         self._max_unanswered = MAX_UNANSWERED
         self._link: Link | None = None
         self._attached = False
@@ -147,8 +159,9 @@ class Session:
         self._outstanding: dict[int, Submission] = {}
         self._unsent: deque[Submission] = deque()
         self._unsent_count = 0
-        self._sent_bytes = 0  # bytes of the payloads in ``_outstanding``
-        self._is_followed = is_followed  # callers have more to say at once, which can travel with this
+        self._sent_bytes = 0  # The total size of the payloads in ``_outstanding``.
+        # This returns whether callers have posted more calls, which can share a write with the current message.
+        self._is_followed = is_followed
         self._requests = Requests(is_followed)
         self._watches = Subscriptions()
         self._deadlines = Deadlines()
@@ -156,8 +169,8 @@ class Session:
         self._open_sent_ns: int | None = None
         self._renewals = Renewals(ttl_ns)
         self._close_done: Callable[[], object] | None = None
-        self._here = self._cluster = b""  # the cluster of the replica that was reached last, and that of the session
-        self._has_moved = False  # the session's cluster was dissolved before anybody wrote to it
+        self._here = self._cluster = b""  # The cluster ids of the last replica that was reached, and of this session.
+        self._has_moved = False  # True if the session's cluster was dissolved before anybody wrote to it.
         self._declared = Declared()
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             Answer: self._answer,
@@ -183,17 +196,19 @@ class Session:
 
     @property
     def deadline_ns(self) -> int:
-        """Until when the session can be relied on (CLOCK_BOOTTIME). Any thread may ask."""
+        """The time (CLOCK_BOOTTIME) until which the session can be relied on. Any thread may read it."""
         return self._renewals.deadline_ns
 
     # ---- the caller's side ----
 
     def follow(self, lost: Session) -> None:
-        """Take the place of a lost session: its watches go on, and nothing is read here that is older than what it saw. In another cluster
-        what was declared is declared again.
+        """Take over from a lost session.
+
+        Its watches continue, and no read returns older state than it has seen. If this session opens in another
+        cluster, the declarations of the lost one are repeated there.
         """
         self.seen_index, self._seen_now_ns, self._cluster = lost.seen_index, lost._seen_now_ns, lost._cluster
-        self._here, self.leader = lost._here, lost.leader  # the next link may have been greeted already
+        self._here, self.leader = lost._here, lost.leader  # The next link may have been welcomed already.
         self._declared = lost._declared
         self._requests.number_on_from(lost._requests)
         self._watches.take_over(lost._watches)
@@ -212,13 +227,16 @@ class Session:
         is_upkeep: bool = False,
         declares: bool = False,
     ) -> Submission:
-        """Take one command. ``timeout_ns`` None: no limit if it waits, otherwise ``plain_timeout_ns``.
+        """Accept one command, and call ``done`` with its answer or error later.
 
-        ``remind``: (nanoseconds, a function), called once when it has waited for so long.
-        ``is_unwatched``: its caller does not wait for the answer, so the queries that follow are sent when it has come.
-        ``is_upkeep``: it keeps what the session holds, so it goes before commands that have no room yet, however many they are.
+        If ``timeout_ns`` is None, a command that waits has no timeout and any other has ``plain_timeout_ns``.
+        ``remind`` is a delay in ns and a function, which is called once if the command waits for that long.
 
-        Raises ``Overloaded``, ``SessionLost`` or ``AlreadyClosed``; then nothing was taken.
+        ``is_unwatched`` means that no caller waits for the answer, so later queries are held back until it arrives.
+        ``is_upkeep`` means that the command renews something the session holds, so it overtakes commands that are
+        waiting for capacity.
+
+        Raises ``Overloaded``, ``SessionLost`` or ``AlreadyClosed`` if the command is not accepted.
         """
         now = self._clock()
         self._must_be_usable(now)
@@ -233,12 +251,12 @@ class Session:
                 retry_after=0.1,
             )
         if timeout_ns == 0 and waits is not False:
-            # "Do not wait" still waits for the answer. If the command would have to wait, the entry that finds this
-            # withdraws it.
+            # A timeout of zero still waits for the answer. If the command would have to wait in the cluster, the same
+            # log entry withdraws it.
             deadline, wait_ns = now + plain_timeout_ns, TRY_NS
         else:
             deadline = now + (timeout_ns if timeout_ns is not None else NEVER if waits else plain_timeout_ns)
-            # The cluster withdraws the wait, too, but later: that matters only if this client cannot.
+            # The cluster also withdraws the wait, a little later, in case this client cannot.
             wait_ns = 0 if timeout_ns is None or waits is False else timeout_ns + GRACE_NS
         submission = Submission(payload, waits, wait_ns, deadline, done)
         submission.remind, submission.declares = remind, declares
@@ -258,13 +276,13 @@ class Session:
         return submission
 
     def taken(self, submission: Submission) -> None:
-        """The caller has the value: the cluster need not keep the answer any longer."""
+        """Note that the caller has the value, so the answer may be acknowledged."""
         if submission.step is Step.ANSWERED:
             self._done_with(submission)
             submission.step = Step.DONE
 
     def abandon(self, submission: Submission) -> None:
-        """The caller was cancelled or interrupted: nothing may stay held for it."""
+        """Give up a command whose caller was cancelled or interrupted, and withdraw anything that it was granted."""
         submission.done = None
         match submission.step:
             case Step.UNSENT:
@@ -276,8 +294,8 @@ class Session:
             case Step.SENT | Step.ANSWERED:
                 self._withdraw(submission)
             case Step.DONE if submission.waits is not False and submission.sequence not in self._acknowledged:
-                # The caller had taken the value and was interrupted right after. It can be undone as long as no message
-                # has acknowledged it.
+                # The caller was interrupted right after it took the value. The grant can be undone as long as no
+                # message has acknowledged it.
                 if self.state is State.OPEN:
                     self._remember(submission)
                     self._withdraw(submission)
@@ -285,7 +303,7 @@ class Session:
                 pass
 
     def ask(self, payload: bytes, *, consistency: str, timeout_ns: int, done: Done) -> Request:
-        """Send a query to the current replica; if that fails, the next one is asked."""
+        """Send a query to the current replica. If the link breaks, the query is resent on the next one."""
         number = self._requests.next_number()
         consistency = "stale" if self._only_reads else consistency
 
@@ -295,8 +313,9 @@ class Session:
         return self._request(number, make, timeout_ns, done, in_order=consistency != "stale")
 
     def call(self, method: str, arguments: Mapping[str, Any], *, timeout_ns: int, done: Done) -> Request:
-        """An administrative call. If its link breaks and it must not be repeated, it ends with ``Unavailable``, outcome
-        unknown.
+        """Send an administrative call.
+
+        If the link breaks and the call is not idempotent, it fails with ``Unavailable`` and an unknown outcome.
         """
         number = self._requests.next_number()
         return self._request(
@@ -309,13 +328,13 @@ class Session:
         )
 
     def forget(self, request: Request) -> None:
-        """Drop a request: nobody waits for it any more."""
+        """Drop a request that nobody waits for any more."""
         request.done = None
         request.step = Step.DONE
         self._requests.take(request.number)
 
     def watch(self, subscription: Subscription, opened: Callable[[BaseException | None], object]) -> None:
-        """Begin a watch. It goes on over any number of links until ``unwatch``. Raises as ``submit`` does."""
+        """Start a watch, which continues across links until ``unwatch``. Raises the same errors as ``submit``."""
         self._must_be_usable(self._clock())
         self._watches.open(subscription, self._requests.next_number(), opened)
 
@@ -323,7 +342,10 @@ class Session:
         self._watches.close(subscription)
 
     def close(self, done: Callable[[], object]) -> None:
-        """End the session, so that all it holds is free at once. ``done`` is called when the cluster has confirmed that."""
+        """Acknowledge the answers that callers have taken, then end the session and so release all that it holds.
+
+        Callers that are still waiting get ``AlreadyClosed``. ``done`` is called when the cluster has confirmed the end.
+        """
         if self.state in (State.CLOSED, State.LOST):
             done()
             return
@@ -338,8 +360,9 @@ class Session:
             self._acknowledge()
 
     def stop(self, kind: type[errors.TauraftError] = errors.AlreadyClosed, why: str = "the cluster was closed") -> None:
-        """Send nothing more, whether the end is confirmed or not; the cluster's session expires. A caller that still waits
-        gets an error that says ``why``.
+        """Stop sending, whether or not the cluster has confirmed the end. If it has not, the session expires there.
+
+        Callers that are still waiting get an error of class ``kind`` with the reason ``why``.
         """
         if self.state not in (State.CLOSED, State.LOST):
             self.state = State.CLOSED
@@ -347,12 +370,12 @@ class Session:
         self._close_done = None
 
     def count_reminded(self) -> int:
-        """How many callers wait that want to be told why if that lasts."""
+        """Count the waiting commands whose callers asked for a reminder."""
         return sum(one.is_reminded and one.step is Step.SENT for one in self._outstanding.values())
 
     @property
     def why_not_served(self) -> tuple[str, str]:
-        """Why a replica refuses this session, and why the cluster has no leader. Each is empty if that is not so."""
+        """The reason why a replica refuses this session, and the reason why there is no leader. Either may be empty."""
         return self.refusal, self._why_leaderless
 
     @property
@@ -361,14 +384,15 @@ class Session:
 
     @property
     def replica(self) -> str:
-        """The peer id of the current replica; empty while there is none."""
+        """The peer id of the current replica, or an empty string while there is none."""
         link = self._link
         return "" if link is None else link.peer_id
 
     @property
     def place(self) -> tuple[str, bool]:
-        """(The peer id of the node whose data directory this process uses, or "" for none; whether this process runs
-        that node itself.)
+        """The peer id of the node whose data directory this process uses, and whether this process runs that node.
+
+        The peer id is empty if the process uses no data directory.
         """
         link = self._link
         return ("", False) if link is None or not link.is_of_host else (link.peer_id, link.is_local)
@@ -376,7 +400,7 @@ class Session:
     # ---- the link's side ----
 
     def link_up(self, link: Link) -> None:
-        """``link`` has received its Welcome: open or attach the session over it, and repeat all that is unanswered."""
+        """Open or attach the session over a link that has been welcomed, and resend everything that is unanswered."""
         self._link, self._attached = link, False
         self._acknowledged.may_be_lost()
         if self._has_moved and self._here != self._cluster and self.state in (State.OPEN, State.CLOSING):
@@ -384,7 +408,7 @@ class Session:
         if self.state in (State.CLOSED, State.LOST):
             return
         if not self.id and self._here != self._cluster:
-            # What was seen before was in another cluster, or nothing.
+            # Any index and time seen so far belong to another cluster.
             self._cluster, self.seen_index, self._seen_now_ns = self._here, 0, 0
             self._send_before_others(self._declared.again())
         self._tell_leader()
@@ -410,8 +434,8 @@ class Session:
     # ---- time ----
 
     def next_deadline(self) -> int:
-        """When ``on_time`` must be called next; ``reschedule`` is called when that changes."""
-        # An ended session keeps its deadline, because its holders compare it; but there is nothing to do then.
+        """Return when ``on_time`` must be called next. ``reschedule`` is called when that changes."""
+        # An ended session keeps its deadline, because its holds compare against it, but it needs no wake-up.
         has_ended = self.state in (State.LOST, State.CLOSED)
         own = NEVER if has_ended else min(self.deadline_ns, self._renewals.due_ns, self._acknowledge_at_ns)
         self._armed_ns = min(self._deadlines.next_ns(), own)
@@ -445,8 +469,8 @@ class Session:
     # ---- submissions ----
 
     def _must_be_usable(self, now: int) -> None:
-        # Compare the deadline at every submission: a process that was suspended must notice the loss before it sends
-        # anything (SAFETY 17).
+        # Check the deadline at every submission, because a process that was suspended must notice the loss before it
+        # sends anything (SAFETY 17).
         if self.state is State.OPEN and now >= self.deadline_ns:
             self._lose("it could not be renewed in time")
         if self.state is State.LOST:
@@ -472,8 +496,10 @@ class Session:
             self._send_unsent()
 
     def _has_room(self, submission: Submission) -> bool:
-        """Is there room to send this? A replica refuses what it has no room for. A submission that stays here keeps its time-out, and
-        certainly has no effect if that passes.
+        """Return whether this submission fits within the limit on unanswered bytes.
+
+        A replica would refuse one that does not. While a submission is queued here, its timeout keeps running, and it
+        certainly has no effect if that expires.
         """
         return not self._sent_bytes or self._sent_bytes + len(submission.payload) <= MAX_UNANSWERED_BYTES
 
@@ -517,9 +543,7 @@ class Session:
         self._send(submission)
 
     def _run_out(self, submission: Submission, now: int) -> None:
-        """The time of a submission is over. If it is unsent, it certainly has no effect; if it waits, it is withdrawn;
-        otherwise its answer is no longer wanted.
-        """
+        """Handle a submission's timeout: drop it if it is unsent or cannot wait, and withdraw it otherwise."""
         match submission.step:
             case Step.UNSENT:
                 self._unsent_count -= 1
@@ -530,14 +554,14 @@ class Session:
             case Step.SENT:
                 self._withdraw(submission)
                 if submission.waits is None and (not self._attached or self.leader is None or not self.leader.peer_id):
-                    # Most likely a plain command, and there is nobody to confirm a withdrawal: do not make its caller
-                    # wait longer.
+                    # This is probably a command that does not wait, and no leader could confirm a withdrawal, so fail
+                    # its caller now.
                     submission.tell(None, self._unavailable("unknown"))
                     return
                 submission.deadline_ns = now + GRACE_NS
                 self._push_deadline(submission)
             case Step.WITHDRAWING:
-                submission.tell(None, self._unavailable("unknown"))  # the withdrawal itself goes on being sent
+                submission.tell(None, self._unavailable("unknown"))  # The withdrawal is still resent.
             case _:
                 pass
 
@@ -566,14 +590,14 @@ class Session:
                     submission.finish(answer.data, None)
                 else:
                     submission.step = Step.ANSWERED
-                    # It is answered, so it takes no room any more, even if its caller has not taken the value yet: send
-                    # others.
+                    # An answered command no longer counts against the byte limit, even before its caller takes the
+                    # value.
                     self._sent_bytes -= len(submission.payload)
                     submission.payload = b""
                     if self._unsent_count and self._attached:
                         self._send_unsent()
                     submission.tell(answer.data, None)
-            # While it is being withdrawn, a value is ignored: the withdrawal undoes this grant (SAFETY 4).
+            # A value is ignored during a withdrawal, because the withdrawal undoes this grant (SAFETY 4).
             return
         if submission.step is Step.ANSWERED:
             return
@@ -589,11 +613,11 @@ class Session:
         self.seen_index = max(self.seen_index, waiting.index)
         submission = self._outstanding.get(waiting.sequence)
         if submission is not None and submission.remind is not None and not submission.is_reminded:
-            submission.is_reminded = True  # only once, even if the replica repeats that it waits
+            submission.is_reminded = True  # Remind only once, even if the replica repeats that the command waits.
             self._push_deadline(Reminding(submission, self._clock() + submission.remind[0]))
         if submission is not None and submission.waits is None:
             submission.waits = True
-            # It had the time-out of a plain command until the replica said that it waits.
+            # Until now, the command had the timeout of one that does not wait.
             if submission.wait_ns == 0 and submission.step is Step.SENT:
                 submission.deadline_ns = NEVER
             elif submission.wait_ns == TRY_NS and submission.step is Step.SENT:
@@ -605,7 +629,7 @@ class Session:
             if isinstance(error, errors.NoLeader):
                 self._why_leaderless = str(error)
             else:
-                self.refusal = str(error)  # this concerns the session itself, which is asked for again
+                self.refusal = str(error)  # This concerns the session itself, which is requested again.
             return
         if failed.request:
             if self._watches.failed(failed.request, error):
@@ -620,13 +644,12 @@ class Session:
         is_of_this_copy = isinstance(error, errors.Overloaded | errors.Suspended)
         is_repeated = submission.times_sent > 1 or submission.step is Step.WITHDRAWING
         if is_of_this_copy and (is_repeated or (submission.is_unwatched and isinstance(error, errors.Overloaded))):
-            # Another copy of it may still take effect, or no caller would send it again: send it again a little later.
+            # Retry, because another copy may still take effect, or because no caller would resend it.
             self._retry_later(submission)
             return
         self._done_with(submission)
         if submission.times_sent > 1:
-            # This replica refuses it, perhaps by another policy or release. The one that got it earlier may have
-            # accepted it.
+            # This replica may have another policy or release. The one that got an earlier copy may have accepted it.
             error = errors.Unavailable(
                 f"sent again, it was refused: {error}; it may still take effect", outcome="unknown"
             )
@@ -727,7 +750,7 @@ class Session:
             self._link.send(Attach(self.id, self._secret, self.seen_index))
             return
         if self._open_sent_ns is None:
-            # The deadline counts from the first sending, because the cluster may have stamped that copy (docs/internals/sessions.md).
+            # The deadline counts from the first attempt, because the cluster may have stamped that copy.
             self._open_sent_ns = self._clock()
         self._link.send(Open(self._nonce, sha256(self._secret).digest(), self.ttl_ns))
 
@@ -737,7 +760,7 @@ class Session:
         self.id, self._cluster = opened.session, self._here
         self.seen_index = max(self.seen_index, opened.index)
         if not self._renewals.begin(self._open_sent_ns, self._clock()):
-            # Nothing was sent in this session, so a new one can take its place.
+            # The answer came too late to renew safely. No command was sent yet, so open another session instead.
             self.id, self._open_sent_ns = 0, None
             self._nonce = sha256(self._nonce).digest()[:16]
         elif self.state is State.OPENING:
@@ -770,9 +793,7 @@ class Session:
         on_open()
 
     def _begin_anew(self) -> None:
-        """The session's cluster was dissolved before anybody wrote to it. Open a new session where its members are now, and send again what is
-        unanswered.
-        """
+        """Open a new session in the cluster that this one's was dissolved into, and resend the unanswered commands."""
         self._has_moved = False
         if self.state is State.CLOSING:
             self._closed(Closed(self.id))
@@ -802,7 +823,7 @@ class Session:
         if not is_awaited or self.state is not State.OPEN:
             return
         if self._clock() >= self.deadline_ns:
-            # Holders may have considered their holds lost already, so a session does not come back.
+            # Holders may already consider their holds lost, so an expired session is never revived.
             self._lose("it could not be renewed in time")
             return
         self._renewals.answered(alive.serial)
@@ -861,7 +882,7 @@ class Session:
         if leader.peer_id:
             self._why_leaderless = ""
             if self._renewals.unanswered:
-                # They may be lost with the last leader, and little of the ttl may be left.
+                # The keepalives may have been lost with the previous leader, and little of the TTL may be left.
                 self._renew(self._clock())
         self._tell_leader()
 
@@ -875,7 +896,7 @@ class Session:
         if moved.had_data:
             self._lose("its cluster was dissolved into another one")
         else:
-            # It held nothing, so it cannot be lost while its node is on the way.
+            # The session held nothing, so it must not expire while its node joins the other cluster.
             self._has_moved, self._renewals = True, Renewals(self.ttl_ns)
 
     def _welcome(self, welcome: Welcome) -> None:

@@ -1,7 +1,7 @@
-"""What the callers of one session wait for, with deadlines: commands, queries, repeated sendings and reminders.
+"""Defines what the callers of a session wait for: commands, requests, retries and reminders.
 
-Each one knows its step and its deadline, and calls its caller back once. ``Deadlines`` gives those whose time is over, the earliest first.
-``session.py`` decides what is sent and what answers mean.
+Each waiter has a step and a deadline. ``Deadlines`` yields the waiters that are due, earliest first. ``session.py``
+decides what is sent and what the answers mean.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Step(Enum):
 
 
 class Submission:
-    """A command that was submitted. ``waits``: True, False, or None as long as that is not known."""
+    """A submitted command. ``waits`` says whether it waits in the cluster, and is None until that is known."""
 
     __slots__ = (
         "deadline_ns", "declares", "done", "is_reminded", "is_unwatched", "payload", "remind", "sequence", "step",
@@ -45,10 +45,10 @@ class Submission:
         self.sequence = 0
         self.step = Step.UNSENT
         self.times_sent = 0
-        self.is_unwatched = False  # its caller does not wait for the answer
-        self.declares = False  # see ``fsm.Message.declares``
-        self.remind: tuple[int, Callable[[], object]] | None = None  # (ns of waiting, what to call then)
-        self.is_reminded = False  # it waits, and ``remind`` was or will be called
+        self.is_unwatched = False  # True if no caller waits for the answer.
+        self.declares = False  # See ``fsm.Message.declares``.
+        self.remind: tuple[int, Callable[[], object]] | None = None  # A delay in ns, and the function to call after it.
+        self.is_reminded = False  # True once ``remind`` has been scheduled.
 
     def finish(self, data: bytes | None, error: BaseException | None) -> None:
         self.step = Step.DONE
@@ -56,13 +56,13 @@ class Submission:
 
     def tell(self, data: bytes | None, error: BaseException | None) -> None:
         done, self.done = self.done, None
-        self.remind = None  # this may stay in ``Deadlines`` for long, but not what the function refers to
+        self.remind = None  # This object may stay in ``Deadlines`` for long, so drop what the function refers to.
         if done is not None:
             done(data, error)
 
 
 def error_of(data: bytes) -> TauraftError:
-    """What a replica answered with."""
+    """Decode an error that a replica sent. An unreadable one becomes ``Unavailable``."""
     try:
         return decode(data)
     except ValueError:
@@ -74,9 +74,9 @@ def timed_out() -> WaitTimeout:
 
 
 class Request:
-    """A query or an administrative call. It has no sequence, and is sent again on each new link.
+    """A query or an administrative call. It has no sequence number, and is resent on a new link if it is repeatable.
 
-    ``in_order``: it is sent when the commands whose callers did not wait are answered, and so shows what they did.
+    A request that is ``in_order`` is sent only after earlier unwatched commands are answered, so it sees their effects.
     """
 
     __slots__ = ("deadline_ns", "done", "in_order", "make", "number", "repeatable", "step")
@@ -106,7 +106,7 @@ class Request:
 
 
 class Retry:
-    """A submission for which a replica had no room, to be sent again."""
+    """A timer for resending a submission that an overloaded replica refused."""
 
     __slots__ = ("deadline_ns", "submission")
 
@@ -120,7 +120,7 @@ class Retry:
 
 
 class Reminding:
-    """A submission that waits, and whose caller wants to be told why if that lasts."""
+    """A timer for reminding a caller that its submission is still waiting."""
 
     __slots__ = ("deadline_ns", "submission")
 
@@ -137,7 +137,10 @@ Waiter: TypeAlias = Submission | Request | Retry | Reminding
 
 
 class Deadlines:
-    """Waiters by their ``deadline_ns``. To move a deadline, push the waiter again: only its present deadline counts."""
+    """A heap of waiters, ordered by ``deadline_ns``.
+
+    To move a deadline, change it and push the waiter again. Entries with an outdated deadline are ignored.
+    """
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, Waiter]] = []
@@ -147,22 +150,22 @@ class Deadlines:
     def push(self, waiter: Waiter) -> None:
         self._pushed += 1
         if len(self._heap) >= self._sweep_at:
-            # Finished waiters stay here, with their payloads, until their deadline: at 10,000 commands a second that would be 100,000 of
-            # them.
+            # Otherwise finished waiters and their payloads would stay until their deadlines. At 10,000 commands a
+            # second, that would be 100,000 of them.
             self._heap[:] = [entry for entry in self._heap if entry[2].step is not Step.DONE]
             heapq.heapify(self._heap)
             self._sweep_at = max(SWEEP_DEADLINES, 2 * len(self._heap))
         heapq.heappush(self._heap, (waiter.deadline_ns, self._pushed, waiter))
 
     def next_ns(self) -> int:
-        """The earliest deadline; ``NEVER`` if nobody waits."""
+        """Return the earliest deadline, or ``NEVER`` if there is none."""
         heap = self._heap
         while heap and heap[0][2].step is Step.DONE:
             heapq.heappop(heap)
         return heap[0][0] if heap else NEVER
 
     def due(self, now_ns: int) -> Iterator[Waiter]:
-        """Take out the waiters whose time is over, the earliest first. Others may be pushed in between."""
+        """Remove and yield the waiters that are due, earliest first. The caller may push others while it iterates."""
         while self._heap and self._heap[0][0] <= now_ns:
             deadline_ns, _, waiter = heapq.heappop(self._heap)
             if waiter.step is not Step.DONE and waiter.deadline_ns == deadline_ns:

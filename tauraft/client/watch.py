@@ -1,15 +1,15 @@
-"""The client's side of watches (docs/internals/watches.md), and what they yield.
+"""The client's side of watches, and the values that they yield (docs/internals/watches.md).
 
-A watch follows the rows of one table in one range of keys. It yields a ``Frame`` for each command that changed some of these rows. It
-yields a ``State`` at the start, if asked for, and after a gap in the frames: the user forgets all older rows then, and frames after that
-revision follow.
+A watch follows the rows of one table within a range of keys. It yields a ``Frame`` for each command that changes some
+of those rows. It yields a ``State`` at the start, if requested, and after a gap in the frames. The user then discards
+all earlier rows, and the frames after that revision follow.
 
-``Subscription`` is one watch in the engine's loop. It asks the replica that its session is linked to, joins frames that come in parts, and
-keeps the *cursor*: up to where everything has arrived. On the next link it asks for what comes after that. Its ``feed`` passes frames to
-the caller's loop or thread; the replica gets ``credit`` for what the caller takes, so the number of waiting frames is bounded.
-``Subscriptions`` are all watches of a session.
+``Subscription`` is one watch in the engine's loop. It registers with the session's current replica, reassembles frames
+that arrive in parts, and keeps a *cursor*, the revision up to which everything has arrived. On a new link it resumes
+from the cursor. Its ``feed`` passes frames to the caller's loop or thread. The replica gets credit only for what the
+caller has taken, which bounds the buffered frames. ``Subscriptions`` holds all watches of a session.
 
-Not here: how a caller iterates (``handle.AsyncWatch``), and how a replica serves a watch (``replica.watch_service``).
+``handle.AsyncWatch`` is how a caller iterates, and ``service.watch_service`` is the replica's side.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from tauraft.records import dataclass
 K = TypeVar("K")
 V = TypeVar("V")
 
-WINDOW_BYTES: Final = 256 << 10  # how much the replica may send beyond what the caller has taken
-REPORT_BYTES: Final = 64 << 10  # the replica is told what has arrived after so many bytes
+WINDOW_BYTES: Final = 256 << 10  # How much the replica may send beyond what the caller has taken.
+REPORT_BYTES: Final = 64 << 10  # The client reports its progress after receiving this many bytes.
 
 Opened: TypeAlias = Callable[[BaseException | None], object]
 
 
 @dataclass(frozen=True, slots=True)
 class RowChange(Generic[K, V]):
-    """A row before and after a change; None: there was none."""
+    """A row before and after a change. ``old`` is None if the row was created, and ``new`` is None if it was deleted."""
 
     key: K
     old: V | None
@@ -45,9 +45,10 @@ class RowChange(Generic[K, V]):
 
 @dataclass(frozen=True, slots=True)
 class Frame(Generic[K, V]):
-    """What one command, or one whole transaction, changed of the watched rows. Frames come in the order of their revisions.
+    """The changes that one command or transaction made to the watched rows. Frames arrive in order of revision.
 
-    ``session``: the session that sent the command; None if a timer or the end of a session caused it. ``now_ns``: cluster time.
+    ``session`` is the session that sent the command, or None if a timer or the end of a session caused the changes.
+    ``now_ns`` is the cluster's time.
     """
 
     revision: int
@@ -58,7 +59,7 @@ class Frame(Generic[K, V]):
 
 @dataclass(frozen=True, slots=True)
 class State(Generic[K, V]):
-    """The watched rows as they are at ``revision``: at the start, if asked for, and after a gap."""
+    """All watched rows at ``revision``. A watch yields this at the start, if requested, and after a gap."""
 
     revision: int
     now_ns: int
@@ -67,7 +68,11 @@ class State(Generic[K, V]):
 
 @dataclass(frozen=True, slots=True)
 class WatchRequest:
-    """What to watch. ``low == high``: that one key; empty: no bound. ``since``: None for changes from now on."""
+    """Describes what to watch.
+
+    ``low`` and ``high`` are encoded keys. An empty one means no bound, and equal ones mean that single key. If
+    ``since`` is None, the watch starts at the current revision.
+    """
 
     table: TableName[Any, Any]
     low: bytes
@@ -89,7 +94,7 @@ def watch_request(
     since_revision: int | None,
     with_state: bool,
 ) -> WatchRequest:
-    """Checks the arguments. Raises ``TypeError``, ``InvalidArgument``."""
+    """Validate and encode the arguments of a watch. Raises ``TypeError`` or ``InvalidArgument``."""
     if key is not None and (low is not None or high is not None):
         raise errors.InvalidArgument("give a key, or low and high; nothing was sent", option="key")
     if since_revision is not None:
@@ -117,12 +122,12 @@ def watch_request(
     )
 
 
-# What a feed carries, undecoded: (is_state, revision, session, now_ns, rows).
+# An undecoded item of a feed: (is_state, revision, session, now_ns, rows).
 Arrived: TypeAlias = tuple[bool, int, int | None, int, list[Any]]
 
 
 def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, Any] | State[Any, Any]:
-    """Decode in the caller's thread. Raises ``InvalidCommand`` if the rows do not fit the types of ``table``."""
+    """Decode an item of a feed, in the caller's thread. Raises ``InvalidCommand`` if it does not fit ``table``."""
     is_state, revision, session, now_ns, rows = arrived
     key_of, row_of = compile_codec(table.key).decode, compile_codec(table.row).decode
     try:
@@ -140,8 +145,9 @@ def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, A
 
 
 class Subscription:
-    """One watch of a session. ``opened(None)`` is called once it is registered; ``feed`` ends with the error that ended
-    it.
+    """One watch of a session.
+
+    ``opened(None)`` is called once the replica has registered it. When the watch ends, ``feed`` ends with the reason.
     """
 
     def __init__(self, request: WatchRequest, make_feed: Callable[[Callable[[int], object]], Feed]) -> None:
@@ -151,12 +157,12 @@ class Subscription:
         self.opened: Opened | None = None
         self._link: Link | None = None
         self._is_over = False
-        self._cluster_id = b""  # the cluster of the replica that serves it
+        self._cluster_id = b""  # The cluster of the replica that serves the watch.
         self._cursor: tuple[bytes, int] | None = None
         self._parts: list[Any] = []
-        self._parts_are: tuple[bool, int] | None = None  # (is_state, revision) of the parts at hand
-        self._buffered = 0  # bytes that have arrived and are not taken
-        # On this link: how much credit was given and received, and how much of that the replica was told.
+        self._parts_are: tuple[bool, int] | None = None  # (is_state, revision) of the buffered parts.
+        self._buffered = 0  # The bytes that have arrived and that the caller has not taken.
+        # These count the credit granted and the bytes received on this link, and how much of each the replica knows.
         self._credit = self._credit_told = self._received = self._received_told = 0
 
     # ---- the link's side ----
@@ -191,26 +197,26 @@ class Subscription:
             opened(None)
 
     def events(self, message: Events) -> None:
-        """Raises ``MalformedFrame``."""
+        """Pass the complete frames in ``message`` to the feed. Raises ``MalformedFrame``."""
         size = len(message.data)
         self._received += size
         self._buffered += size
         for is_state, is_last, revision, session, now_ns, rows in decode_records(message.data):
             if self._parts_are != (is_state, revision):
-                # The replica began to send the state anew: the parts before belong to a revision that it gave up.
+                # The replica has restarted the state at a newer revision, so the earlier parts are obsolete.
                 self._drop_parts()
                 self._parts_are = (is_state, revision)
             self._parts += rows
             if is_last:
                 whole, self._parts, self._parts_are = self._parts, [], None
-                # The bytes of the whole message count as taken with the first frame that it completed.
+                # The first frame that a message completes is charged with the size of the whole message.
                 self.feed.put((is_state, revision, session, now_ns, whole), size)
                 size = 0
-                # This frame is complete, even if what follows it comes over another link.
+                # This frame is complete, so another link may resume after it.
                 self._cursor = (self._cluster_id, revision)
         if size:
-            # The message had only parts. They are joined here and not in the feed, and must not use up the credit for
-            # the rest.
+            # The message completed no frame. Return its credit now, because the caller cannot take anything until the
+            # remaining parts have arrived.
             self._taken(size)
         if self._parts_are is None:
             self._cursor = (self._cluster_id, message.revision)
@@ -262,7 +268,7 @@ class Subscriptions:
             subscription.link_up(self._link)
 
     def take_over(self, others: Subscriptions) -> None:
-        """The watches of a lost session go on in this one. Their numbers are none of those here."""
+        """Adopt the watches of a lost session. Their numbers must not be in use here."""
         others.link_down()
         self._by_number |= others._by_number
         others._by_number = {}
