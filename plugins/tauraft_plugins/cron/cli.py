@@ -32,13 +32,13 @@ if TYPE_CHECKING:
 
 @click.group()
 def cron() -> None:
-    """See the jobs of the cluster and what became of their ticks; put, pause, trigger and delete jobs."""
+    """Manage scheduled jobs and show their runs."""
 
 
 @cron.command("list")
 @paginated
 def list_(client: Client) -> Listing[JobInfo]:
-    """All jobs, and when each is due next."""
+    """List the jobs and their next runs."""
     from tauraft_primitives.cron.messages import ListJobs
 
     fetch = fetch_by_name(lambda after, most: client.query(ListJobs(after, most)))
@@ -57,7 +57,7 @@ def list_(client: Client) -> Listing[JobInfo]:
 @click.argument("name")
 @pass_client
 def show(client: Client, name: str) -> Output:
-    """The job NAME; exit code 1 when there is none."""
+    """Show the job NAME. Exits with 1 if it does not exist."""
     job = client.schedules.get(name)
     if job is None:
         raise _unknown(name)
@@ -67,17 +67,18 @@ def show(client: Client, name: str) -> Output:
 @cron.command()
 @click.argument("name")
 @click.argument("spec")
-@click.option("--timezone", default="UTC", help="The name of a zone, like Europe/Berlin.")
+@click.option("--timezone", default="UTC", help="A time zone, such as Europe/Berlin.")
 @click.option("--misfire", type=click.Choice(["latest", "all", "earliest", "skip"]), default="latest")
 @click.option("--overlap", type=click.Choice(["forbid", "allow", "queue_one", "replace"]), default="forbid")
-@click.option("--retries", default=0, help="How often a failed tick is tried again.")
-@click.option("--run-on", default="leader", help="leader, any, all, or the label of those that may.")
-@click.option("--run-timeout", type=Seconds(), default=None, help="Seconds after which a run has failed.")
+@click.option("--retries", default=0, help="How many times a failed run is retried.")
+@click.option("--run-on", default="leader", help="Where the job runs: leader, any, all, or a process label.")
+@click.option("--run-timeout", type=Seconds(), default=None, help="Seconds after which a run counts as failed.")
 @pass_client
 def put(client: Client, /, name: str, spec: str, **options: Any) -> Output:
-    """Declare the job NAME: SPEC is a cron line, @daily and the like, @every 30s, or a moment in ISO 8601 with its offset.
+    """Create or update the job NAME.
 
-    It is run by processes that have cluster.cron(None, name=NAME).
+    SPEC is a cron expression, a shortcut such as @daily or @every 30s, or an ISO 8601 time with a UTC offset. The job
+    is run by processes that have a function decorated with cluster.cron(None, name=NAME).
     """
     before = client.schedules.get(name)
     job = client.schedules.put(name, _moment(spec) or spec, timeout=options.pop("run_timeout"), **options)
@@ -92,17 +93,17 @@ def put(client: Client, /, name: str, spec: str, **options: Any) -> Output:
 @click.argument("n", type=click.IntRange(1, 1_000), default=5)
 @pass_client
 def next_(client: Client, name: str, n: int) -> Output:
-    """When the job NAME is due next, N times."""
+    """Print the next N times at which the job NAME is due."""
     moments = client.schedules.next(name, n)
     return {"name": name, "next": [at.isoformat() for at in moments]}, "\n".join(map(_at, moments))
 
 
 @cron.command()
 @click.argument("name")
-@click.option("--limit", type=click.IntRange(1), default=20, help="At most so many.")
+@click.option("--limit", type=click.IntRange(1), default=20, help="Show at most this many.")
 @pass_client
 def history(client: Client, name: str, limit: int) -> Output:
-    """What became of the last ticks of the job NAME, newest first."""
+    """Show the latest runs of the job NAME, newest first."""
     rows = client.schedules.history(name, limit)
     return {"ticks": [to_json(row) for row in rows]}, "\n".join(map(tick_in_words, rows)) or "there were no ticks"
 
@@ -111,7 +112,7 @@ def history(client: Client, name: str, limit: int) -> Output:
 @click.argument("name")
 @pass_client
 def trigger(client: Client, name: str) -> Output:
-    """Run the job NAME once, now, besides its schedule."""
+    """Run the job NAME once now, in addition to its schedule."""
     row = client.schedules.trigger(name)
     return to_json(row), tick_in_words(row)
 
@@ -120,7 +121,7 @@ def trigger(client: Client, name: str) -> Output:
 @click.argument("name")
 @pass_client
 def pause(client: Client, name: str) -> Output:
-    """Let nothing of NAME be due until it is resumed."""
+    """Pause the job NAME, so that no run is scheduled until it is resumed."""
     client.schedules.pause(name)
     return {"name": name, "paused": True}, f"{name} is paused"
 
@@ -129,7 +130,7 @@ def pause(client: Client, name: str) -> Output:
 @click.argument("name")
 @pass_client
 def resume(client: Client, name: str) -> Output:
-    """Let NAME be due again; what it missed is not made up for."""
+    """Resume the job NAME. Runs that it missed are skipped."""
     client.schedules.resume(name)
     return {"name": name, "paused": False}, f"{name} goes on"
 
@@ -138,7 +139,7 @@ def resume(client: Client, name: str) -> Output:
 @click.argument("name")
 @pass_client
 def delete(client: Client, name: str) -> Output:
-    """Forget the job NAME; exit code 1 when there is none. Its history stays."""
+    """Delete the job NAME, and keep its history. Exits with 1 if it does not exist."""
     was_there = client.schedules.delete(name)
     return (
         {"name": name, "deleted": was_there},
@@ -152,9 +153,10 @@ def delete(client: Client, name: str) -> Output:
 @since_option
 @pass_target
 def watch(target: Target, name: str | None, since: int | None) -> None:
-    """Say what becomes of each tick (of the job NAME) from now on, until interrupted. With --json: one object a line.
+    """Print each change to the runs of the job NAME, or of all jobs, until interrupted.
 
-    Goes on through reconnects; to go on in another run, give --since the last revision printed.
+    With --json, each line is one object. The watch survives reconnects. To resume it in another run, pass the last
+    revision printed to --since.
     """
     from tauraft.handle import State
     from tauraft_primitives.cron.messages import TICKS, Tick, as_row, ticks_of

@@ -30,24 +30,25 @@ if TYPE_CHECKING:
 
 @click.group()
 def election() -> None:
-    """See who leads, or run a command while leading."""
+    """Show who leads, or run a command as the leader."""
 
 
 @election.command(context_settings={"ignore_unknown_options": False})
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--value", default="", help="What others see of the leader.")
-@click.option("--priority", default=0, help="Higher is elected first.")
-@click.option("--min-tenure", type=Seconds(0), default=0.0, help="Seconds from this election to the next.")
+@click.option("--value", default="", help="A value that others can read while this process leads.")
+@click.option("--priority", default=0, help="Candidates with a higher priority are elected first.")
+@click.option("--min-tenure", type=Seconds(0), default=0.0, help="Minimum seconds between this election and the next.")
 @click.option("--grace", type=Seconds(0), default=5.0, help="Seconds from SIGTERM to SIGKILL; 5 by default.")
 @pass_target
 def run(
     target: Target, name: str, command: tuple[str, ...], value: str, priority: int, min_tenure: float, grace: float
 ) -> int:
-    """Stand for NAME, and run COMMAND once elected; its exit code is passed on, 125 when leadership was lost.
+    """Campaign in the election NAME, and run COMMAND once elected.
 
-    As `lock run`: the command gets TAURAFT_TOKEN, and is ended with all its processes when leadership is lost.
-    --timeout is how long to wait to be elected (124).
+    As with `lock run`, the command gets TAURAFT_TOKEN, and all its processes are terminated if leadership is lost. The
+    exit code is then 125, and otherwise the command's own. --timeout limits the wait to be elected; the exit code is
+    124 if it expires.
     """
     with target.client(waits=True) as client:
         standing = client.election(name, min_tenure=min_tenure)
@@ -59,7 +60,7 @@ def run(
 @click.argument("name")
 @pass_client
 def info(client: Client, name: str) -> Output:
-    """Who leads NAME, since when, and who stands. Exits with 1 when nobody leads."""
+    """Show the leader and the candidates of the election NAME. Exits with 1 if there is no leader."""
     found = client.election(name).info()
     return shown(found), in_words(found), int(found.leader is None)
 
@@ -67,7 +68,7 @@ def info(client: Client, name: str) -> Output:
 @election.command("list")
 @paginated
 def list_(client: Client) -> Listing[ElectionInfo]:
-    """All elections that have a leader."""
+    """List the elections that have a leader."""
     from tauraft_primitives.elections.messages import ListElections
 
     def fetch(after: str, most: int) -> tuple[Sequence[ElectionInfo], str | None]:
@@ -82,9 +83,10 @@ def list_(client: Client) -> Listing[ElectionInfo]:
 @since_option
 @pass_target
 def watch(target: Target, name: str, since: int | None) -> None:
-    """Say who leads NAME, and each change of it from now on, until interrupted. With --json: one object a line.
+    """Print the leader of the election NAME and each change of leader, until interrupted.
 
-    Goes on through reconnects; to go on in another run, give --since the last revision printed.
+    With --json, each line is one object. The watch survives reconnects. To resume it in another run, pass the last
+    revision printed to --since.
     """
     from tauraft.types import instant
     from tauraft_primitives.elections.messages import TERMS, Leader, TermRow

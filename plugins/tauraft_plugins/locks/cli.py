@@ -36,20 +36,21 @@ SAY_AFTER_S = 1.0  # seconds after which ``break`` says whose answer it waits fo
 
 @click.group()
 def lock() -> None:
-    """Run a command under a lock, see who holds one, or break it."""
+    """Run a command under a lock, inspect a lock, or break it."""
 
 
 @lock.command(context_settings={"ignore_unknown_options": False})
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--reason", default=None, help="Why; shown to those who wait.")
+@click.option("--reason", default=None, help="Why the lock is held; shown to waiters.")
 @click.option("--grace", type=Seconds(0), default=5.0, help="Seconds from SIGTERM to SIGKILL; 5 by default.")
 @pass_target
 def run(target: Target, name: str, command: tuple[str, ...], reason: str | None, grace: float) -> int:
-    """Run COMMAND while holding the lock NAME; its exit code is passed on, 125 when the lock was lost.
+    """Run COMMAND while holding the lock NAME, and exit with the command's exit code.
 
-    The command gets TAURAFT_TOKEN, the fencing token. Signals are passed on to it. When the lock is lost its whole
-    process group is ended: SIGTERM, and SIGKILL after --grace. --timeout is how long to wait for the lock (124).
+    The command gets the fencing token in TAURAFT_TOKEN, and signals are forwarded to it. If the lock is lost, the
+    command's process group gets SIGTERM, then SIGKILL after --grace, and the exit code is 125. --timeout limits the
+    wait for the lock; the exit code is 124 if it expires.
     """
     with target.client(waits=True) as client:
         hold = _lock(client, name, reason).acquire(timeout=target.wait_timeout)
@@ -60,7 +61,7 @@ def run(target: Target, name: str, command: tuple[str, ...], reason: str | None,
 @click.argument("name")
 @pass_client
 def info(client: Client, name: str) -> Output:
-    """Who holds the lock NAME, since when, and who waits."""
+    """Show who holds the lock NAME, since when, and who is waiting."""
     found = _lock(client, name).info()
     lines = [in_words(found)]
     if found.last_break is not None:
@@ -72,7 +73,7 @@ def info(client: Client, name: str) -> Output:
 @lock.command("list")
 @paginated
 def list_(client: Client) -> Listing[LockInfo]:
-    """All locks that are held."""
+    """List the locks that are held."""
     from tauraft_primitives.locks.messages import ListLocks
 
     fetch = fetch_by_name(lambda after, most: client.query(ListLocks(after, most)))
@@ -81,12 +82,13 @@ def list_(client: Client) -> Listing[LockInfo]:
 
 @lock.command("break")
 @click.argument("name")
-@click.option("--reason", required=True, help="Why; it stays on record with who did it.")
+@click.option("--reason", required=True, help="Why the lock is broken; recorded with who broke it.")
 @pass_target
 def break_(target: Target, name: str, reason: str) -> int:
-    """Take the lock NAME from whoever holds it. Exits with 1 when nobody does.
+    """Take the lock NAME away from its holder. Exits with 1 if it is not held.
 
-    Ends when the next may have it: its holder has been told, or its ttl or session is over.
+    The command returns when the next waiter can have the lock: the holder has been notified, or its ttl or session has
+    expired.
     """
     from tauraft.errors import WaitTimeout
     from tauraft_primitives.locks.messages import AwaitEnd
@@ -110,9 +112,10 @@ def break_(target: Target, name: str, reason: str) -> int:
 @since_option
 @pass_target
 def watch(target: Target, name: str, since: int | None) -> None:
-    """Say who holds the lock NAME, and each change of it from now on, until interrupted. With --json: one object a line.
+    """Print the holder of the lock NAME and each change of holder, until interrupted.
 
-    Goes on through reconnects; to go on in another run, give --since the last revision printed.
+    With --json, each line is one object. The watch survives reconnects. To resume it in another run, pass the last
+    revision printed to --since.
     """
     from tauraft_primitives.locks.messages import HOLDS, Hold
 
@@ -139,7 +142,7 @@ def watch(target: Target, name: str, since: int | None) -> None:
 @click.argument("name")
 @pass_client
 def explain(client: Client, name: str) -> Output:
-    """Who holds the lock NAME, since when, who waits and for how long, and what ends the hold."""
+    """Show who holds the lock NAME, who is waiting and for how long, and what will free it."""
     from tauraft.handle import how_long_since
     from tauraft_primitives.locks.messages import ExplainLock
 

@@ -35,17 +35,17 @@ PRESENT = ("ready", "delayed", "claimed", "dead")
 
 @click.group()
 def queue() -> None:
-    """Put items, look at a queue, and see to its dead ones."""
+    """Put items, inspect queues, and handle dead letters."""
 
 
 @queue.command()
 @click.argument("name")
 @click.argument("body")
-@click.option("--id", default=None, help="An id that is there already puts nothing.")
-@click.option("--priority", default=0, help="Higher is claimed first.")
-@click.option("--delay", default=0.0, help="Seconds before it can be claimed.")
+@click.option("--id", default=None, help="The item's id. If it already exists, nothing is added.")
+@click.option("--priority", default=0, help="Items with a higher priority are claimed first.")
+@click.option("--delay", default=0.0, help="Seconds before the item can be claimed.")
 @click.option("--group", default=None, help="Items of a group are claimed one at a time, in order.")
-@click.option("--ttl", default=None, type=Seconds(), help="Seconds after which it is gone, unclaimed.")
+@click.option("--ttl", default=None, type=Seconds(), help="Seconds after which an unclaimed item expires.")
 @pass_client
 def put(client: Client, /, name: str, body: str, **options: Any) -> Output:
     """Put BODY into the queue NAME."""
@@ -56,7 +56,7 @@ def put(client: Client, /, name: str, body: str, **options: Any) -> Output:
 @queue.command("list")
 @paginated
 def list_(client: Client) -> Listing[Mapping[str, Any]]:
-    """All queues that have items, and how many."""
+    """List the queues that have items, with their counts."""
 
     def shown(row: Mapping[str, Any]) -> dict[str, Any]:
         return {"name": row["key"], "paused": row["is_paused"]} | {state: row[state] for state in PRESENT}
@@ -72,7 +72,7 @@ def list_(client: Client) -> Listing[Mapping[str, Any]]:
 @click.argument("name")
 @pass_client
 def stats(client: Client, name: str) -> Output:
-    """How many items of NAME are ready, delayed, claimed and dead."""
+    """Count the ready, delayed, claimed and dead-lettered items of the queue NAME."""
     found = client.queue(name).stats()
     age = "" if found.oldest_age is None else f", the oldest for {found.oldest_age:.1f} s"
     text = f"{found.ready} ready, {found.delayed} delayed, {found.claimed} claimed{age}; {found.dead} dead"
@@ -83,17 +83,17 @@ def stats(client: Client, name: str) -> Output:
 @click.argument("name")
 @pass_client
 def peek(client: Client, name: str) -> Output:
-    """Print what would be claimed next; exit code 1 when there is nothing."""
+    """Print the item that would be claimed next. Exits with 1 if there is none."""
     item = client.queue(name).peek()
     return _shown(item), item.body
 
 
 @queue.command()
 @click.argument("name")
-@click.option("--limit", default=100, help="At most so many.")
+@click.option("--limit", default=100, help="List at most this many.")
 @pass_client
 def dead(client: Client, name: str, limit: int) -> Output:
-    """List the dead items of NAME, and why they are dead."""
+    """List the dead-lettered items of the queue NAME, with the reasons."""
     items = client.queue(name).dead(limit)
     lines = [
         f"{item.id}: {item.reason} after {item.attempts} attempts{f'; {item.history[-1]}' if item.history else ''}"
@@ -107,17 +107,17 @@ def dead(client: Client, name: str, limit: int) -> Output:
 @click.argument("n", type=int, required=False)
 @pass_client
 def redrive(client: Client, name: str, n: int | None) -> Output:
-    """Put N dead items of NAME again, or all of them."""
+    """Requeue N dead-lettered items of the queue NAME, or all of them."""
     count = client.queue(name).redrive(n)
     return {"redriven": count}, str(count)
 
 
 @queue.command()
 @click.argument("name")
-@click.option("--dead", is_flag=True, help="The dead items instead.")
+@click.option("--dead", is_flag=True, help="Delete the dead-lettered items instead.")
 @pass_client
 def purge(client: Client, name: str, dead: bool) -> Output:
-    """Drop all items of NAME that are ready or delayed."""
+    """Delete all ready and delayed items of the queue NAME."""
     count = client.queue(name).purge(dead=dead)
     return {"purged": count}, str(count)
 
@@ -126,7 +126,7 @@ def purge(client: Client, name: str, dead: bool) -> Output:
 @click.argument("name")
 @pass_client
 def pause(client: Client, name: str) -> Output:
-    """Let nothing of NAME be claimed until it is resumed."""
+    """Pause the queue NAME, so that no item is claimed until it is resumed."""
     client.queue(name).pause()
     return {"queue": name, "paused": True}, f"{name} is paused"
 
@@ -135,7 +135,7 @@ def pause(client: Client, name: str) -> Output:
 @click.argument("name")
 @pass_client
 def resume(client: Client, name: str) -> Output:
-    """Let NAME be claimed from again."""
+    """Resume the queue NAME."""
     client.queue(name).resume()
     return {"queue": name, "paused": False}, f"{name} goes on"
 
@@ -145,11 +145,12 @@ def resume(client: Client, name: str) -> Output:
 @since_option
 @pass_target
 def watch(target: Target, name: str, since: int | None) -> None:
-    """Say how many items are in the queue NAME, then what becomes of each, until interrupted. Bodies are not told.
+    """Print the counts of the queue NAME and each change to an item, until interrupted.
 
-    With --json one object a line: "event" is put, due, claimed, returned, acked, dead, redriven, expired or purged, with the
-    "item"; or state, with all "items" that are present, which comes first; or resync, the same where changes are gone already. An
-    extended claim is no news. Goes on through reconnects; to go on in another run, give --since the last revision printed.
+    Bodies and extended claims are not printed. With --json, each line is one object. The first has "event": "state" and
+    all current "items". Later lines have one "item" and the event put, due, claimed, returned, acked, dead, redriven,
+    expired or purged. If the requested changes are no longer kept, a resync line has all items again. The watch
+    survives reconnects. To resume it in another run, pass the last revision printed to --since.
     """
     from tauraft.handle import check_name
     from tauraft_primitives.queues.messages import ITEMS, items_of
