@@ -6,6 +6,7 @@ the bundled plugin in every test.
 
 from __future__ import annotations
 
+import json
 import sys
 import threading
 from collections.abc import Iterator
@@ -17,14 +18,16 @@ from typing import Any
 import anyio
 import pytest
 
-from tauraft import errors, twin
+from tauraft import Cluster, errors, twin
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.handle import Frame
+from tauraft.http import serve
 from tauraft.plugin_finder import find_plugins
 from tauraft.testing import MemoryCluster
 from tests.facade.test_election_facade import end_session
 from tests.facade.test_facade import awaited, blocking, wait_until
 from tests.facade.test_holds import InThread
+from tests.http.console.visitors import Visitor
 from tests.project.public_imports import private_imports
 from tests.replica.machine_replica import MachineHost
 
@@ -278,3 +281,50 @@ def test_its_holds_are_renewed_or_expire(copy: Any) -> None:
         cluster.advance(5)
         renewed.verify()
         assert expiring.lost.is_set() and not copy.Lock(cluster, "expiring").locked()
+
+
+# ---- what operators get ----
+
+
+@pytest.fixture
+def operated(copy: Any, connect_commands_to: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryCluster]:
+    """A cluster that the command line connects to."""
+    monkeypatch.setattr("tauraft.cli.doctor.AGAIN_S", 0)
+    with MemoryCluster() as cluster:
+        connect_commands_to(cluster)
+        yield cluster
+
+
+def test_it_has_its_own_commands(copy: Any, operated: MemoryCluster, shell: Any) -> None:
+    hold = copy.Lock(operated, "x", reason="backfill").acquire()
+    assert json.loads(shell("mutex", "info", "x", "--json")[1])["token"] == hold.token
+    assert [one["name"] for one in json.loads(shell("--json", "mutex", "list")[1])["mutexes"]] == ["x"]
+    assert "backfill" in shell("explain", "mutex", "x")[1]
+    assert shell("lock", "list")[1] == "no lock is held\n"
+    assert shell("mutex", "break", "x", "--reason", "it hangs") == (0, "x is broken\n", "")
+    assert hold.lost.is_set()
+    assert "missing" not in shell("--help")[1]
+
+
+def test_it_runs_a_command_under_its_lock(operated: MemoryCluster, shell: Any) -> None:
+    with operated.lock("x"):
+        assert shell("mutex", "run", "x", "--", "sh", "-c", 'test "$TAURAFT_TOKEN" -gt 0 && exit 7')[0] == 7
+
+
+def test_it_has_its_own_doctor_check(copy: Any, operated: MemoryCluster, shell: Any) -> None:
+    operated.submit(copy.messages.Acquire("x"))
+    assert "was broken" not in shell("doctor")[1]
+    operated.submit(copy.messages.Break("x", "it hangs"))
+    assert shell("doctor")[1].count("the lock 'x' was broken") == 1
+
+
+def test_it_has_its_own_console_page_with_a_plot_and_an_action(copy: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tauraft.http.server.EVERY_S", 0.01)
+    with Cluster("/raft/copy", storage="memory") as cluster, serve(cluster, "127.0.0.1:0") as server:
+        hold = copy.Lock(cluster, "nightly-copy").acquire()
+        operator = Visitor(server.address, cluster, is_operator=True)
+        assert "nightly-copy" in operator.see("mutexes")
+        assert "nightly-copy" not in operator.see("locks")
+        wait_until("the plot has a line", lambda: "<polyline" in operator.see("mutexes"))
+        assert operator.do("mutexes/break", name="nightly-copy", reason="it hangs")[0] == 200
+        assert hold.lost.wait(5)
