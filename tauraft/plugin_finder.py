@@ -147,10 +147,10 @@ def call_each(
             if _is_fsm(plugin) or any(plugin is other for other in seen):
                 continue
             seen.append(plugin)
-            implementation = _implementation(source, plugin, hook)
-            if implementation is None:
-                continue
             try:
+                implementation = _implementation(source, plugin, hook)
+                if implementation is None:
+                    continue
                 result = use(implementation)
             except (Exception, SystemExit) as error:
                 raise InvalidOption(f"{source} failed in {hook} ({described(error)})", option="plugins") from error

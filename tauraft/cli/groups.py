@@ -64,9 +64,10 @@ class _PluginCommand(NamedTuple):
                 raise TypeError(f"expected a click command, got {type(found).__name__}")
         except (Exception, SystemExit) as error:
             from tauraft.errors import PluginMissing
+            from tauraft.plugin_finder import described
 
             raise PluginMissing(
-                f"{self.plugin} cannot load its command {self.command.target} ({type(error).__name__}: {error}); "
+                f"{self.plugin} cannot load its command {self.command.target} ({described(error)}); "
                 "repair or reinstall the plugin"
             ) from error
         return found

@@ -103,7 +103,8 @@ class Target:
 def pass_target(function: Callable[Concatenate[Target, P], int | None]) -> Callable[..., int | None]:
     """Give a command the global options, and pass them to it as a ``Target`` in its first argument.
 
-    The command prints its own output, and may return an exit code.
+    The command prints its own output, and may return an exit code. Its own parameters must not have the name of a
+    global option or of a field of ``Target``.
     """
 
     @click.pass_context

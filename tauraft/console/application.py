@@ -30,6 +30,7 @@ from tauraft.console.numbers import Numbers
 from tauraft.console.own_pages import OVERVIEW
 from tauraft.console.page import Answers, Change, ConsolePage, Reach, View
 from tauraft.errors import TauraftError
+from tauraft.plugin_finder import described
 from tauraft.types import Status
 from tauraft_primitives.console.messages import Enter, IsAdmitted, Leave, Visitor, WhoVisits, hash_of
 
@@ -107,16 +108,16 @@ class Console:
             body = writer.blocks(blocks)
         except TauraftError as error:
             body, code = writer.blocks([Note(str(error), "bad")]), 503
-        except Exception as error:  # of whoever wrote the page
+        except (Exception, SystemExit) as error:  # a bug in the plugin's page
             body, code = writer.blocks([self._error_note(error, f"The page {page.title}", visitor)]), 500
         if not request.headers.get("X-Part"):
             body = await self._framed(page, writer.place, visitor, body, writer.blocks(told))
         return HTMLResponse(body.encode(errors="replace"), code, HEADERS)
 
-    def _error_note(self, error: Exception, what: str, visitor: Visitor | None) -> Note:
+    def _error_note(self, error: BaseException, what: str, visitor: Visitor | None) -> Note:
         """Log it; a visitor who has not signed in does not see the text, which may have values in it."""
         _log.error("%s: %s of the console failed", self._namespace, what, exc_info=error)
-        told = "" if visitor is None else f": {type(error).__name__}: {error}"
+        told = "" if visitor is None else f": {described(error)}"
         return Note(f"{what} failed{told}", "bad", "The node that serves the console has logged the traceback.")
 
     async def _framed(
@@ -214,7 +215,7 @@ class Console:
             code = 200
         except TauraftError as error:
             told, code = Note(str(error), "bad"), 409
-        except Exception as error:  # of whoever wrote the action
+        except (Exception, SystemExit) as error:  # a bug in the plugin's action
             told, code = self._error_note(error, f"The action {request.path_params['action']}", visitor), 500
         return await self._answer(request, page, parameters, [told], code)
 

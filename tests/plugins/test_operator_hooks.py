@@ -122,6 +122,7 @@ def test_a_command_with_its_own_client_says_what_it_waits_for(
 BROKEN_COMMANDS = {
     "import": "import nothing_of_that_name",
     "exit at import": "raise SystemExit(7)",
+    "failing dir": "def __dir__(): 1 / 0",
     "unknown hook": hook("tauraft_clii()", "pass"),
     "unknown argument": hook("tauraft_cli(parser)", "pass"),
     "exception": hook("tauraft_cli(group)", "group.add_command(click.Command('seats')); 1 / 0"),

@@ -60,6 +60,8 @@ async def show_mistake(view: View) -> Sequence[Block]:
     match view.name:
         case "raises":
             raise KeyError("tell nobody")
+        case "exits":
+            raise SystemExit("tell nobody")
         case "no blocks":
             return ["tell nobody"]  # type: ignore[list-item]
         case "too short":
@@ -229,7 +231,7 @@ def test_a_page_of_a_plugin_and_tables_of_one_without(operator: Visitor, cluster
 def test_a_mistake_in_a_page_is_said_and_logged(
     stranger: Visitor, reader: Visitor, operator: Visitor, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for number, name in enumerate(("raises", "no%20blocks", "too%20short"), 1):
+    for number, name in enumerate(("raises", "exits", "no%20blocks", "too%20short"), 1):
         for who in (stranger, reader):
             status, text, _ = who.ask("GET", f"/console/acme.mistakes?name={name}")
             assert (status, "The page Mistakes failed" in text, "</nav>" in text) == (500, True, True)
