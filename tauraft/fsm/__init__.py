@@ -1,8 +1,9 @@
-"""What the author of a state machine imports.
+"""The API for writing a replicated state machine (FSM), which is the part of a plugin that runs on every replica.
 
-A *message* is a frozen dataclass that names its FSM. Every replica runs a ``Command``, which may change the state, in the order of the log;
-a ``Query`` only reads. An ``FSM`` declares its tables as annotations and marks its handlers. All its state is in the tables, so snapshots,
-undo, SQL, history and watches work without further code.
+A *message* is a frozen dataclass that names the state machine it is sent to. A ``Command`` may change the state, and
+every replica applies it in log order. A ``Query`` only reads. An ``FSM`` subclass declares its tables as annotations
+and marks its handlers with decorators. Because all of its state is in the tables, snapshots, rollback, SQL, history and
+watches work without further code.
 
     @dataclass(frozen=True, slots=True)
     class Add(Command[int], fsm="acme.counter"):
@@ -18,9 +19,10 @@ undo, SQL, history and watches work without further code.
             self.counts[command.name] = total
             return total
 
-Rules for handlers: no wall clock, no random module, no I/O, nothing that depends on the order of hashes, no state outside the tables.
-``raise Refused(code, message)`` is an answer; any other exception is a bug, and the command is undone on every replica. Mistakes in the
-declaration raise ``TypeError`` when the class is made.
+Handlers must be deterministic. They must not read the system clock, use the ``random`` module, do I/O, depend on hash
+order, or keep state outside the tables. To reject a command, ``raise Refused(code, message)``, which the caller
+receives as the answer. Any other exception is treated as a bug, and the command is rolled back on every replica. A
+mistake in a declaration raises ``TypeError`` when the class is defined.
 
 Importing this module does not import the engine.
 """
@@ -57,25 +59,25 @@ K_co = TypeVar("K_co", covariant=True)
 V_co = TypeVar("V_co", covariant=True)
 F = TypeVar("F", bound="FSM")
 G = TypeVar("G", bound="FSM")
-S = TypeVar("S")  # an FSM, or what several share
+S = TypeVar("S")  # an FSM, or a mixin that several FSMs share
 
 
 class Message(Generic[R_co]):
-    """A message to an FSM. ``R`` is the type of its answer."""
+    """The base class of commands and queries. The type parameter is the type of the answer."""
 
     __slots__ = ()
-    fsm: ClassVar[str]  # the FSM that it is for; a client does not need the FSM's class
+    fsm: ClassVar[str]  # the name of the target FSM, so that a client does not need the FSM's class
     tag: ClassVar[str]  # its permanent name on the wire and on disk, even if the class is renamed
-    # The fields with encoded messages that its handler runs (``context.run``). ``tauraft_authorize`` is asked about
-    # each of these.
+    # The names of fields that hold encoded messages, which the handler runs with ``context.run``. The
+    # ``tauraft_authorize`` hook is called for each of those messages.
     encoded_parts: ClassVar[tuple[str, ...]] = ()
-    by_timer: ClassVar[bool] = False  # only timers may send it: it is refused from a session
-    by_operator: ClassVar[bool] = False  # it is refused from clients that have no operator's key (or a member's)
-    # It only says what the program would say again at each start, such as the settings of a queue. A cluster that has
-    # nothing else may dissolve into another one (docs/internals/forming.md).
+    by_timer: ClassVar[bool] = False  # if true, only timers may send it, and it is refused from a session
+    by_operator: ClassVar[bool] = False  # if true, it is refused from clients without an operator key or member key
+    # True if the message only declares something that the program repeats at each start, such as a queue's settings. A
+    # cluster that has applied only such commands may dissolve into another one (docs/internals/forming.md).
     declares: ClassVar[bool] = False
     takes_work: ClassVar[bool] = (
-        False  # its answer is something to work on: a cluster object that is being closed does not send it
+        False  # if true, the answer is a work item, so a cluster object that is closing does not send it
     )
 
     def __init_subclass__(
@@ -89,7 +91,7 @@ class Message(Generic[R_co]):
         takes_work: bool = False,
     ) -> None:
         super().__init_subclass__()
-        # dataclass(slots=True) makes the class twice, the second time without these keywords.
+        # dataclass(slots=True) creates the class twice, the second time without these keywords.
         if fsm is not None:
             cls.fsm, cls.tag = fsm, tag or cls.__name__
             cls.by_timer, cls.by_operator, cls.declares = by_timer, by_operator, declares
@@ -110,9 +112,9 @@ class Query(Message[R_co]):
 
 @dataclass(frozen=True, slots=True)
 class Ticket(Generic[R]):
-    """A caller that waits for an answer. It can be stored in a table row.
+    """Identifies a caller that is waiting for the answer to a command. A ticket can be stored in a table row.
 
-    ``revision``: that of the command that waits.
+    ``revision`` is the revision at which the waiting command was applied.
     """
 
     session: int
@@ -122,9 +124,11 @@ class Ticket(Generic[R]):
 
 @dataclass(frozen=True, slots=True)
 class TableName(Generic[K, V]):
-    """The name and types of a table, for code that does not have the FSM's class: handles use it to watch the table.
+    """The name and types of a table, for code that does not import the FSM's class. Handles use it to watch a table.
 
-    COUNTS: Final = TableName("acme.counter", "counts", str, int)    # the FSM has counts: Table[str, int]
+    For an FSM that declares ``counts: Table[str, int]``::
+
+        COUNTS: Final = TableName("acme.counter", "counts", str, int)
     """
 
     fsm: str
@@ -143,12 +147,16 @@ H = TypeVar("H", bound=Callable[..., Any])
 
 
 class applies(Generic[C]):
-    """Marks the handler of a command: ``(self, command, context) -> answer``, or a Ticket if the caller must wait."""
+    """Mark a method as the handler of a command: ``(self, command, context) -> answer``.
+
+    To make the caller wait, return the ``Ticket`` from ``context.wait`` instead of an answer.
+    """
 
     def __init__(self, kind: type[C]) -> None:
         self.kind = kind
 
-    # The first form is for callers of the handler, such as ``super().add(command, context)`` in the next version: it gives no ticket.
+    # The first overload keeps the return type of a handler that never returns a ticket. That matters to code that calls
+    # the handler, such as ``super().add(command, context)`` in the next version.
     @overload
     def __call__(self: applies[Command[R]], handler: Callable[[F, C, Context], R]) -> Callable[[F, C, Context], R]: ...
     @overload
@@ -162,11 +170,11 @@ class applies(Generic[C]):
 
 
 class withdraws(Generic[C]):
-    """Marks the handler that undoes a wait: ``(self, command, ticket, context) -> None``.
+    """Mark a method as the handler that cancels a waiting command: ``(self, command, ticket, context) -> None``.
 
-    It is called when the caller timed out, was cancelled or lost its session; also if the wait was answered but the
-    caller never got the answer: then take back what that granted. ``context.session`` is None when the session is lost:
-    then nobody knows whether the caller got the answer, and used it.
+    The handler is called when the caller times out, is cancelled or loses its session. It is also called if the command
+    was answered but the caller never received the answer, and must then release whatever the answer granted. If the
+    session was lost, ``context.session`` is None, and it is unknown whether the caller received and used the answer.
     """
 
     def __init__(self, kind: type[C]) -> None:
@@ -179,7 +187,7 @@ class withdraws(Generic[C]):
 
 
 class answers(Generic[Q]):
-    """Marks the handler of a query: ``(self, query) -> answer``, or ``(self, query, context) -> answer``."""
+    """Mark a method as the handler of a query: ``(self, query) -> answer`` or ``(self, query, context) -> answer``."""
 
     def __init__(self, kind: type[Q]) -> None:
         self.kind = kind
@@ -195,40 +203,46 @@ class answers(Generic[Q]):
 
 
 def session_ended(handler: Callable[[S, int, Context], R]) -> Callable[[S, int, Context], R]:
-    """Marks the handler that takes back all that a session held: ``(self, session, context) -> None``.
+    """Mark a method as the handler that releases everything a session held: ``(self, session, context) -> None``.
 
-    Where that may be thousands of things, it takes back a hundred and returns True. It is called again for the rest, after others had their turn.
+    If a session may hold thousands of items, release about a hundred and return True. The handler is then called again
+    for the rest, after other commands have had a chance to run.
     """
     return _mark(handler, "session_ended", None)
 
 
 class Context(Protocol):
-    """What a command's handler gets besides the command and its tables."""
+    """The last argument of a command handler. It provides revisions, time, timers and other deterministic services."""
 
     @property
     def revision(self) -> int:
-        """Grows by 1 with each executed command, and never goes back. Use it for tokens, revisions and order."""
+        """The current revision, which increases by 1 with each executed command and never decreases.
+
+        Use it for fencing tokens, version numbers and ordering.
+        """
 
     def new_revision(self) -> int:
-        """Take another revision, greater than all before it. No two grants may share a token: so a handler that grants
-        several things, in one command or at the end of a session, needs a revision for each.
+        """Allocate and return a new revision, greater than all earlier ones.
+
+        No two grants may share a fencing token. A handler that makes several grants, in one command or at the end of a
+        session, therefore needs a revision for each.
         """
 
     @property
     def index(self) -> int:
-        """The index of the log entry. Several commands may share it."""
+        """The index of the log entry being applied. One entry may contain several commands."""
 
     @property
     def now_ns(self) -> int:
-        """Cluster time in nanoseconds: it never jumps and never goes back."""
+        """The cluster time in nanoseconds. It is monotonic: it never jumps and never goes back."""
 
     @property
     def wall_ns(self) -> int:
-        """The cluster's wall clock in nanoseconds, for calendar times only."""
+        """The cluster's wall clock in nanoseconds. Use it only for calendar times, and ``now_ns`` for durations."""
 
     @property
     def session(self) -> int | None:
-        """The session that sent the command; None if a timer runs it."""
+        """The id of the session that sent the command, or None if a timer runs the command."""
 
     @property
     def proposer(self) -> str:
@@ -236,32 +250,43 @@ class Context(Protocol):
 
     @property
     def level(self) -> int:
-        """The cluster's level: what tauraft's own entries mean on all members. It only grows. A plugin of your own has versions instead."""
+        """The cluster level, which is the version of tauraft's own log semantics that all members support.
+
+        The level never decreases. Third-party plugins change their behaviour with FSM versions instead.
+        """
 
     @property
     def random(self) -> Random:
         """A random generator seeded by the revision, so it gives the same numbers on every replica."""
 
     def wait(self, kind: type[Command[R]]) -> Ticket[R]:
-        """Let the caller wait: return this Ticket from the handler of ``kind``, and keep it in a row."""
+        """Create a ticket that makes the caller wait for a later ``answer``.
+
+        Store the ticket in a row, and return it from the handler of ``kind``.
+        """
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:
-        """Answer a caller that waits, also in the handler that has just made its ticket. A ``Refused`` is raised at the caller."""
+        """Send ``value`` to the caller that waits on ``ticket``. A ``Refused`` value is raised in the caller.
+
+        The handler that has just created the ticket may call this too.
+        """
 
     def schedule(
         self, key: str, at_ns: int, command: Command[Any], *, clock: Literal["cluster", "wall"] = "cluster"
     ) -> None:
-        """Run ``command`` at that time, without a session. It replaces this FSM's timer with the same key.
+        """Set a timer that runs ``command``, without a session, at ``at_ns``. It replaces this FSM's timer with the
+        same key.
 
-        If that time has passed, it runs as soon as those that were due before; 10 ms later, if a timer's own command schedules it.
-        On the wall clock it may run early: when that clock is set back, all its timers run. So check ``wall_ns``.
+        If the time has already passed, the command runs right after the timers that were due earlier. If a timer's own
+        command sets such a timer, it runs 10 ms later. A wall-clock timer may fire early, because all wall-clock timers
+        fire when that clock is set back, so its handler must check ``wall_ns``.
         """
 
     def cancel(self, key: str) -> None:
         """Cancel the timer with that key, if there is one."""
 
     def read(self, fsm: type[G]) -> G:
-        """Another FSM named in ``reads=``, for reading only."""
+        """Return another state machine for read-only access. It must be listed in this class's ``reads=``."""
 
     def is_held(self, token: int) -> bool:
         """Return whether the hold with this fencing token is in force, whichever plugin issued it.
@@ -272,48 +297,52 @@ class Context(Protocol):
     def run(self, part: bytes) -> bytes:
         """Run an encoded command or query of any active plugin as part of this command, and return its encoded answer.
 
-        It runs in the same session, and is undone with this command; afterwards ``revision`` is the part's
-        (docs/internals/commands.md). If the part is refused, only the part is undone, and its error is raised. A command that
-        would wait raises ``InvalidCommand``.
+        The part runs in the same session, and is rolled back if this command is. Afterwards ``revision`` is the part's
+        revision (docs/internals/commands.md). If the part is refused, only the part is rolled back, and its error is
+        raised. A command that would have to wait raises ``InvalidCommand``.
         """
 
 
 class PastTable(Protocol[K_co, V_co]):
-    """The rows of a table as they were at a revision."""
+    """A read-only view of a table as it was at an earlier revision."""
 
     def get(self, key: Any, /) -> V_co | None: ...
 
     def range(self, low: Any = None, high: Any = None) -> Iterator[tuple[K_co, V_co]]:
-        """(key, row) with low <= key < high, in order; None is no bound."""
+        """Iterate over ``(key, row)`` pairs with ``low <= key < high``, in key order. None means unbounded."""
 
 
 class QueryContext(Protocol):
-    """What a query's handler gets besides the query and its tables."""
+    """The optional last argument of a query handler. It provides the revision, the time and access to other state."""
 
     @property
     def revision(self) -> int:
-        """The revision of the state that it reads."""
+        """The revision of the state that the query reads."""
 
     @property
     def now_ns(self) -> int:
-        """Cluster time now, in nanoseconds. If a timer was scheduled for a deadline, the tables never show it as
-        passed.
+        """The current cluster time in nanoseconds.
+
+        Timers that are due by this time have already fired, so the tables never hold an overdue deadline that has a
+        timer.
         """
 
     @property
     def wall_ns(self) -> int:
-        """The cluster's wall clock at the same moment, in nanoseconds."""
+        """The cluster's wall clock in nanoseconds, read at the same moment as ``now_ns``."""
 
     @property
     def level(self) -> int:
-        """The cluster's level, as in ``Context``."""
+        """The cluster level; see ``Context.level``."""
 
     def read(self, fsm: type[G]) -> G:
-        """Another FSM named in ``reads=``, for reading only."""
+        """Return another state machine for read-only access. It must be listed in this class's ``reads=``."""
 
     def at(self, table: Table[K, V], revision: int) -> PastTable[K, V]:
-        """``table`` as it was at ``revision``. Raises ``Compacted`` if that is no longer kept, and ``InvalidCommand``
-        if it is not reached yet, or inside a transaction.
+        """Return a read-only view of ``table`` as it was at ``revision``.
+
+        Raises ``Compacted`` if that revision is no longer retained. Raises ``InvalidCommand`` if the revision is in the
+        future, or if the query is part of a transaction.
         """
 
 
@@ -327,36 +356,39 @@ _RESERVED = (
     "command_handler", "messages", "query_handler", "reads", "session_ended_handlers", "sql_views", "teardown",
     "withdraw_handler",
 )  # fmt: skip
-_OVERWRITTEN = ("drops", "fsm_name", "table_hints", "table_schemas", "version")  # when the class is made
+_OVERWRITTEN = ("drops", "fsm_name", "table_hints", "table_schemas", "version")  # set when the class is defined
 _ARGUMENTS = {"applies": (3,), "withdraws": (4,), "answers": (2, 3), "session_ended": (3,)}
 
 
 class FSM:
-    """A deterministic state machine. Make a subclass with ``name=`` and ``version=``; the module's docstring has an
-    example.
+    """The base class of deterministic state machines. Subclass it with ``name=`` and ``version=``.
 
-    The class of the next version may be a subclass of the last one, ``class Counter2(Counter, version=2)``. It has the same tables and
-    handlers, except for those that it declares anew, ``drops``, or sets to None. Do not change the old class any more: it would change both versions.
+    The docstring of ``tauraft.fsm`` has an example.
+
+    A new version may subclass the previous one: ``class Counter2(Counter, version=2)``. It inherits all tables and
+    handlers, except those that it redeclares, lists in ``drops=``, or sets to None. Do not edit the old class
+    afterwards, because that would change both versions.
     """
 
     fsm_name: ClassVar[str] = ""
     version: ClassVar[int] = 0
     reads: ClassVar[tuple[type[FSM], ...]] = ()
-    # Tables of earlier versions whose rows this version does not take over, because it lacks them or uses them
+    # Tables of earlier versions whose rows this version does not inherit, because it removes the table or uses it
     # differently.
     drops: ClassVar[tuple[str, ...]] = ()
     table_hints: ClassVar[dict[str, tuple[Any, Any]]] = {}
-    table_schemas: ClassVar[dict[str, tuple[Schema, Schema]]] = {}  # of each table's key and row
-    # Short names in SQL: name -> a SELECT on the views of its tables, such as "SELECT key AS name, token FROM
+    table_schemas: ClassVar[dict[str, tuple[Schema, Schema]]] = {}  # the schemas of each table's key and row
+    # Extra SQL views. Each name maps to a SELECT over the views of the tables, such as "SELECT key AS name, token FROM
     # acme_lock_holds".
     sql_views: ClassVar[Mapping[str, str]] = {}
-    # When a session ends, FSMs are told in this order, the lowest first, then by name: locks 10, claims 20, candidacies
-    # 30, barrier places 40, group memberships 50, attached keys 90. It decides results, so changing it needs a new
-    # version.
+    # When a session ends, FSMs are notified in ascending order of this number, then by name. The bundled plugins use 10
+    # for locks, 20 for claims, 30 for candidacies, 40 for barrier places, 50 for group memberships and 90 for attached
+    # keys. The order affects results, so changing it needs a new version.
     teardown: ClassVar[int] = 60
-    tags: ClassVar[frozenset[str]] = frozenset()  # of the messages that it handles
+    tags: ClassVar[frozenset[str]] = frozenset()  # the tags of the messages that this FSM handles
     _handlers: ClassVar[dict[tuple[str, type[Message[Any]]], Callable[..., Any]]] = {}
-    _lost_methods: ClassVar[tuple[str, ...]] = ()  # whose names tauraft uses; see ``tauraft.fsm.flaws``
+    # methods overwritten by tauraft's attributes; see ``tauraft.fsm.flaws``
+    _lost_methods: ClassVar[tuple[str, ...]] = ()
     _session_ended: ClassVar[tuple[Callable[..., None], ...]] = ()
 
     def __init_subclass__(
@@ -404,7 +436,7 @@ class FSM:
     def __init__(self) -> None:
         """Do nothing. A subclass may set constants here, but all state that changes belongs in tables."""
 
-    if not TYPE_CHECKING:  # A type checker would take these to allow any attribute.
+    if not TYPE_CHECKING:  # With these methods visible, a type checker would allow any attribute.
 
         def __setattr__(self, name, value):
             check_assignment(self, name, value)
@@ -419,18 +451,20 @@ class FSM:
         return iter(own_tables(self).values())
 
     def upgrade(self, from_version: int, context: Context) -> None:
-        """Convert rows of an older version. It runs in the entry that activates this version, and before that in a trial on a copy of the
-        state.
+        """Migrate the rows of an older version to this version.
 
-        Tables with the same name have their old rows already. ``context.read(Old)``, with the class of the old version, has all old tables,
-        also those that this version ``drops``. If this raises, the old version stays active.
+        This method first runs as a trial on a copy of the state, and then in the log entry that activates this version.
+        Tables that keep their name already contain their old rows. ``context.read(Old)``, where ``Old`` is the class of
+        the old version, gives access to all old tables, including those in ``drops``. If this method raises, the old
+        version stays active.
         """
 
     def measurements(self, context: QueryContext) -> Iterable[Sample]:
-        """Numbers for monitoring: ``Sample("acme_turns_waiting", "gauge", len(self.waiting))``. The label ``namespace`` is added.
+        """Return metrics for monitoring, such as ``Sample("acme_turns_waiting", "gauge", len(self.waiting))``.
 
-        It only reads, as a query does, and each replica is asked about its own state, every few seconds. No commands are run meanwhile: look
-        at what is counted already, and not at every row. At most ``MAX_MEASUREMENTS`` are taken of each plugin.
+        Each replica calls this method on its own state every few seconds, and adds the label ``namespace``. Like a
+        query, it may only read. No commands are applied while it runs, so use existing counts instead of scanning rows.
+        At most ``MAX_MEASUREMENTS`` samples per plugin are used.
         """
         return ()
 
@@ -452,19 +486,24 @@ class FSM:
 
     @classmethod
     def messages(cls) -> list[type[Message[Any]]]:
-        """The commands and queries it handles."""
+        """Return the command and query classes that this state machine handles."""
         return [kind for role, kind in cls._handlers if role in ("applies", "answers")]
 
 
 def _check_names(cls: type[FSM]) -> None:
-    """Refuse a method that would hide something that every state machine has."""
+    """Raise ``TypeError`` if the class defines a method whose name ``FSM`` reserves for itself."""
     for name in _RESERVED:
         if inspect.isfunction(vars(cls).get(name)):
             raise TypeError(f"{cls.__name__}.{name}: each FSM has its own {name!r}; give the method another name")
 
 
 def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
-    """What cannot be inherited from another state machine is refused: it would be missing, or do something else than its author thinks."""
+    """Raise ``TypeError`` if the class inherits from an FSM with another name, or inherits another version's
+    ``upgrade``.
+
+    In the first case the inherited handlers would be for the other FSM's commands. In the second, the inherited method
+    would migrate rows to the wrong version.
+    """
     for ancestor in cls.__mro__[1:]:
         if not issubclass(ancestor, FSM) or ancestor is FSM:
             continue
@@ -563,7 +602,7 @@ def _handlers_of(
             if other is owner:
                 raise TypeError(f"{where}: {kind.__name__} has a handler already")
             if other is not None and issubclass(other, owner):
-                continue  # a later version has another handler for it
+                continue  # a subclass has already replaced this handler
             made_by[role, kind] = owner
             answer_schema(kind)
             found[role, kind] = function
@@ -582,7 +621,7 @@ def _handlers_of(
 
 
 def why_not_both(one: type[Message[Any]], other: type[Message[Any]]) -> str:
-    """Two classes with one tag: whatever is sent as one of them would arrive as the other."""
+    """Return the error text for two message classes with the same tag, which a receiver could not tell apart."""
     said = " and ".join(f"{kind.__module__}.{kind.__qualname__}" for kind in (one, other))
     return (
         f"{said} are both sent as {one.fsm}/{one.tag}: use one class in all versions, or, if they are different messages, give one of them "
@@ -591,8 +630,10 @@ def why_not_both(one: type[Message[Any]], other: type[Message[Any]]) -> str:
 
 
 def _marked(cls: type) -> dict[str, tuple[Callable[..., Any], tuple[Any, ...], type]]:
-    """Handlers by their names: the function, what it handles, and the class that defines it. One that replaces another without saying
-    what it handles has taken that over, too; None removes it.
+    """Collect the handlers of a class, as a map from method name to (function, decorator marks, defining class).
+
+    An undecorated override inherits the marks of the method that it replaces. Setting the name to None removes the
+    handler.
     """
     found: dict[str, tuple[Callable[..., Any], tuple[Any, ...], type]] = {}
     for owner in reversed(cls.__mro__):
@@ -629,7 +670,9 @@ def answer_schema(kind: type[Message[Any]]) -> Schema:
 
 
 def answer_hint(kind: type[Message[Any]]) -> Any:
-    """The ``R`` of ``Command[R]`` or ``Query[R]``. Raises ``TypeError`` if it was left out."""
+    """Return the answer type ``R`` of a ``Command[R]`` or ``Query[R]`` subclass. Raises ``TypeError`` if it is
+    missing.
+    """
     for ancestor in kind.__mro__:
         for base in ancestor.__dict__.get("__orig_bases__", ()):
             origin = typing.get_origin(base)

@@ -1,8 +1,8 @@
-"""Checks the fields of messages when they are made: in the caller's thread, before anything is sent.
+"""Validates the fields of a message when it is constructed, in the caller's thread, before anything is sent.
 
-For each field, a ``Checked`` message declares a check as part of its type: ``name: Name``, or ``Annotated[int, check]`` with a function of
-the value and the field's name. A wrong type is a ``TypeError``, a wrong value an ``InvalidArgument``. The state machines rely on these
-checks.
+A ``Checked`` message declares each field's check as part of its type: ``name: Name``, or ``Annotated[int, check]``,
+where ``check`` takes the value and the field's name. A wrong type raises ``TypeError``, and a wrong value raises
+``InvalidArgument``. The state machines rely on these checks.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ Check: TypeAlias = Callable[[Any, str], Any]
 
 
 class Checked:
-    """A base class for messages with checks. If a message checks more in its own ``__post_init__``, that must call this
-    one first.
+    """A base class for messages whose fields are validated by the checks in their ``Annotated`` types.
+
+    A subclass that defines its own ``__post_init__`` must call this one first.
     """
 
     __slots__ = ()
@@ -33,14 +34,17 @@ class Checked:
         for field, check, option, may_be_none in _checks_of(kind):
             value = getattr(self, field)
             if check is check_name and type(value) is str and value.isascii() and 0 < len(value) <= MAX_NAME_BYTES:
-                continue  # most fields are names, and checked by each replica
+                continue  # a fast path, because most fields are names and every replica checks them
             if value is not None or not may_be_none:
                 check(value, option)
 
 
 @cache
 def _checks_of(kind: type[Any]) -> tuple[tuple[str, Check, str, bool], ...]:
-    """(field, check, the name for errors, whether None is allowed). A text after the check is another name for errors."""
+    """Return (field name, check, name to use in errors, whether None is allowed) for each checked field of a class.
+
+    A string after the check in ``Annotated`` replaces the field's name in error messages.
+    """
     hints = get_type_hints(kind, include_extras=True)
     return tuple(found for field in fields(kind) for found in _checks_in(hints[field.name], field.name, False))
 
@@ -57,7 +61,10 @@ def _checks_in(hint: Any, field: str, is_optional: bool) -> Iterator[tuple[str, 
 
 
 def plain(value: Any) -> Any:
-    """A str or int of a subclass (``StrEnum``, ``IntEnum``, Django's ``SafeString``) as the str or int that it is. All else as it is."""
+    """Convert an instance of a str or int subclass to a plain str or int, and return any other value unchanged.
+
+    Examples of such subclasses are ``StrEnum``, ``IntEnum`` and Django's ``SafeString``.
+    """
     kind = type(value)
     if kind is str or kind is int or kind is bool:
         return value
@@ -67,7 +74,7 @@ def plain(value: Any) -> Any:
 
 
 def utf8_size(text: str, option: str) -> int:
-    """The size in bytes of UTF-8. Raises ``InvalidArgument`` for half of a surrogate pair, which cannot be encoded."""
+    """Return the size of ``text`` in UTF-8 bytes. Raises ``InvalidArgument`` if it contains a lone surrogate."""
     try:
         return len(text) if text.isascii() else len(text.encode())
     except UnicodeEncodeError as error:
@@ -75,7 +82,10 @@ def utf8_size(text: str, option: str) -> int:
 
 
 def check_text(text: str, option: str, most: int) -> str:
-    """Check a text of at most ``most`` bytes of UTF-8. Returns it as a plain str: a name may be a member of a ``StrEnum``."""
+    """Check that ``text`` is a string of at most ``most`` UTF-8 bytes, and return it as a plain str.
+
+    Subclasses of str, such as the members of a ``StrEnum``, are accepted.
+    """
     text = plain(text)
     if type(text) is not str:
         raise TypeError(f"{option} must be str, not {type(text).__name__}")
@@ -86,7 +96,7 @@ def check_text(text: str, option: str, most: int) -> str:
 
 
 def check_name(name: str, option: str = "name", most: int = MAX_NAME_BYTES) -> str:
-    """A name, key or id: text of 1 to 512 bytes of UTF-8."""
+    """Check that a name, key or id is a non-empty string of at most ``most`` UTF-8 bytes (512 by default)."""
     name = check_text(name, option, most)
     if not name:
         raise InvalidArgument(f"{option} is empty; nothing was sent", option=option)
@@ -94,7 +104,7 @@ def check_name(name: str, option: str = "name", most: int = MAX_NAME_BYTES) -> s
 
 
 def check_value(value: bytes, option: str = "value", most: int = MAX_VALUE_BYTES) -> bytes:
-    """Check a value: bytes, at most 1 MiB."""
+    """Check that ``value`` is a bytes object of at most ``most`` bytes (1 MiB by default)."""
     if type(value) is not bytes:
         raise TypeError(f"{option} must be bytes, not {type(value).__name__}")
     if len(value) > most:
@@ -114,7 +124,7 @@ def check_count(count: int, option: str, most: int, least: int = 1) -> int:
 
 
 def check_id(number: int, option: str) -> int:
-    """Check a token, or the public id of a session or lease."""
+    """Check that a fencing token, session id or lease id is a positive 63-bit integer."""
     return check_count(number, option, (1 << 63) - 1)
 
 
@@ -140,7 +150,7 @@ def check_seconds(seconds: float, option: str, least: float) -> float:
 
 
 def one_of(literal: Any) -> Check:
-    """Checks that a value is one of those that a ``Literal`` names."""
+    """Return a check that accepts only the strings listed in the given ``Literal`` type."""
     *others, last = get_args(literal)
 
     def check(value: Any, option: str) -> Any:

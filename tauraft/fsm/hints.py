@@ -1,7 +1,7 @@
-"""What the annotations of a class mean, and which parameters a function takes, without what ``typing`` and ``inspect`` do besides.
+"""Fast replacements for ``typing.get_type_hints`` and ``inspect.signature``.
 
-``typing.get_type_hints`` evaluates all annotations of a class and of those above it. For a state machine that is thirty of ``FSM`` each time;
-together with ``inspect.signature`` that was a tenth of a node's start.
+``typing.get_type_hints`` evaluates every annotation of a class and of its bases, which for a state machine includes all
+those of ``FSM``. Together with ``inspect.signature``, that would take a tenth of a node's startup time.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from typing import Any
 
 
 def hint_of(kind: type, name: str) -> Any:
-    """What ``typing.get_type_hints(kind)[name]`` is."""
+    """Return ``typing.get_type_hints(kind)[name]`` without evaluating the class's other annotations."""
     owner = next(one for one in kind.__mro__ if name in vars(one).get("__annotations__", ()))
     hint = vars(owner)["__annotations__"][name]
     known = vars(sys.modules[owner.__module__])
     if parameters := vars(owner).get("__type_params__"):  # of ``class Box[T]``, since Python 3.12
         known = known | {parameter.__name__: parameter for parameter in parameters}
     if type(hint) is str:
-        # Most are one word, for a class. A class's own names come between the module's and the built-in ones.
+        # Most annotations are a single class name. Look it up in the module, then the class, then the builtins.
         found = known.get(hint) or (None if hint in vars(owner) else vars(builtins).get(hint))
         if isinstance(found, type):
             return found
@@ -43,7 +43,7 @@ def _compiled(hint: str) -> CodeType:
 
 
 def _is_finished(hint: Any) -> bool:
-    """Is it made of classes alone, so that ``typing`` would find nothing to resolve or take away?"""
+    """Return whether a type hint consists only of classes, with no forward references or ``Annotated`` metadata."""
     if isinstance(hint, type) or hint is Ellipsis:
         return True
     parts = getattr(hint, "__args__", ())

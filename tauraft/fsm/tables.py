@@ -1,19 +1,20 @@
-"""The tables of state machines (``fsm.Table``): ordered maps in memory that the engine can load, undo, watch, copy and compare.
+"""The tables of state machines: ordered in-memory maps that the engine can load, roll back, watch, copy and compare.
 
-A plugin sees a mapping. The engine uses the ``TableSet``, which has all tables of a replica:
+A plugin sees a ``Table`` as a mapping. The engine uses ``TableSet``, which holds all tables of a replica and provides:
 
-- *scopes*: ``begin`` ... ``commit`` or ``rollback``. Rollback undoes every change inside; commit lists them as (table, key, old or ABSENT,
-  new or ABSENT), one for each key;
-- *views*: ``freeze`` gives a copy-on-write view of all rows at that moment. Starting one costs nothing. If a row changes while it is open,
-  the view keeps the old one. It is read in slices, so that the loop never waits for it;
-- a *digest* of each table: the sum of a hash for each row. So it does not depend on their order, and a change costs only its own row. Rows
-  are hashed when ``digest`` is called.
+- *Scopes*, which are nested transactions: ``begin``, then ``commit`` or ``rollback``. A commit returns one (table, key,
+  old row, new row) tuple for each changed key, with ``ABSENT`` for a missing row.
+- *Views*: ``freeze`` returns a copy-on-write view of all rows. Creating one copies no rows. If a row changes while the
+  view is open, the view keeps the old row. A view is read in batches, so that it never blocks the event loop for long.
+- A *digest* of each table, which is the sum of its rows' hashes. The sum does not depend on row order, and a change
+  only requires hashing the changed row. Hashing is deferred until ``fold`` or ``digest`` is called.
 
-Keys and rows are checked when they are written, and stored as decoding their bytes would give them: so a handler finds the same types on a
-replica that got them from a snapshot (SAFETY 39). They are immutable, so nothing changes without the engine's knowledge. Their size is
-limited, so whatever is in a table fits into a snapshot, and into a message to watchers (SAFETY 38).
+Keys and rows are validated on write, and stored in the form that decoding their bytes would produce. A handler
+therefore sees the same types on a replica that loaded them from a snapshot (SAFETY 39). They are immutable, so nothing
+changes without the engine noticing. Their size is limited, so every row fits into a snapshot and into a message to
+watchers (SAFETY 38).
 
-Not thread-safe: all of it is used in the engine's loop only.
+Nothing here is thread-safe. Use it only on the engine's event loop.
 """
 
 from __future__ import annotations
@@ -43,20 +44,20 @@ D = TypeVar("D")
 
 DIGEST_BITS: Final = 128
 MODULUS = 1 << DIGEST_BITS
-_HASHER: Final = blake2b(digest_size=DIGEST_BITS // 8)  # a copy is made more quickly than a new one
+_HASHER: Final = blake2b(digest_size=DIGEST_BITS // 8)  # copying a hasher is faster than creating one
 
-_replace: Final = dict.__setitem__  # for a key that a SortedDict has: the order stays
+_replace: Final = dict.__setitem__  # only for a key that is already in the SortedDict, so the order is unchanged
 
 
 class Absent:
-    """No row."""
+    """The type of ``ABSENT``, the sentinel that means a key has no row."""
 
     def __repr__(self) -> str:
         return "ABSENT"
 
 
 class _Beyond:
-    """Greater than anything that a key may have."""
+    """A sentinel that compares greater than any part of a key. It serves as the upper bound of a prefix scan."""
 
     def __gt__(self, other: object) -> bool:
         return True
@@ -71,11 +72,11 @@ Change = tuple[str, Any, Any, Any]
 
 
 class Table(MutableMapping[K, V], Generic[K, V]):
-    """An ordered map of immutable keys to immutable rows: the state of a plugin.
+    """An ordered map from immutable keys to immutable rows, in which a state machine keeps its state.
 
-    It is sorted by key: ``range``, ``count``, ``first`` and ``last`` take O(log n), ``len`` O(1). Only the handler of a command may write.
-    Adding or removing keys while iterating raises ``RuntimeError``; wrong types raise ``TypeError``, and values that are too large
-    ``TooLarge``.
+    The map is sorted by key. ``range``, ``count``, ``first`` and ``last`` take O(log n), and ``len`` takes O(1). Only
+    command handlers may write to it. Adding or removing keys during iteration raises ``RuntimeError``. A key or row of
+    the wrong type raises ``TypeError``, and one that is too large raises ``TooLarge``.
     """
 
     __slots__ = (
@@ -102,10 +103,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         self._pack_key = self.key_codec.pack
         self._pack_row = self.row_codec.pack
         self._may_alter = bool((self.key_codec.schema.traits | self.row_codec.schema.traits) & MAY_ALTER)
-        self.rows: Any = SortedDict()  # others only read it
+        self.rows: Any = SortedDict()  # read-only outside this class
         self._set: TableSet | None = None
         self.shape = 0  # changes whenever a key is added or removed
-        self._is_torn = False  # the stack was exhausted in the middle of a change
+        self._is_torn = False  # true if a RecursionError interrupted a change
         # For TableSet: the digest without the latest changes, and the old rows of the keys that changed since.
         self.digest = 0
         self.stale: dict[Any, Any] = {}
@@ -123,7 +124,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     def get(self, key: K, /, default: Any = None) -> Any:
         return self.rows.get(key, default)
 
-    if not TYPE_CHECKING:  # as a ``MutableMapping`` has it, which raises and catches for each key that is not there
+    if not TYPE_CHECKING:  # Faster than ``MutableMapping.pop``, which raises and catches KeyError for a missing key.
 
         def pop(self, key, default=ABSENT):
             if default is not ABSENT and key not in self.rows:
@@ -180,7 +181,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             raise
 
     def range(self, low: K | None = None, high: K | None = None, *, reverse: bool = False) -> Iterator[tuple[K, V]]:
-        """(key, row) with low <= key < high, in order; None is no bound."""
+        """Iterate over ``(key, row)`` pairs with ``low <= key < high``, in key order. None means unbounded."""
         rows = self.rows
         if not rows:
             return iter(())
@@ -188,15 +189,16 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         return ((key, rows[key]) for key in self._guarded(keys))
 
     def under(self, *first: Any) -> Iterator[tuple[K, V]]:
-        """(key, row) of the keys that begin with ``first``, in order, for tables whose keys are tuples:
-        ``waiters.under(name)``.
+        """Iterate over the ``(key, row)`` pairs whose tuple key starts with ``first``, in key order.
+
+        For example, ``waiters.under(name)`` yields the rows whose keys are ``(name, ...)``.
         """
         low: Any = first
         high: Any = (*first, BEYOND)
         return self.range(low, high)
 
     def count(self, low: K | None = None, high: K | None = None) -> int:
-        """How many keys there are with low <= key < high, in O(log n)."""
+        """Return the number of keys with ``low <= key < high``, in O(log n)."""
         rows = self.rows
         start = 0 if low is None else rows.bisect_left(low)
         return max(0, (len(rows) if high is None else rows.bisect_left(high)) - start)
@@ -230,21 +232,21 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
     def _remove(self, key: Any) -> None:
         if key is None:
-            self.rows.clear()  # a table with one row; looking for None among sorted keys would compare it with them
+            self.rows.clear()  # a single-row table; searching the sorted keys for None would fail to compare it
         else:
             del self.rows[key]
 
-    # For TableSet: without checks and without recording changes.
+    # The methods below are for TableSet. They neither validate nor record changes.
 
     def restore_row(self, key: Any, row: Any) -> None:
         if self._is_torn:
-            # The list of sorted keys may not fit the dict any more: rebuild it from the dict.
+            # The sorted key list may no longer match the dict, so rebuild it from the dict.
             found = dict(dict.items(self.rows))
             self.rows.clear()
             self.rows.update(found)
             self._is_torn = False
         if row is ABSENT:
-            if key in self.rows:  # it may not have been set yet
+            if key in self.rows:  # the write that is being undone may not have happened yet
                 self.shape += 1
                 self._remove(key)
         else:
@@ -253,14 +255,16 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             self.rows[key] = row
 
     def adopt(self, rows: Any, digest: int) -> Any:
-        """Use these rows (a SortedDict) from now on. Returns the old ones."""
+        """Replace the table's contents with ``rows``, a SortedDict whose digest is ``digest``, and return the old
+        rows.
+        """
         before, self.rows = self.rows, rows
         self.digest, self.stale = digest, {}
         self.shape += 1
         return before
 
     def fold(self, max_rows: int) -> int:
-        """Hash some of the rows that have changed. Returns how many."""
+        """Update the digest for up to ``max_rows`` changed rows, and return how many were hashed."""
         count, total, stale = min(max_rows, len(self.stale)), self.digest, self.stale
         for _ in range(count):
             key, old = stale.popitem()
@@ -276,12 +280,12 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
 
 class TableSet:
-    """All tables of one replica."""
+    """All tables of one replica, with transactions, a digest and copy-on-write views across them."""
 
     def __init__(self) -> None:
         self._tables: dict[str, Table[Any, Any]] = {}
         self.journal: list[Any] = []  # table, key, old row; table, key, old row; ...
-        self.marks: list[int] = []  # of each open scope: where its changes begin in the journal
+        self.marks: list[int] = []  # for each open scope, the journal position at which its changes begin
         self.views: list[_Observer] = []
         self._unfolded: dict[str, Table[Any, Any]] = {}  # tables with rows that their digest does not include yet
         self.writer = ""
@@ -309,8 +313,9 @@ class TableSet:
         self._tables[table.name] = table
 
     def consist_of(self, tables: Iterable[Table[Any, Any]]) -> None:
-        """From now on, have these tables and no others, each with its rows. An upgrade uses this, and so does undoing
-        it.
+        """Replace the set of tables with ``tables``, each of which keeps its rows.
+
+        This is used to apply a plugin upgrade and to undo one.
         """
         self._tables, before = {table.name: table for table in tables}, self._tables
         for table in before.values():
@@ -325,7 +330,9 @@ class TableSet:
         self.marks.append(len(self.journal))
 
     def commit(self) -> list[Change]:
-        """Close the innermost scope. The outermost one returns what changed; inner ones return nothing."""
+        """Close the innermost scope and keep its changes. Return the changes if it was the outermost scope, else
+        ``[]``.
+        """
         self.marks.pop()
         journal = self.journal
         if self.marks or not journal:
@@ -341,7 +348,7 @@ class TableSet:
                 if key not in stale:
                     stale[key] = old
                 elif stale[key] is new:
-                    del stale[key]  # it came and went, as waiters and timers do
+                    del stale[key]  # the row was added and removed again, as is common for waiters and timers
                 change = (table.name, key, old, new)
                 untrack(change)
                 changes.append(change)
@@ -358,17 +365,17 @@ class TableSet:
     # Digest.
 
     def digest(self) -> int:
-        """The sum over all rows of a 128-bit hash of table, key and row."""
+        """Return the digest of the whole state: the sum of a 128-bit hash of (table, key, row) over all rows."""
         self.fold(self.stale_rows)
         return sum(table.digest for table in self) % MODULUS
 
     @property
     def stale_rows(self) -> int:
-        """How many rows ``digest`` would have to hash now."""
+        """The number of changed rows that the digest does not include yet."""
         return sum(len(table.stale) for table in self._unfolded.values())
 
     def fold(self, max_rows: int) -> None:
-        """Hash some of the rows that have changed, so that ``digest`` has less to do."""
+        """Hash up to ``max_rows`` changed rows now, so that the next ``digest`` call has less to do."""
         for name, table in list(self._unfolded.items()):
             max_rows -= table.fold(max_rows)
             if table.stale:
@@ -378,7 +385,7 @@ class TableSet:
     # Views and loading.
 
     def freeze(self, tables: Sequence[Table[Any, Any]] | None = None) -> FrozenView:
-        """A view of all tables, or of these."""
+        """Return a copy-on-write view of the current rows of ``tables`` (by default, of all tables)."""
         if self.marks:
             raise RuntimeError("a view is taken between entries, not inside a command")
         view = FrozenView(list(self) if tables is None else tables, self.views.remove)
@@ -386,13 +393,17 @@ class TableSet:
         return view
 
     def load(self, rows: Iterator[tuple[str, bytes, bytes]]) -> None:
-        """Replace all rows by encoded ones (table, key, row). Raises ``CodecError``; ``KeyError`` for an unknown table."""
+        """Replace all rows with the given encoded (table, key, row) tuples.
+
+        Raises ``CodecError`` if a row cannot be decoded, and ``KeyError`` for an unknown table.
+        """
         tables = list(self)
         self.adopt(tables, load_rows(tables, rows))
 
     def adopt(self, tables: Sequence[Table[Any, Any]], loaded: LoadedRows) -> list[Any]:
-        """Have exactly ``tables``, with the rows that were loaded for them. Takes no time, whatever their number.
-        Returns the old rows.
+        """Replace the set of tables with ``tables``, fill them with the rows in ``loaded``, and return the old rows.
+
+        The maps are swapped rather than copied, so the time does not depend on the number of rows.
         """
         if self.marks:
             raise RuntimeError("rows are replaced between entries, not inside a command")
@@ -412,7 +423,7 @@ class TableSet:
 
 @dataclass(frozen=True, slots=True)
 class LoadedRows:
-    """For each table by name: its rows as a SortedDict, and their digest."""
+    """The result of ``load_rows``: each table's decoded rows (a SortedDict) and digest, keyed by table name."""
 
     rows: dict[str, Any]
     digests: dict[str, int]
@@ -423,10 +434,10 @@ class LoadedRows:
 
 
 def load_rows(tables: Iterable[Table[Any, Any]], rows: Iterable[tuple[str, bytes, bytes]]) -> LoadedRows:
-    """Decode rows for ``TableSet.adopt``. Uses only the tables' codecs, so any thread may do it.
+    """Decode rows for ``TableSet.adopt``. This only uses the tables' codecs, so it is safe in any thread.
 
-    Rows are inserted one by one, since they come in order: building a map of a million at once would hold the GIL for a
-    tenth of a second.
+    The rows arrive in order and are inserted one at a time. Building a map of a million rows in one call would hold the
+    GIL for a tenth of a second.
     """
     found: dict[str, tuple[Any, Callable[[bytes], Any], Callable[[bytes], Any]]] = {
         table.name: (SortedDict(), _decoder(table.key_codec), _decoder(table.row_codec)) for table in tables
@@ -460,7 +471,7 @@ def _decoder(codec: ValueCodec) -> Callable[[bytes], Any]:
 
 
 def _first_changes(journal: Sequence[Any]) -> Iterable[Sequence[Any]]:
-    """(table, key, the row that it had before) for each key that changed, in the order in which they changed."""
+    """Return (table, key, original row) for each key in the journal, in the order of each key's first change."""
     found: dict[tuple[str, Any], Sequence[Any]] = {}
     for place in range(0, len(journal), 3):
         found.setdefault((journal[place].name, journal[place + 1]), journal[place : place + 3])
@@ -471,7 +482,10 @@ _all_sets: Final[WeakSet[TableSet]] = WeakSet()
 
 
 def _untrack_maps(phase: str, info: Mapping[str, int]) -> None:
-    """The collector would look at each row once more in the map that has it. It tracks the map again whenever a row is added."""
+    """Untrack the tables' dicts before a full garbage collection, so that the collector does not visit every row.
+
+    This runs before each full collection, because Python tracks a dict again when a row is added.
+    """
     if phase == "start" and info["generation"] == 2:
         for tables in list(_all_sets):
             for table in list(tables._tables.values()):
@@ -488,21 +502,21 @@ def row_hash(table: str, key: bytes, row: bytes) -> int:
 
 class _Observer(Protocol):
     def preserve(self, table: Table[Any, Any], key: Any, old: Any) -> None:
-        """Called before a row changes."""
+        """Receive a row's old value just before the row changes."""
 
 
 class FrozenView:
-    """All rows as they were when the view was taken; they may change meanwhile. Close it after use.
+    """A consistent view of all rows at one moment, which stays valid while the tables change. Close it after use.
 
-    It keeps old rows only of keys that the walk has not reached yet. Tables made later do not concern it.
+    The view only saves the old rows of keys that its iteration has not reached yet. It ignores tables created later.
     """
 
     def __init__(self, tables: Sequence[Table[Any, Any]], closed: Callable[[FrozenView], None]) -> None:
         self._tables = tables
-        # By identity, because an upgrade may replace a table by another one with the same name. None until a row changes: most tables never
-        # change meanwhile.
+        # Keyed by identity, because an upgrade may replace a table with another of the same name. The value is None
+        # until a row changes, since most tables do not change while a view is open.
         self._kept: dict[int, Any] = {id(table): None for table in self._tables}
-        self._walked: dict[int, Any] = {}  # up to this key, inclusive
+        self._walked: dict[int, Any] = {}  # for each table, the last key that was iterated over
         self._closed = closed
 
     def preserve(self, table: Table[Any, Any], key: Any, old: Any) -> None:
@@ -519,8 +533,9 @@ class FrozenView:
             kept[key] = old
 
     def rows(self, max_rows: int) -> Iterator[list[tuple[str, Any, Any]]]:
-        """(table, key, row): tables in the order in which they were added, rows by key, at most ``max_rows`` in a
-        slice.
+        """Yield batches of at most ``max_rows`` (table, key, row) tuples.
+
+        Tables come in the order in which they were added, and the rows of each table in key order.
         """
         for table in self._tables:
             name, now = table.name, table.rows
@@ -539,9 +554,9 @@ class FrozenView:
 
     @staticmethod
     def _next_keys(now: Any, kept: Any, last: Any, count: int) -> list[Any]:
-        """The next keys, of those that exist now and those that existed when the view was taken."""
+        """Return up to ``count`` keys after ``last``, including keys that were deleted since the view was created."""
         if last is None:
-            return []  # a table with one row has the key None; for irange it would mean "from the start"
+            return []  # a single-row table has the key None, which irange would read as "from the start"
         after = () if last is ABSENT else (last, None, (False, True))
         keys = list(islice(now.irange(*after), count))
         if not kept:

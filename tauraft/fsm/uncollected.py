@@ -1,7 +1,8 @@
-"""Keeps Python's garbage collector away from rows, from what is remembered of their changes, and from the messages of holds.
+"""Hides table rows, change records and the messages of holds from Python's cyclic garbage collector.
 
-A full pass of the collector stops the whole process, for up to a microsecond an object: 0.3 s with 200,000 keys that have a ttl. It looks for
-cycles of references, and these are immutable values that cannot be part of one. Untracked, they are freed with their last reference, as ever.
+A full collection pauses the whole process for up to a microsecond per object, or 0.3 s for 200,000 keys with a TTL. The
+collector only looks for reference cycles, and these immutable values cannot be part of one. Reference counting still
+frees an untracked object as usual.
 """
 
 from __future__ import annotations
@@ -10,22 +11,22 @@ import ctypes
 from gc import get_referents, is_tracked
 from typing import Any, Final
 
-# For containers that are tracked only: others have no place in which that is noted.
+# Call this only on containers that are tracked. Other objects may have no GC header to update.
 untrack: Final = ctypes.pythonapi.PyObject_GC_UnTrack
 untrack.argtypes, untrack.restype = [ctypes.py_object], None
 
 
 def never_collect(value: Any) -> None:
-    """For a row or a message, which nothing can refer to in a circle."""
+    """Hide a row or message from the garbage collector. The value must not be part of a reference cycle."""
     if is_tracked(value):
         untrack_row(value)
 
 
 def untrack_row(row: Any) -> None:
-    """The row, which is tracked, with the tuples and dataclasses in it."""
+    """Untrack ``row``, which must currently be tracked, and the tuples and dataclasses nested in it."""
     untrack(row)
     for part in filter(is_tracked, get_referents(row)):
         kind = type(part)
-        # An object refers to its class, too, and to ask that for what it lacks would cost an exception.
+        # An object also refers to its class. Skip classes, because a failing hasattr() on one costs an exception.
         if kind is tuple or (kind is not type and hasattr(kind, "__dataclass_fields__")):
             untrack_row(part)

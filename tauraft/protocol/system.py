@@ -1,7 +1,7 @@
-"""The system's own commands, which are in the log beside those of plugins (docs/internals/log-and-disks.md).
+"""tauraft's own commands, which share the log with the commands of plugins (docs/internals/log-and-disks.md).
 
-Those marked *Session* are sent by a client in a session, with a sequence, and have an answer. The others are proposed
-by replicas (session 0); they are recognised by their content.
+A client sends ``Barrier`` and ``Transaction`` in its session, with a sequence number, and receives an answer. Replicas
+propose the other commands without a session (session 0), and identify them by their content.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tauraft.records import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Open(Command[int], fsm=SYSTEM):
-    """Opens a session, or finds the one that this ``nonce`` opened: so it may be sent twice."""
+    """Opens a session. If the same ``nonce`` has already opened one, returns that session, so retries are safe."""
 
     nonce: bytes
     secret_hash: bytes
@@ -27,16 +27,18 @@ class Open(Command[int], fsm=SYSTEM):
     pid: int
     label: str | None
     presence: str = (
-        ""  # by this the replica of ``peer_id`` can prove that the process has ended (docs/internals/sessions.md)
+        ""  # lets the replica ``peer_id`` prove that the client's process has exited (docs/internals/sessions.md)
     )
-    rank: Rank = Rank.MEMBER  # of the key that its client has proven
+    rank: Rank = Rank.MEMBER  # the rank of the key that the client authenticated with
 
 
 @dataclass(frozen=True, slots=True)
 class KeepAlive(Command[None], fsm=SYSTEM):
-    """Renews sessions, given as (session, serial). Sessions that had expired by the entry's stamp were ended before it (SAFETY 16).
+    """Renews the sessions listed as (session id, keepalive serial number) pairs.
 
-    The ``renewed`` event has the serial, too: it tells the client *which* of its keepalives renewed the session (docs/internals/sessions.md).
+    A session that had expired by the entry's timestamp is ended before this command runs (SAFETY 16). The ``renewed``
+    event repeats the serial number, so the client knows which of its keepalives renewed the session
+    (docs/internals/sessions.md).
     """
 
     sessions: tuple[tuple[int, int], ...]
@@ -51,15 +53,17 @@ class Close(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class ExpireSession(Command[None], fsm=SYSTEM):
-    """Fired by a timer: ends the session, unless it was renewed meanwhile."""
+    """Ends a session whose expiry timer has fired, unless the session was renewed in the meantime."""
 
     session: int
 
 
 @dataclass(frozen=True, slots=True)
 class Withdraw(Command[None], fsm=SYSTEM):
-    """The caller gives up a wait (SAFETY 4). ``only_waiting``: fired by the wait's own time-out; it does not undo an
-    answer.
+    """Cancels a waiting command because its caller has given up (SAFETY 4).
+
+    ``only_waiting`` is set when the wait's own timeout fires this command. A command that has already been answered is
+    then left alone.
     """
 
     session: int
@@ -70,13 +74,14 @@ class Withdraw(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Tick(Command[None], fsm=SYSTEM):
-    """Does nothing itself: the entry's stamp fires the timers that are due."""
+    """A no-op that the leader proposes so that the entry's timestamp fires the timers that are due."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetWall(Command[None], fsm=SYSTEM):
-    """Sets the cluster's wall clock back to ``wall_ns``, because the voters' clocks were set back. All timers on that clock fire, so that
-    their plugins check them again.
+    """Sets the cluster's wall clock back to ``wall_ns``, after the voters' system clocks were set back.
+
+    All wall-clock timers fire, so that their plugins can check their deadlines again.
     """
 
     wall_ns: int
@@ -84,12 +89,15 @@ class SetWall(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Activate(Command[None], fsm=SYSTEM):
-    """From this entry on, ``fsm_name`` runs in ``version`` (SAFETY 27). Proposed when every voter can run it."""
+    """Activates ``version`` of the plugin ``fsm_name`` from this log entry on (SAFETY 27).
+
+    The leader proposes it once every voter can run that version.
+    """
 
     fsm_name: str
     version: int
     digest: bytes
-    package: str = ""  # what to install if it is missing
+    package: str = ""  # the package to install on a member that lacks the plugin
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,8 +111,9 @@ class Describe(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Suspend(Command[None], fsm=SYSTEM):
-    """Suspends the plugin ``fsm_name``, because replicas get different results with it. It ends with ``Resume``, or when its next version
-    is activated.
+    """Suspends the plugin ``fsm_name`` because it produces different results on different replicas.
+
+    The suspension lasts until a ``Resume`` command, or until the plugin's next version is activated.
     """
 
     fsm_name: str
@@ -114,21 +123,24 @@ class Suspend(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Resume(Command[None], fsm=SYSTEM):
-    """Ends the suspension of a plugin, when an operator knows that the plugin was not the cause. One that was retired may be activated again."""
+    """Ends the suspension of a plugin, or allows a retired plugin to be activated again.
+
+    An operator sends it after establishing that the plugin did not cause the replicas to diverge.
+    """
 
     fsm_name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Retire(Command[None], fsm=SYSTEM):
-    """Drops the plugin ``fsm_name`` with its rows, timers and waits. From level 2 on (``machine.levels``)."""
+    """Removes the plugin ``fsm_name`` with its rows, timers and waiting commands. Needs cluster level 2."""
 
     fsm_name: str
 
 
 @dataclass(frozen=True, slots=True)
 class TryVersion(Command[None], fsm=SYSTEM):
-    """Has every replica try the upgrade to that version, on a copy of the state at this entry (docs/internals/releases.md)."""
+    """Makes every replica try a plugin upgrade on a copy of the state at this entry (docs/internals/releases.md)."""
 
     fsm_name: str
     version: int
@@ -137,21 +149,23 @@ class TryVersion(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class VersionTried(Command[None], fsm=SYSTEM):
-    """The result of that trial at one replica. ``number``: the revision of the trial."""
+    """Reports one replica's result of a trial upgrade. ``number`` is the revision of the ``TryVersion`` command."""
 
     fsm_name: str
     number: int
     peer_id: str
     incarnation: int
     state: bytes  # a digest of the upgraded copy
-    error: str  # or why the upgrade failed
+    error: str  # why the upgrade failed, if it did
 
 
 @dataclass(frozen=True, slots=True)
 class Keep(Command[None], fsm=SYSTEM):
-    """People decide that of two clusters of one name ``cluster_id`` stays. Both commit this before the other one dissolves (docs/internals/forming.md). Of several decisions the one with the greatest ``number`` counts.
+    """Records an operator's decision that, of two clusters with the same name, ``cluster_id`` is the one to keep.
 
-    ``floor``: revisions, and so fencing tokens, go on from here at least; that is above those of the other cluster.
+    Both clusters commit this command before the other one dissolves (docs/internals/forming.md). If there are several
+    decisions, the one with the highest ``number`` wins. Revisions, and therefore fencing tokens, continue from at least
+    ``floor``, which is above any that the other cluster issued.
     """
 
     number: int
@@ -161,10 +175,11 @@ class Keep(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Dissolve(Command[None], fsm=SYSTEM):
-    """This cluster ends here, and its members join the cluster ``into``: nothing after this entry has any effect (SAFETY 9).
+    """Ends this cluster and makes its members join the cluster ``into``. Later entries have no effect (SAFETY 9).
 
-    ``decision``: the number of the ``Keep`` by which it does so. 0: by itself; that has no effect once somebody has written anything.
-    ``contacts``: members of the other cluster, with their addresses.
+    ``decision`` is the number of the ``Keep`` command that ordered this. It is 0 if the cluster dissolves
+    automatically, in which case the command is ignored once any data has been written. ``contacts`` lists members of
+    the other cluster with their addresses.
     """
 
     into: bytes
@@ -174,7 +189,10 @@ class Dissolve(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Announce(Command[None], fsm=SYSTEM):
-    """A replica announces where it is and what it can run, at each start and change. It may be sent repeatedly."""
+    """Records a replica's addresses and the plugin versions that it supports.
+
+    A replica proposes it at startup and whenever these change. The command is idempotent.
+    """
 
     peer_id: str
     incarnation: int
@@ -182,39 +200,40 @@ class Announce(Command[None], fsm=SYSTEM):
     host: str
     machine_id: str
     disk: str  # the device under its data directory: a failure domain (SAFETY 8)
-    supported: tuple[tuple[str, int, bytes], ...]  # FSM name, version, digest of the data that decides its results
-    fields: bytes | None = None  # the fields of messages that it can read (``Registry.fields``); None: it does not say
-    label: str = ""  # its program's; from level 2 on
+    supported: tuple[tuple[str, int, bytes], ...]  # FSM name, version, and digest of the FSM's declarations
+    fields: bytes | None = None  # the message fields that it can decode (``Registry.fields``), or None if not reported
+    label: str = ""  # the label that the program set; needs level 2
 
 
 @dataclass(frozen=True, slots=True)
 class UseToken(Command[None], fsm=SYSTEM):
-    """``peer_id`` uses a join token, if fewer than ``uses`` others have (SAFETY 35). Empty: nobody may use it any more.
+    """Records that ``peer_id`` uses a join token, if fewer than ``uses`` other peers have done so (SAFETY 35).
 
-    All fields have defaults, and are always given: so it waits for members that do not know it (docs/internals/releases.md).
+    An empty ``peer_id`` revokes the token. Every field has a default but is always set, so that the command is held
+    back until all members know these fields (docs/internals/releases.md).
     """
 
     number: str = ""
     expires_s: int = 0
     peer_id: str = ""
     uses: int = 0
-    may_vote: bool = True  # else it remains a learner
+    may_vote: bool = True  # if false, the peer remains a learner
 
 
 @dataclass(frozen=True, slots=True)
 class Barrier(Command[int], fsm=SYSTEM):
-    """*Session.* Does nothing; the answer is the revision of its entry."""
+    """A no-op that a client sends in its session. The answer is the revision at which it was applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class Transaction(Command[tuple[bytes, ...]], fsm=SYSTEM):
-    """*Session.* Runs all of its messages or none; the answer has their encoded answers in order."""
+    """Runs several messages atomically in a client's session. The answer holds their encoded answers, in order."""
 
     encoded_parts: ClassVar[tuple[str, ...]] = ("commands",)
     commands: tuple[bytes, ...]
 
 
-# Those proposed by replicas, without a session.
+# The commands that replicas propose without a session.
 UNATTENDED = (
     Open,
     KeepAlive,

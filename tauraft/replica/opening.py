@@ -1,11 +1,15 @@
-"""Opens a replica from its directory: what is read, in which order, and what is refused.
+"""Opens a replica from its directory, and refuses to start it if the stored data is unsafe to use.
 
-    member record   which member of which cluster this disk is (``storage.member_record``); written once, before Raft starts
-    log             the hard state and the entries, opened and verified
-    snapshot        the newest valid one with index >= first - 1 (SAFETY 24), or the genesis, which counts as index 0
+The inputs are:
 
-The state machine and the membership start from the snapshot; applying the log brings both up to date. Nothing here
-waits or sends: the caller passes the files, and a channel for later.
+- The member record, which says which member of which cluster owns this directory (``storage.member_record``). It is
+  written once, before Raft starts.
+- The log, with Raft's hard state and the entries. It is verified when it is opened.
+- The newest valid snapshot whose index is at least the log's first index minus 1 (SAFETY 24). Without one, the
+  cluster's initial state counts as a snapshot at index 0.
+
+The state machine and the membership start from the snapshot, and applying the log brings both up to date. Nothing here
+waits or sends. The caller passes in the files, and a function that opens the channel to other members.
 """
 
 from __future__ import annotations
@@ -33,11 +37,11 @@ if TYPE_CHECKING:
 
 
 def _drop(*arguments: object) -> None:
-    """The replica does not exist yet; the sender repeats it."""
+    """Discard a network event that arrives before the replica exists. The sender will retry."""
 
 
 class _LateSink:
-    """What the channel gives its frames to: while it is being opened, nobody, and then the replica."""
+    """A frame sink that discards frames until the replica has been created, and then forwards them to it."""
 
     def __init__(self) -> None:
         self.frames_received: Callable[[str, Any], None] = _drop
@@ -56,8 +60,10 @@ def open_replica(
     open_channel: Callable[[FrameSink], Channel],
     parts: ReplicaConfig,
 ) -> Replica:
-    """Raises ``LogCorrupt``, ``DataDirectoryError``, and ``PluginMissing`` if there is no other voter. ``Replica.run``
-    starts it.
+    """Recover a replica from its log and snapshots. Start the result with ``Replica.run``.
+
+    Raises ``LogCorrupt`` or ``DataDirectoryError`` if the stored data is unusable. Raises ``PluginMissing`` if the
+    snapshot needs a plugin that is not installed and this member is the only voter.
     """
     recovered = store.open()
     machine = Machine(parts.registry)
@@ -76,9 +82,9 @@ def open_replica(
         )
     hard_state: HardState = recovered.hard_state
     if snapshot.index > recovered.last_index or store.term(snapshot.index) != snapshot.term:
-        # The last process crashed after it had stored a snapshot and before it had reset the log at it: do that now.
-        # The log may be longer than the snapshot and yet differ from it, with entries that were never committed. Only
-        # if it has the snapshot's last entry do the entries after that belong to it.
+        # The previous process crashed between storing a snapshot and resetting the log to it, so reset the log now. The
+        # log may extend past the snapshot and still conflict with it, because of entries that were never committed.
+        # Later entries are only valid if the log contains the snapshot's last entry.
         if snapshot.term > hard_state.term:
             hard_state = HardState(snapshot.term)
         store.reset_at(snapshot, hard_state)
@@ -148,7 +154,7 @@ def _recorder(machine: Machine, snapshots: SnapshotMover, record: MemberRecord, 
 
 
 def _has_changes(store: LogStore) -> bool:
-    """Does the log have a membership change? Then there may be other voters."""
+    """Return whether the log contains a membership change, in which case other voters may exist."""
     low = store.first_index
     while low <= store.last_index:
         entries = store.read(low, store.last_index + 1, 1 << 20)

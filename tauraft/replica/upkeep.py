@@ -1,10 +1,12 @@
-"""The regular duties of a replica, checked at each tick.
+"""Decides which periodic maintenance a replica has to do. It is consulted at each tick.
 
-Every replica announces where it is and which plugins it can run, and takes part in trials of new versions. The leader also activates the
-plugins that every voter can run, promotes learners that have caught up, replaces dead voters, and removes members that are gone.
+Every replica announces its addresses and supported plugins, and takes part in trial upgrades. The leader also activates
+the plugins that every voter can run, promotes learners that have caught up, replaces dead voters, and removes members
+that have been unreachable for a long time.
 
-Pure: it reads the applied state and Raft's, and says what is due (``commands``, ``change``); the replica proposes it. A duty stays due
-until the applied state shows that it is done, so a proposal may be lost.
+This module does no I/O. It reads the applied state and Raft's state and returns what is due (``commands``, ``change``),
+which the replica then proposes. A task stays due until the applied state shows that it is done, so a lost proposal is
+retried.
 """
 
 from __future__ import annotations
@@ -23,18 +25,18 @@ from tauraft.records import dataclass
 from tauraft.replica.replacement import DeadVoters, Domain, Replacement
 
 _log = get_logger("tauraft.node")
-REPEAT_TICKS: Final = 10  # a proposal is repeated after so many
+REPEAT_TICKS: Final = 10  # ticks before a proposal is retried
 FIRST_ACTIVATION_TICKS: Final = 50  # how long a new cluster waits for a founder that has not announced its plugins
 SETTLE_TICKS: Final = 10  # how long a later leader delays commands for a plugin that is about to be active
-STOPPED_ANNOUNCEMENT_TICKS: Final = 600  # how often a replica that applies nothing announces what it can run
+STOPPED_ANNOUNCEMENT_TICKS: Final = 600  # how often a replica that has stopped applying repeats its announcement
 RUNG_SIZES: Final = (1, 3, 5)  # voters grow 1 -> 3 -> 5, each in one joint change (docs/internals/forming.md)
-STOPPED_NS: Final = 5 * SECOND_NS  # a process that did not run for so long was deaf: the others' silence begins anew
-MAX_LAG: Final = 1_000  # entries that a learner may lack and still vote
+STOPPED_NS: Final = 5 * SECOND_NS  # after this process was paused for so long, the others' silence is timed afresh
+MAX_LAG: Final = 1_000  # how many entries a learner may lag behind and still be promoted
 
 
 @dataclass(frozen=True, slots=True)
 class Whereabouts:
-    """Where this process and its replica are, as it announces."""
+    """The addresses, host and disk that a replica announces to the cluster."""
 
     addresses: tuple[str, ...]
     host: str
@@ -45,7 +47,10 @@ class Whereabouts:
 
 @dataclass(frozen=True, slots=True)
 class DueChange:
-    """A membership change that is due. ``replacement``: set if a learner takes a dead voter's place. ``gone``: if a member is removed."""
+    """A membership change that the leader should propose.
+
+    ``replacement`` is set if a learner replaces a dead voter. ``gone`` is set if an unreachable member is removed.
+    """
 
     change: MembershipChange
     replacement: Replacement | None = None
@@ -53,10 +58,11 @@ class DueChange:
 
 
 class Upkeep:
-    """The duties of one replica.
+    """Decides which maintenance commands and membership changes one replica should propose.
 
-    ``forget_after_s``: how long a leader waits for a member that does not vote, before it removes it; 0: for ever. Else each host that is
-    replaced by another one would remain a member. ``max_level``: this member keeps the cluster at that level.
+    The leader removes a learner that has been unreachable for ``forget_after_s`` (0 means never). Without that, every
+    host that was ever replaced would remain a member. ``max_level`` is the highest cluster level that this member
+    announces, which keeps the cluster from going above it.
     """
 
     def __init__(
@@ -81,12 +87,12 @@ class Upkeep:
         self._max_level = max_level or machine.registry.newest_level
         self._ticks = self._leading_since = self._stopped_at = 0
         self._proposed_at: dict[Message[Any], int] = {}
-        self._announced: tuple[ReplicaRow, Whereabouts, int] | None = None  # the last row that was found to be right
+        self._announced: tuple[ReplicaRow, Whereabouts, int] | None = None  # the last row found to be up to date
         self._none_due_at: tuple[int, Membership, bool] | None = None  # the state in which nothing was to be activated
         self._all_described_at: object = None  # the state in which no schema was to be stored
         self._awaits_plugins = False
         self._dead_voters: DeadVoters | None = None  # while leading, if there are learners
-        self._looked_ns = 0  # when this leader last looked who is silent
+        self._looked_ns = 0  # when this leader last checked for unreachable members
 
     def tick(self) -> None:
         self._ticks += 1
@@ -103,7 +109,10 @@ class Upkeep:
     # Commands.
 
     def commands(self) -> list[Message[Any]]:
-        """The commands to propose now: each once in ``REPEAT_TICKS``, unless it was ``not_proposed``."""
+        """Return the maintenance commands to propose now.
+
+        The same command is returned at most once per ``REPEAT_TICKS``, unless it was passed to ``not_proposed``.
+        """
         row = self._machine.system.replicas.get(self._me.peer_id)
         due: list[Message[Any]] = [] if row is not None and self._announces(row) else [self.announcement()]
         self._awaits_plugins = bool(due)
@@ -119,14 +128,16 @@ class Upkeep:
         return self._patiently(due) if due else due
 
     def commands_while_stopped(self) -> list[Message[Any]]:
-        """The same for a replica that applies nothing. It cannot see whether its announcement was applied, and repeats
-        it seldom.
+        """Return the commands to propose while this replica has stopped applying entries.
+
+        Such a replica cannot see whether its announcement was applied, so it repeats the announcement at long
+        intervals.
         """
         is_due = (self._ticks - self._stopped_at) % STOPPED_ANNOUNCEMENT_TICKS == 1
         return self._patiently([self.announcement()]) if is_due else []
 
     def not_proposed(self, command: Message[Any]) -> None:
-        """The command could not be proposed: it is due again at the next tick."""
+        """Record that ``command`` could not be proposed, so that it is due again at the next tick."""
         self._proposed_at.pop(command, None)
 
     def _patiently(self, commands: list[Message[Any]]) -> list[Message[Any]]:
@@ -138,7 +149,9 @@ class Upkeep:
         return due
 
     def _announces(self, row: ReplicaRow) -> bool:
-        """Is ``row`` what this process would announce? Called at every tick, nearly always with the same row."""
+        """Return whether ``row`` matches this replica's announcement. A match is cached, since this runs at every
+        tick.
+        """
         present = row, self.whereabouts, self._machine.level
         if present != self._announced:
             if row != ReplicaRow.of(self.announcement()):
@@ -156,8 +169,10 @@ class Upkeep:
         )  # fmt: skip
 
     def _parts_in_trials(self) -> Iterator[Message[Any]]:
-        """Report the results of trials here. Ask for a new trial if this process has no result of one, or if one failed before this process
-        started.
+        """Yield the commands that report this replica's results of trial upgrades.
+
+        Request a new trial instead if this process has no result for a pending one, or if the trial failed before this
+        process started.
         """
         for name, trial in self._machine.system.trials.items():
             if not self._registry.can_run(name, trial.version, trial.digest):
@@ -180,7 +195,9 @@ class Upkeep:
         return membership.voters | membership.outgoing
 
     def _due_activations(self) -> list[Activate | TryVersion | Resume]:
-        """The next step towards the highest level that all members can run and, for each plugin, towards the newest version that *every*
+        """Return the commands that move the cluster level and the plugin versions forward.
+
+        The targets are the highest level that all members support and, for each plugin, the newest version that *every*
         voter can run (SAFETY 27).
         """
         has_waited = self._ticks - self._leading_since > FIRST_ACTIVATION_TICKS
@@ -212,7 +229,10 @@ class Upkeep:
         return due
 
     def _due_level(self) -> list[Activate]:
-        """Learners count too: one that could not run the level would serve its clients no more."""
+        """Return a command that raises the cluster level, if all members support a higher one.
+
+        Learners count too, because a learner that could not run the new level would stop serving its clients.
+        """
         rows = [self._machine.system.replicas.get(m.peer_id) for m in self._raft.membership.all_members()]
         level = min(1 if row is None else levels.newest_of(row.supported) for row in rows)
         return [Activate(SYSTEM, level, levels.DIGEST, "tauraft")] if level > self._machine.level else []
@@ -237,12 +257,16 @@ class Upkeep:
         return [step for activation in wanted if (step := self._next_step(activation)) is not None]
 
     def _due_resumptions(self) -> list[Resume]:
-        """Of plugins whose rows were restored by a process that did not have them."""
+        """Return ``Resume`` commands for plugins that are suspended because a process without them restored their
+        rows.
+        """
         return [Resume(name) for name, active in self._machine.system.manifest.items() if active.suspended == AWAITED]
 
     def _next_step(self, activation: Activate) -> Activate | TryVersion | None:
-        """If an older version is active, every voter tries the new one first. None: the trial is under way, or has
+        """Return the next command needed to activate a plugin version, or None while its trial is running or has
         failed.
+
+        If an older version is active, every voter must first complete a trial upgrade.
         """
         name, version, digest = activation.fsm_name, activation.version, activation.digest
         trial = self._machine.system.trials.get(name)
@@ -251,10 +275,11 @@ class Upkeep:
         return TryVersion(name, version, digest) if name in self._machine.system.manifest else activation
 
     def settles(self) -> bool:
-        """For a leader: are commands accepted from now on? Call it after ``commands``.
+        """Return True at the moment when a new leader may start accepting commands. Call this after ``commands``.
 
-        They wait until the plugins are active, because otherwise they would be refused for want of one. At the first activation they wait
-        without limit; later, an activation that is refused again and again must not hold them up for ever.
+        Commands are held back until the plugins are active, because they would otherwise be refused for a missing
+        plugin. In a new cluster they wait indefinitely. Later the wait is limited to ``SETTLE_TICKS``, so that an
+        activation that keeps failing cannot block them forever.
         """
         machine = self._machine
         if self.is_settled or (not machine.active_fsms() and not machine.system.trials and self._registry.supported()):
@@ -265,11 +290,11 @@ class Upkeep:
     # Membership changes, for a leader.
 
     def change(self, now_ns: int) -> DueChange | None:
-        """The membership change that is due. Call ``has_begun`` once it is proposed."""
+        """Return the membership change that is due, if any. Call ``has_begun`` after proposing it."""
         raft = self._raft
         membership = raft.membership
         if not membership.learners:
-            # no learner could replace a voter; their silence is measured from when there is one
+            # Without a learner no voter can be replaced, so silence is only timed once a learner exists.
             self._dead_voters = None
             return None
         progress = raft.status().progress
@@ -289,7 +314,10 @@ class Upkeep:
         )
 
     def _promotion(self, membership: Membership, caught_up: list[Member]) -> DueChange | None:
-        """Learners that have caught up become voters as soon as that makes the next odd number of voters (docs/internals/forming.md)."""
+        """Return a change that promotes caught-up learners, if there are enough to reach the next odd number of voters.
+
+        See docs/internals/forming.md.
+        """
         voters = len(membership.voters)
         for size in RUNG_SIZES:
             if voters < size <= self._max_voters and voters + len(caught_up) >= size:
@@ -299,7 +327,7 @@ class Upkeep:
         return None
 
     def _replacement(self, now_ns: int, membership: Membership, caught_up: list[Member]) -> DueChange | None:
-        """A voter that was not heard for half a minute is replaced by a learner that has caught up (SAFETY 26)."""
+        """Return a change that replaces a voter that has been silent for 30 s with a caught-up learner (SAFETY 26)."""
         assert self._dead_voters is not None
         found = self._dead_voters.choose(now_ns, self._me, membership.voters, caught_up, self._domain_of)
         if found is None:
@@ -343,8 +371,9 @@ class Upkeep:
         )
 
     def runs_all(self, member: Member) -> bool:
-        """Does ``member`` have each active plugin, in the same version as here? Without one it votes, but does not
-        lead.
+        """Return whether ``member`` supports the active version of every plugin.
+
+        A member that lacks one can vote but cannot lead.
         """
         row = self._machine.system.replicas.get(member.peer_id)
         return row is not None and all(

@@ -1,1 +1,1 @@
-"""SQL over the state and its history. Both are copied for that, and the copy can always be made again."""
+"""SQL queries over the replicated state and its history. Queries run on a copy that can be rebuilt at any time."""

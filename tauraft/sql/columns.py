@@ -39,7 +39,7 @@ _DECIMAL: Final = "DECIMAL(38,18)"
 
 @dataclass(frozen=True, slots=True)
 class SqlType:
-    """``raw``: the type as which the JSON is read. ``name``: the type to which that is then cast."""
+    """The SQL form of a Python type. A value's JSON is parsed as the SQL type ``raw``, and then cast to ``name``."""
 
     raw: str
     name: str
@@ -49,7 +49,10 @@ class SqlType:
 
 @dataclass(frozen=True, slots=True)
 class TableShape:
-    """A table in SQL. ``select`` reads (key, value) rows of JSON from ``{source}`` and gives typed columns."""
+    """Describes how one table appears in SQL.
+
+    ``select`` is a query that reads (key, value) rows of JSON from ``{source}`` and returns typed columns.
+    """
 
     view: str
     columns: tuple[tuple[str, str], ...]  # name, type
@@ -57,10 +60,10 @@ class TableShape:
     key_to_json: ToJSON
     row_to_json: ToJSON
     has_key_parts: bool  # the key has a column for each of its parts
-    row_fields: tuple[str, ...] | None  # the row has a column for each of these; None: one for all of it
+    row_fields: tuple[str, ...] | None  # the row fields that have their own columns; None if the row is one column
 
     def cells(self, key: Any, row: Any) -> list[Any]:
-        """What ``select`` gives for that row, as Python has it."""
+        """Return the values of one row as Python objects, in the order of the SQL columns."""
         parts = list(key) if self.has_key_parts else [key]
         return [*parts, row] if self.row_fields is None else [*parts, *(getattr(row, name) for name in self.row_fields)]
 
@@ -177,16 +180,16 @@ _PRINTABLE = bytes(byte for byte in range(0x20, 0x7F) if byte != ord("\\"))
 
 
 def bytes_to_json(value: bytes) -> str:
-    """A JSON string that DuckDB casts to this BLOB.
+    """Return a JSON string that DuckDB casts back to the BLOB ``value``.
 
-    Every change of a row is written in this way, on each replica, by a thread beside the engine's loop. Each operation below holds the GIL
-    until it is finished, so these are the fastest that Python has: 1 MiB takes 4 ms in all.
+    Every changed row passes through here on each replica, in a thread that competes with the engine's loop. Each
+    operation below holds the GIL until it finishes, so the code uses Python's fastest ones: 1 MiB takes 4 ms in total.
     """
     if _is_printable(value):
         text = value.decode("ascii")
         return _quote(text) if '"' in text else f'"{text}"'
-    # The two quotation marks take the places of the first and the last digit from the start: each copy of a large value would take five
-    # times its size.
+    # The buffer has room for both quotation marks from the start. Adding them afterwards would copy the text, which is
+    # five times as large as the value.
     escaped = bytearray(rb"0\\x0") * len(value)
     escaped += b'0"'
     escaped[0] = ord('"')
@@ -206,7 +209,7 @@ def _large_to_json(value: bytes) -> str:
 
 
 def any_to_json(value: Any) -> str:
-    """Convert a value by its own type, when its declared type does not say enough."""
+    """Convert a value to JSON according to its runtime type. This is used when the declared type is too general."""
     match value:
         case None:
             return "null"

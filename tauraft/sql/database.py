@@ -1,21 +1,24 @@
-"""The state and its history in DuckDB, for SQL. In memory only: made for the first query, and dropped at the end.
+"""An in-memory DuckDB copy of the state and its history. It is created for the first SQL query and never saved.
 
-    internal.state (view, key, value)                        a row for each row of each plugin's table, as JSON
-    internal.recent (revision, at, view, key, old, new)      the changes that are in no sealed file yet
-    <fsm>_<table>, short names, history                      views: what a user sees
+    internal.state (view, key, value)                      each row of each plugin table, as JSON
+    internal.recent (revision, at, view, key, old, new)    the changes that are not in a sealed history file yet
+    <fsm>_<table>, short names, history                    the views that users query
 
-In:  rows and changes as lines in the format of ``history`` (``load_rows``, ``add_changes``); the tables' views; paths of sealed files.
-Out: ``cursor().run``: the rows of one statement that only reads, packed for the wire.
+The inputs are rows and changes in the line format of ``sql.history`` (``load_rows``, ``add_changes``), the view
+definitions, and the paths of the sealed files. ``cursor().run`` runs one read-only statement and returns its rows,
+packed for the wire.
 
-*The past* is the present without the changes since: the value of a key at revision r is the one that the first change after r replaced. So
-it reaches as far back as history has no gap, and needs no copy of any state.
+A past state is computed by undoing changes: the value of a key at revision r is the value that the first change after r
+replaced. No old state has to be stored, and ``as_of`` reaches back to the most recent gap in the history.
 
-*Read-only* in several ways: only one SELECT (or the EXPLAIN of one) is accepted, in a read-only transaction. DuckDB may open no files but
-those of history, load no extensions and see no Python variables, and its configuration is locked. A node runs all this in a child process
-(``sql.process``) that has a memory limit and can write no file.
+Several measures keep queries read-only. Only a single SELECT (or its EXPLAIN) is accepted, and it runs in a read-only
+transaction. DuckDB cannot open files other than the history files, load extensions or see Python variables, and its
+configuration is locked. A node runs all this in a child process (``sql.process``) that has a memory limit and cannot
+write files.
 
-Lines are passed as one text of at most ``_PIECE_BYTES``, and split by DuckDB, which works without the GIL (4,096 lines take 7 ms, and other
-threads wait 2 ms at most). Queries run concurrently, each with its own cursor; writes come from one thread at a time.
+Lines are passed to DuckDB in strings of about ``_PIECE_BYTES``, which DuckDB splits without holding the GIL (4,096
+lines take 7 ms, and other threads wait at most 2 ms). Queries run concurrently, each with its own cursor. Writes come
+from one thread at a time.
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ _RESHAPED_ERROR = re.compile(r"the plugin \S+ was upgraded or retired at revisio
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """One query. ``as_of``: a revision, a moment, or None for now."""
+    """One SQL query with its parameters. ``as_of`` is a past revision or time to query, or None for the present."""
 
     query: str
     parameters: Sequence[Any] = ()
@@ -83,19 +86,22 @@ class Question:
 @dataclass(frozen=True, slots=True)
 class Result:
     columns: tuple[str, ...]
-    types: tuple[str, ...]  # the names that DuckDB gives them
+    types: tuple[str, ...]  # DuckDB's names for the column types
     chunks: tuple[bytes, ...]  # for ``sql.values.unpack_rows``
     index: int
 
 
 class DatabaseGone(Exception):
-    """The process that ran DuckDB has ended. The next query starts and fills another one."""
+    """Raised when the DuckDB child process has exited. The next query starts a new one and reloads the state."""
 
 
 class Database:
-    """See the module's docstring. ``directory``: that of the sealed files of history; None: there are none."""
+    """A DuckDB database that holds a copy of the state and its history, and answers read-only queries.
 
-    is_alive = True  # this process runs it
+    ``directory`` contains the sealed (Parquet) history files. It is None if history is not stored on disk.
+    """
+
+    is_alive = True  # always true, because the database runs in this process
 
     def __init__(self, directory: str | None, memory_bytes: int = SQL_MEMORY_BYTES) -> None:
         import duckdb
@@ -114,7 +120,7 @@ class Database:
         self._views: Mapping[str, str] = {}
         self._short: Mapping[str, str] = {}
         self._owners: Mapping[str, str] = {}
-        # GLOBAL, for all cursors: otherwise each has the zone of the host.
+        # Set the time zone globally, because each cursor would otherwise use the host's.
         self._writer.execute("SET GLOBAL TimeZone = 'UTC'")
         self._writer.execute(_TABLES)
         self.set_sealed([])
@@ -129,14 +135,14 @@ class Database:
     # Writing, from one thread at a time.
 
     def load_rows(self, lines: bytes) -> None:
-        """Load the state: lines of ``view, key, value``. Called before the first query."""
+        """Load the initial state from tab-separated ``view, key, value`` lines. Call this before the first query."""
         for piece in _pieces(lines):
             self._writer.execute(
                 f"INSERT INTO internal.state SELECT f[1], f[2], f[3] FROM ({_TEXTS})", {"lines": piece}
             )
 
     def load_changes(self, lines: bytes) -> None:
-        """Load changes that are in the loaded state already."""
+        """Add changes to the history only, because the loaded state already reflects them."""
         for piece in _pieces(lines):
             self._writer.execute(f"INSERT INTO internal.recent {_CHANGES}", {"lines": piece})
 
@@ -155,13 +161,16 @@ class Database:
         self._writer.execute("COMMIT")
 
     def set_oldest(self, revision: int, at_us: int | None) -> None:
-        """History has no gap from ``revision`` on. ``at_us`` None: the time of that revision is not known, only that of
-        the change after it.
+        """Record that the history is complete from ``revision`` on, which is the oldest state that ``as_of`` can read.
+
+        ``at_us`` is the time of that revision, or None if only the times of later changes are known.
         """
         self._writer.execute("UPDATE internal.stand SET oldest = ?, oldest_at = ?", [revision, at_us])
 
     def set_sealed(self, paths: Sequence[str], sealed_up_to: int = 0) -> None:
-        """Set the sealed files; their changes are removed from ``internal.recent``."""
+        """Read older history from the Parquet files ``paths``, and drop the changes up to ``sealed_up_to`` from
+        memory.
+        """
         parts = "SELECT * FROM internal.recent"
         if paths:
             listed = ", ".join(literal(path) for path in paths)
@@ -173,16 +182,17 @@ class Database:
         self._writer.execute("COMMIT")
 
     def forget_recent(self, up_to: int) -> None:
-        """Drop the older changes of a history that is only in memory."""
+        """Discard the changes up to revision ``up_to``. This bounds a history that is kept only in memory."""
         self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [up_to])
         self.set_oldest(up_to, None)
 
     def set_views(
         self, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
     ) -> list[str]:
-        """Set the views: each table's SELECT from ``{source}``, and the plugins' short names.
+        """Replace the SQL views, and return an error message for each short name whose view could not be created.
 
-        ``owners`` maps each table's view to the name of its plugin. Returns what is wrong with short names that cannot be made.
+        ``views`` maps each table's view name to its SELECT from ``{source}``. ``short_names`` holds the extra views
+        that plugins declare in ``sql_views``. ``owners`` maps each table's view to the name of its plugin.
         """
         import duckdb
 
@@ -206,11 +216,11 @@ class Database:
     # Queries, from any thread.
 
     def cursor(self) -> Cursor:
-        """A cursor for one query."""
+        """Return a new cursor, which runs one query."""
         return Cursor(self, self._writer.cursor())
 
     def show_past(self, cursor: duckdb.DuckDBPyConnection, as_of: int | datetime) -> None:
-        """Show this cursor the past, by temporary views that hide those of the present."""
+        """Make ``cursor`` see the state at ``as_of``, by creating temporary views that shadow the regular ones."""
         revision, oldest, oldest_at = _one(cursor, "SELECT revision, oldest, oldest_at FROM internal.stand")
         if isinstance(as_of, datetime):
             us = (as_of - EPOCH) // timedelta(microseconds=1)
@@ -250,14 +260,21 @@ class Database:
 
 
 class Cursor:
-    """Runs one query: ``run`` in any thread; ``interrupt`` from another one ends it early. Close it."""
+    """Runs one SQL query, and must be closed afterwards.
+
+    ``run`` may be called in any thread. Call ``interrupt`` from another thread to cancel the query.
+    """
 
     def __init__(self, database: Database, connection: duckdb.DuckDBPyConnection) -> None:
         self._database = database
         self._connection = connection
 
     def run(self, question: Question) -> Result:
-        """Raises ``Refused``, ``Compacted``, ``TooLarge``; ``Unavailable`` if it was interrupted."""
+        """Run the query and return its rows.
+
+        Raises ``Refused`` if the SQL is invalid or not read-only, ``Compacted`` if ``as_of`` is too old, ``TooLarge``
+        if the result is too large, and ``Unavailable`` if the query was interrupted.
+        """
         import duckdb
 
         cursor = self._connection
@@ -296,7 +313,7 @@ def out_of_memory() -> Refused:
 
 
 def only_reads(query: str) -> None:
-    """Raises ``Refused`` unless it is one statement that only reads."""
+    """Raise ``Refused`` unless ``query`` is a single read-only statement."""
     import duckdb
 
     try:
@@ -316,9 +333,7 @@ def only_reads(query: str) -> None:
 
 
 def _explained(query: str) -> str:
-    """The statement that an EXPLAIN explains: after its keyword and options, the first text that is a statement by
-    itself.
-    """
+    """Return the statement inside an EXPLAIN, which is the longest suffix of the query that parses by itself."""
     import duckdb
 
     text = query.encode()
@@ -332,7 +347,10 @@ def _explained(query: str) -> str:
 
 
 def quote_at(query: str) -> str:
-    """Quote ``at``, a column of ``history``: DuckDB's grammar reserves the word, even where only a column is possible."""
+    """Put quotes around ``at`` wherever the query uses it as a column name.
+
+    ``at`` is a column of ``history``, but DuckDB reserves the word even where only a column name is possible.
+    """
     import duckdb
 
     text = query.encode()
@@ -384,7 +402,10 @@ def _fetch(cursor: duckdb.DuckDBPyConnection, question: Question) -> Result:
 
 
 def _with_zoneless_times(cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]) -> str:
-    """Cast times with a zone to times without one: DuckDB needs pytz to pass the former to Python. The session's zone is UTC."""
+    """Rewrite the query so that it returns TIMESTAMP instead of TIMESTAMPTZ columns.
+
+    DuckDB needs pytz to return the latter to Python. No information is lost, because the session's time zone is UTC.
+    """
     import duckdb
 
     zoned = "TIMESTAMP WITH TIME ZONE"
@@ -422,7 +443,7 @@ def _compacted(oldest: int) -> Compacted:
 
 
 def _in_a_line(error: Exception) -> str:
-    """DuckDB's message and the names that it proposes, without the picture of the place."""
+    """Return DuckDB's error message and its suggested names on one line, without the excerpt of the query."""
     first, *more = [line.strip() for line in str(error).splitlines()] or [type(error).__name__]
     return " ".join([first, *(line for line in more[:1] if line.startswith(("Did you mean", "Candidate ")))])
 

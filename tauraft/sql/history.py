@@ -1,17 +1,20 @@
-"""SQL history on disk: the changes of every command, in text files that are only appended to.
+"""Stores the SQL history, which is the row changes of every command, in append-only files.
 
-``history-<number>-<start>-<c|g>.tsv`` is the current file; full ones are *sealed* as ``.parquet`` (an eighth of the size, readable by many
-tools). ``start`` is the revision after which a file's changes begin. ``c``: it continues the file before it; ``g``: changes are missing in
-between (a *gap*). The oldest files are removed when all together exceed ``max_bytes``.
+The current file is ``history-<number>-<start>-<c|g>.tsv``. A full file is *sealed*, which means converted to
+``.parquet`` (an eighth of the size, and readable by many tools). ``start`` is the revision after which the file's
+changes begin. ``c`` means that the file continues the previous one, and ``g`` that changes are missing in between (a
+*gap*). The oldest files are deleted when the total size exceeds ``max_bytes``.
 
-The current file consists of blocks, one for each ``append``. A block is a head line, ``revision, at, #, bytes, crc32c, index``, and its
-lines, ``revision, at (us), view, key, old, new``, separated by tabs, with JSON in the last three (empty: no row). The head says up to where
-history is complete. Its CRC covers the block, so ``open`` drops a half-written end, and all after a damaged block. All lines of one
-revision are in one block.
+The current file consists of one block for each ``append``. A block starts with a header line (``revision, at, #, bytes,
+crc32c, index``), followed by one line for each change (``revision, at (us), view, key, old, new``). Fields are
+separated by tabs. The last three fields of a change are JSON, or empty if there is no row. The header says up to which
+revision the history is complete. Its CRC covers the block, so ``open`` discards a torn write, and everything after a
+damaged block. All lines of one revision are in the same block.
 
-Nothing else depends on these files (SAFETY 24). Appends are not synced: what a crash loses is recorded again when the log is applied again.
-Only before the log is compacted must ``sync`` be called. Files of another cluster or format are removed. docs/internals/sql.md says
-why these are no DuckDB files, with figures. Everything is synchronous; use it from one thread at a time.
+Nothing else depends on these files (SAFETY 24). Appends are not synced, because replaying the log after a crash records
+the lost changes again. ``sync`` only has to be called before the log is compacted. Files of another cluster or format
+are deleted. docs/internals/sql.md explains why DuckDB's own file format is not used. All calls block, and must come
+from one thread at a time.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ Seal = Callable[[str, str], object]
 
 @dataclass(frozen=True, slots=True)
 class HistoryEnd:
-    """Up to where history is complete: the changes of all entries up to ``index``, whose last revision was ``revision``."""
+    """The position up to which the history is complete: a log index, and the last revision of that log entry."""
 
     revision: int
     index: int
@@ -52,7 +55,7 @@ class HistoryEnd:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A file of history."""
+    """Describes one history file, as parsed from its name."""
 
     number: int
     start: int
@@ -63,7 +66,10 @@ class Part:
 
 
 class HistoryFiles:
-    """See the module's docstring. ``directory`` must exist. ``seal(source, target)`` writes the lines of one file as Parquet to another."""
+    """Reads, appends to and rotates the history files in one directory, which must already exist.
+
+    ``seal(source, target)`` must convert the text file ``source`` to the Parquet file ``target``.
+    """
 
     def __init__(self, directory: str, cluster: bytes, *, files: FileSystem, max_bytes: int, seal: Seal) -> None:
         self._directory = directory
@@ -80,7 +86,10 @@ class HistoryFiles:
     # Opening.
 
     def open(self) -> HistoryEnd | None:
-        """Check the files. None: there is nothing of this cluster; call ``begin``. Otherwise ``append`` continues."""
+        """Open and repair the history files, and return the position from which ``append`` continues.
+
+        Return None if there is no usable current file for this cluster. The caller must then call ``begin``.
+        """
         self.close()
         mark = b"tauraft history %d %s\n" % (FORMAT, self._cluster.hex().encode())
         path = self._path(_FORMAT_FILE)
@@ -104,7 +113,9 @@ class HistoryFiles:
         return stand
 
     def _open_live(self) -> HistoryEnd | None:
-        """Open the newest file with a valid head; one without was never finished, and is removed."""
+        """Open the newest text file that has a valid header. Files without one were never completed, and are
+        deleted.
+        """
         while parts := self.parts():
             live = parts[-1]
             if live.is_sealed:
@@ -133,7 +144,7 @@ class HistoryFiles:
     # Reading.
 
     def parts(self) -> list[Part]:
-        """The files, the oldest first; the last one is the current one."""
+        """Return the history files, oldest first. The last one is the file being appended to."""
         found = []
         for name in self._files.list_directory(self._directory):
             match = _NAME.fullmatch(name)
@@ -146,7 +157,7 @@ class HistoryFiles:
         return sorted(found, key=lambda part: (part.number, part.is_sealed))
 
     def oldest(self) -> tuple[int, int | None]:
-        """The revision after which nothing is missing up to now, and when that was reached, if known."""
+        """Return the revision after which the history has no gap, and its time in microseconds (None if unknown)."""
         first = None
         for first in reversed(self.parts()):
             if not first.continues:
@@ -156,15 +167,15 @@ class HistoryFiles:
         return first.start, None if first.is_sealed else self._began.at_us
 
     def live_lines(self) -> bytes:
-        """The whole current file, with its heads."""
+        """Return the contents of the file being appended to, including its block headers."""
         return b"" if self._file is None else self._file.read(0, self._size)
 
     # Writing.
 
     def begin(self, stand: HistoryEnd, *, continues: bool) -> None:
-        """Begin a new current file, and seal the one before. Raises ``OSError``."""
+        """Start a new history file at ``stand``, and convert the previous one to Parquet. May raise ``OSError``."""
         before, last = self._live, self.parts()
-        self.sync()  # the new file says that all before it is complete
+        self.sync()  # the new file implies that the previous one is complete
         self.close()
         number = 1 + max((part.number for part in last), default=0)
         kept = continues and bool(last)
@@ -182,7 +193,10 @@ class HistoryFiles:
         self._reap()
 
     def append(self, lines: bytes, stand: HistoryEnd) -> None:
-        """Append lines; history is then complete up to ``stand``. Raises ``OSError``: call ``begin`` after that."""
+        """Append change lines, and record that the history is now complete up to ``stand``.
+
+        If this raises ``OSError``, call ``begin`` before appending again.
+        """
         assert self._file is not None
         for part in (_head(lines, stand), lines):  # not joined, because lines of large values take megabytes
             self._file.write(self._size, part)
@@ -191,7 +205,7 @@ class HistoryFiles:
 
     @property
     def is_full(self) -> bool:
-        """Is the current file large enough? Then ``begin`` the next one, which continues it."""
+        """Whether the current file has reached its size limit, so that the caller should ``begin`` the next one."""
         return self._size >= self._file_bytes
 
     def sync(self) -> None:
@@ -245,7 +259,9 @@ def _head(lines: bytes, stand: HistoryEnd) -> bytes:
 
 
 def sound_prefix(data: bytes) -> tuple[HistoryEnd | None, int]:
-    """How many bytes of a file are valid blocks, and up to where history is complete there."""
+    """Scan a history file's valid blocks. Return the position that they reach (None if none) and their size in
+    bytes.
+    """
     stand, offset = None, 0
     while True:
         end = data.find(b"\n", offset, offset + 200)
@@ -266,8 +282,11 @@ _COLUMNS = (
 
 
 def seal_lines(source: str, target: str) -> None:
-    """``Seal`` for a real disk: writes a megabyte at a time, or one line that is longer. Raises ``OSError``."""
-    # By default it is read 4 KB at a time, and each read takes the interpreter from the engine's thread.
+    """Convert the history text file ``source`` to the Parquet file ``target``. May raise ``OSError``.
+
+    To bound memory, it converts about a megabyte of whole lines at a time.
+    """
+    # The default buffer is 4 KB, and each read would take the GIL from the engine's thread.
     with open(source, "rb", buffering=MIB) as lines, open(target, "xb") as sealed:
         writer = ParquetWriter(sealed.write, _COLUMNS)
         while (changes := _next_changes(lines)) is not None:
@@ -277,7 +296,7 @@ def seal_lines(source: str, target: str) -> None:
 
 
 def _next_changes(lines: BinaryIO) -> list[list[bytes]] | None:
-    """The next changes; None if there are no more lines."""
+    """Read about a megabyte of change lines and split them into fields. Return None at the end of the file."""
     some = lines.readlines(MIB)
     if not some:
         return None

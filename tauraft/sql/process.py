@@ -1,19 +1,20 @@
-"""Runs DuckDB in a child process, so that no query can harm the node that it asks.
+"""Runs DuckDB in a child process, so that a SQL query cannot harm the node.
 
-``DatabaseProcess`` is the node's side. It has the methods of ``database.Database``, each carried out by the child (``serve``). The first
-query starts the child; it ends with the replica. Whatever it is asked, the child cannot
+``DatabaseProcess`` is the node's side. It has the methods of ``database.Database``, and the child (``serve``) carries
+them out. The first query starts the child, which then runs until the replica stops. The child cannot:
 
-- take more memory than ``memory_bytes`` (RLIMIT_DATA; on macOS only DuckDB's own limit applies);
+- use more memory than ``memory_bytes`` (RLIMIT_DATA; on macOS only DuckDB's own limit applies);
 - write a file (RLIMIT_FSIZE is 0);
-- run for too long: if a query does not end within ``GRACE_S`` after it was interrupted, or a write is not answered within ``WRITE_S``, the
-  child is killed.
+- hang. It is killed if a query does not stop within ``GRACE_S`` of being interrupted, or if a write is not answered
+  within ``WRITE_S``.
 
-When the child ends, only its copy of the state is lost: ``is_alive`` is false, every call raises ``DatabaseGone``, and the next query
-starts and fills another one.
+If the child exits, only its copy of the state is lost. ``is_alive`` becomes false, every call raises ``DatabaseGone``,
+and the next query starts a new child and reloads the state.
 
-Over a socket pair, the node passes further sockets to the child (SCM_RIGHTS): one for all writes, and one for each query, so that every
-call has a socket of its own. A message is its length (4 bytes) and msgpack: ``[method, arguments]``, answered by ``[None, result]`` or
-``[encoded error, None]``. The node ends a query by closing its side.
+The node passes sockets to the child over a socket pair (SCM_RIGHTS): one for all writes and one for each query, so that
+concurrent calls never share a socket. A message is a 4-byte length followed by msgpack. A request is ``[method,
+arguments]``, and its reply is ``[None, result]`` or ``[encoded error, None]``. The node cancels a query by closing its
+side of the socket.
 """
 
 from __future__ import annotations
@@ -41,14 +42,15 @@ from tauraft.sql.values import from_wire, to_wire
 
 START_S: Final = 60.0  # a busy machine may read DuckDB's 60 MB from a slow disk
 GRACE_S: Final = 1.0
-WRITE_S: Final = 10.0  # a write takes milliseconds, so a child that does not answer for so long hangs
-PARENT_CHECK_S: Final = 5.0  # how often the child looks whether the node's process is still there
+WRITE_S: Final = 10.0  # a write takes milliseconds, so a child that is silent for this long has hung
+PARENT_CHECK_S: Final = 5.0  # how often the child checks that the node's process is still running
 NICENESS: Final = 5  # the node has priority over queries
-# DuckDB's own limit, as a part of the process's: at its own it reports what is missing, at the process's it only fails.
+# DuckDB's memory limit as a fraction of the process's limit. At its own limit DuckDB reports a useful error, whereas at
+# the process's limit it just fails.
 _SHARE_OF_DUCKDB: Final = 0.7
 _INTERRUPT_AGAIN_S: Final = 0.05
 _HEAD_BYTES: Final = 4
-# Python maps larger buffers anew each time, which fails while a query has taken all memory.
+# Python would mmap a larger buffer for each read, which fails while a query is using all the memory.
 _READ_BYTES: Final = 64 << 10
 # The child has the same module search path as this process.
 _START: Final = "import sys; sys.path[:] = sys.argv[4:]; from tauraft.sql import process; process.serve(*sys.argv[1:4])"
@@ -58,14 +60,17 @@ _WRITES: Final = frozenset(
 
 
 class _Wire:
-    """Messages over a blocking socket. Use it from one thread at a time in each direction."""
+    """Sends and receives length-prefixed messages on a blocking socket. Each direction allows one thread at a time."""
 
     def __init__(self, end: socket.socket) -> None:
         self.end = end
         self._received = bytearray()
 
     def send(self, message: Any) -> None:
-        """Raises ``DatabaseGone``; ``TimeoutError`` if the socket has a time-out, with a part of the message sent."""
+        """Send one message. Raises ``DatabaseGone`` if the connection is closed.
+
+        If the socket has a timeout, ``TimeoutError`` may be raised after part of the message was sent.
+        """
         body: bytes = msgpack.packb(message)
         try:
             self.end.sendall(len(body).to_bytes(_HEAD_BYTES, "big"))
@@ -76,7 +81,10 @@ class _Wire:
             raise DatabaseGone from error
 
     def receive(self) -> Any:
-        """Raises ``DatabaseGone``; ``TimeoutError`` with nothing lost, so it can be called again."""
+        """Receive one message. Raises ``DatabaseGone`` if the connection is closed.
+
+        After a ``TimeoutError`` no data is lost, so the call can be retried.
+        """
         received = self._received
         while True:
             size = int.from_bytes(received[:_HEAD_BYTES], "big")
@@ -95,7 +103,7 @@ class _Wire:
             received += more
 
     def call(self, method: str, *arguments: Any) -> Any:
-        """Raises what the child raised."""
+        """Call a method in the child process and return its result, or raise the error that it raised."""
         self.send([method, arguments])
         return self.answer()
 
@@ -110,13 +118,15 @@ class _Wire:
 
 
 def interpreter() -> str:
-    """The Python that can run the child. ``sys.executable`` is none where a server has Python built in, as uWSGI does. In a frozen program it is
-    that program: it would start again, ask SQL again, and so on.
+    """Return the path of a Python interpreter that can run the child process.
+
+    ``sys.executable`` is not always one. In a server that embeds Python, such as uWSGI, it is the server. In a frozen
+    program it is the program itself, which would start again, run SQL again, and so on without end.
     """
     from multiprocessing.spawn import get_executable
 
     named = os.fsdecode(get_executable() or "")
-    if named != sys.executable:  # by multiprocessing.set_executable()
+    if named != sys.executable:  # it was set with multiprocessing.set_executable()
         return named
     if getattr(sys, "frozen", False):
         raise errors.Refused(
@@ -131,10 +141,10 @@ def interpreter() -> str:
 
 
 class DatabaseProcess:
-    """See the module's docstring, and ``database.Database`` for the methods. ``directory``: that of sealed history;
-    None: there is none.
+    """A proxy for a ``database.Database`` that runs in a child process.
 
-    It blocks, so use it in worker threads. ``close`` returns quickly and may be called anywhere.
+    ``directory`` contains the sealed (Parquet) history files, or is None if history is not stored on disk. The methods
+    block, so call them in worker threads. Only ``close`` returns quickly and may be called from any thread.
     """
 
     def __init__(self, directory: str | None, memory_bytes: int) -> None:
@@ -157,7 +167,7 @@ class DatabaseProcess:
         try:
             self._writer = self.connect()
             self._writer.end.settimeout(START_S)
-            self._write("set_oldest", 0, None)  # is answered when DuckDB has started
+            self._write("set_oldest", 0, None)  # the reply shows that DuckDB has started
             self._writer.end.settimeout(WRITE_S)
         except BaseException:
             self.close()
@@ -194,7 +204,7 @@ class DatabaseProcess:
         try:
             return self._writer.call(method, *arguments)
         except (TimeoutError, DatabaseGone):
-            self.close()  # its sockets close a moment before the process ends: count it as ended from now on
+            self.close()  # its sockets close just before the process exits, so treat it as dead now
             raise DatabaseGone from None
 
     def load_rows(self, lines: bytes) -> None:
@@ -226,7 +236,7 @@ class DatabaseProcess:
 
 
 class _RemoteCursor:
-    """See ``database.Cursor``."""
+    """A proxy for a ``database.Cursor`` in the child process. It kills the child if a query ignores an interrupt."""
 
     def __init__(self, database: DatabaseProcess, wire: _Wire) -> None:
         self._database = database
@@ -268,7 +278,7 @@ class _RemoteCursor:
 
 
 def serve(control: str, directory: str, memory: str) -> None:
-    """Runs in the child, until the node closes its side or has ended."""
+    """Serve SQL requests in the child process, until the node closes the connection or exits."""
     memory_bytes = int(memory)
     sys.dont_write_bytecode = True
     import duckdb
@@ -288,8 +298,9 @@ def serve(control: str, directory: str, memory: str) -> None:
 
 
 def _untouched_bytes() -> int:
-    """Memory that is mapped but was never written to, such as most of the stacks of threads. It counts towards the
-    limit, but takes no memory.
+    """Return the size of the memory that is mapped but was never written, such as most of each thread's stack.
+
+    Such memory counts towards RLIMIT_DATA although it uses no RAM.
     """
     try:
         with open("/proc/self/status") as file:
@@ -312,10 +323,11 @@ class _Query:
 
 
 class _Server:
-    """One thread reads the node's messages, one writes, and ``MAX_SQL_QUERIES`` run queries; further queries wait for
-    one of these.
+    """The request server in the DuckDB child process.
 
-    All threads are started at the beginning, because none could be started once a query has taken all memory.
+    One thread reads the node's messages, one thread performs writes, and ``MAX_SQL_QUERIES`` threads run queries.
+    Further queries wait for a free thread. All threads are started up front, because none could be started once a query
+    is using all the memory.
     """
 
     def __init__(self, database: Database, control: socket.socket) -> None:
@@ -325,7 +337,7 @@ class _Server:
         self._selector.register(control, selectors.EVENT_READ, self._take_wire)
         self._writes: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._asked: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self._left: list[_Query] = []  # queries whose answer the node has or no longer wants, until they have ended
+        self._left: list[_Query] = []  # queries whose socket the node has closed, until they finish
         for jobs in [self._writes, *[self._asked] * MAX_SQL_QUERIES]:
             threading.Thread(target=_work, args=(jobs,), daemon=True).start()
 
@@ -335,7 +347,7 @@ class _Server:
             for key, _ in self._selector.select(_INTERRUPT_AGAIN_S if self._left else PARENT_CHECK_S):
                 key.data()
             if os.getppid() != parent:
-                # a forked child of the node's process may keep the other ends open after the node has ended
+                # Check the parent's pid, because a fork of the node may keep the sockets open after the node exits.
                 os._exit(0)
             for query in list(self._left):
                 if query.has_ended.is_set():
@@ -377,7 +389,7 @@ class _Server:
             self._selector.unregister(wire.end)
             self._left.append(query)
 
-        # the node sends nothing more on it: this event means that it has closed its side
+        # The node sends nothing more on this socket, so it only becomes readable when the node closes it.
         self._selector.register(wire.end, selectors.EVENT_READ, leave)
         self._asked.put(run)
 
@@ -387,7 +399,7 @@ def _work(jobs: SimpleQueue[Callable[[], None]]) -> None:
         try:
             jobs.get()()
         except MemoryError:
-            # Otherwise the caller would wait for ever. Now it notices the end of this process, and the node starts another.
+            # Exit, or the caller would wait forever. The node notices the exit and starts a new process.
             os._exit(1)
 
 
@@ -403,7 +415,7 @@ def _outcome(work: Callable[..., Any], *arguments: Any) -> list[Any]:
         return [errors.encode(error), None]
     except MemoryError:
         return [errors.encode(out_of_memory()), None]
-    except Exception as error:  # the edge of a request
+    except Exception as error:  # report any failure to the caller instead of ending the thread
         return [errors.encode(errors.Refused("sql", f"{type(error).__name__}: {error}")), None]
 
 

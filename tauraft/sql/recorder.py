@@ -1,22 +1,25 @@
-"""Records one replica's history and answers its SQL queries, without holding up its loop.
+"""Records one replica's history and answers its SQL queries, without blocking the engine's loop.
 
-History is always recorded, at little cost: the changes of each entry are kept by reference (rows are immutable) until there are
-``FLUSH_CHANGES``, a snapshot is taken or a query comes. Then a worker thread turns them into lines and appends them to the file of history.
-That needs neither DuckDB nor a sync: after a crash, the log is applied again, and what was lost is recorded again.
+Recording is always on, and cheap. The changes of each entry are kept by reference (rows are immutable) until there are
+``FLUSH_CHANGES`` of them, a snapshot is taken, or a query arrives. A worker thread then converts them to lines and
+appends them to the history file. This needs neither DuckDB nor a sync, because replaying the log after a crash records
+the lost changes again.
 
-The first query starts DuckDB, in a process of its own (``sql.process``). It is filled from a copy-on-write view of the tables, and gets all
-later changes. When that process ends, for whatever reason, the next query starts another one.
+The first query starts DuckDB in a child process (``sql.process``). DuckDB is loaded from a copy-on-write view of the
+tables, and receives all later changes. If the child exits for any reason, the next query starts a new one.
 
-The engine's loop never waits for any of this. If a worker is so slow that ``MAX_CHANGES`` wait, they are dropped, and history has a *gap*.
-So it has when a snapshot from the leader replaces the state. Older changes are still in ``history``, but ``as_of`` reaches
-back only to the gap, and the next query fills DuckDB again.
+The engine's loop never waits for this work. If the worker falls ``MAX_CHANGES`` behind, the pending changes are
+dropped, which leaves a *gap* in the history. Installing a snapshot from the leader also leaves a gap. Older changes
+remain in ``history``, but ``as_of`` only reaches back to the gap, and the next query reloads DuckDB.
 
-When a plugin is upgraded or retired, its older rows no longer fit its tables. A ``RESHAPED`` line records that, and limits
-``as_of`` for that plugin alone. Earlier releases cannot read such a line, so below level 3 this is a gap for all plugins.
+When a plugin is upgraded or retired, its older rows no longer fit its tables. A ``RESHAPED`` line records that, and
+limits ``as_of`` for that plugin alone. Earlier releases cannot read such a line, so below level 3 this is a gap for all
+plugins.
 
-If the disk fails, only history is lost: the node goes on without it and logs a warning.
+If writing the history fails, the node logs a warning and continues without history on disk.
 
-Not here: what SQL may do (``sql.database``, ``sql.process``), the files (``sql.history``), how values look (``sql.columns``).
+See ``sql.database`` and ``sql.process`` for what queries may do, ``sql.history`` for the files, and ``sql.columns`` for
+the mapping of types.
 """
 
 from __future__ import annotations
@@ -47,9 +50,10 @@ if TYPE_CHECKING:
 
     AnyDatabase: TypeAlias = Database | DatabaseProcess
 
-FLUSH_CHANGES: Final = 512  # thousands would take each replica tens of milliseconds at the same moment
+FLUSH_CHANGES: Final = 512  # flushing thousands would pause all replicas for tens of milliseconds at once
 FLUSH_BYTES: Final = 4 << 20
-# Bytes of rows that become lines together. As text a byte takes up to 5, and there are three copies for a moment.
+# How many bytes of rows are converted to lines at a time. As text, a byte takes up to 5, and three copies exist
+# briefly.
 BLOCK_BYTES: Final = 1 << 20
 MAX_CHANGES: Final = 100_000
 MAX_BYTES: Final = 64 << 20
@@ -64,7 +68,10 @@ _log = get_logger("tauraft.sql")
 
 @dataclass(slots=True)
 class _Segment:
-    """Frames without a gap between them. ``start``: they begin a new file there; None: they continue the last one."""
+    """A run of consecutive revisions' changes, with no gap between them.
+
+    If ``start`` is set, the run follows a gap and begins a new history file. Otherwise it continues the current file.
+    """
 
     start: HistoryEnd | None = None
     frames: list[RevisionChanges] = field(default_factory=list)
@@ -73,17 +80,20 @@ class _Segment:
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
-    """What a worker writes at a time; then history is complete up to ``stand``."""
+    """The changes that a worker thread writes in one call. Afterwards the history is complete up to ``stand``."""
 
     segments: Sequence[_Segment]
     stand: HistoryEnd
     shapes: dict[str, TableShape]
-    short_names: tuple[tuple[str, str], ...]  # each with its SELECT; if two are equal, the first counts
-    is_light: bool  # all its rows together fit one block, so they need not be weighed
+    short_names: tuple[tuple[str, str], ...]  # (name, SELECT) pairs; of two with the same name, the first wins
+    is_light: bool  # true if all rows fit into one block, so their sizes need not be estimated
 
 
 class Recorder:
-    """See the module's docstring. ``files`` None: history begins with the first query; ``memory_bytes`` of it are kept, in memory."""
+    """Records the row changes of one replica as history, and runs SQL queries on its state and history.
+
+    If ``files`` is None, history starts at the first query, and up to ``memory_bytes`` of it are kept in memory.
+    """
 
     def __init__(
         self,
@@ -104,7 +114,7 @@ class Recorder:
         self._database: AnyDatabase | None = None
         self._views: tuple[
             tuple[tuple[str, str], ...], ...
-        ] = ()  # those that the database has: of tables, and short ones
+        ] = ()  # the table views and short names that the database currently has
         self._lock = trio.Lock()
         self._segments = [_Segment()]
         self._changes = 0
@@ -119,10 +129,10 @@ class Recorder:
         self.is_recording = files is not None
         machine.on_changes.append(self.record)
 
-    # In the loop.
+    # These methods run on the engine's loop.
 
     async def open(self) -> None:
-        """Open the history on disk, before entries are applied. If anything is wrong with it, it begins anew."""
+        """Open the history files, or start new ones if they are unusable. Call this before any entry is applied."""
         files = self._files
         if files is None:
             return
@@ -139,14 +149,14 @@ class Recorder:
             self._known = await self._run(look)
 
     async def run(self) -> None:
-        """Writes pending changes whenever there are enough. Runs until cancelled."""
+        """Write the pending changes whenever enough have accumulated, until cancelled."""
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
             await self.flush()
 
     def record(self, frames: Sequence[RevisionChanges]) -> None:
-        """Called by apply after each entry."""
+        """Queue the row changes of one log entry for writing. The machine calls this after applying each entry."""
         machine = self._machine
         if not self.is_recording or frames[-1].revision <= self._known:
             return
@@ -182,7 +192,10 @@ class Recorder:
         self._segments.append(_Segment(start))
 
     def _take(self) -> _Batch:
-        """Take all that is pending. There must be no ``await`` between reading the machine's state and this."""
+        """Remove all pending changes and return them as a batch.
+
+        The caller must not ``await`` between this call and reading the machine's state, or the two would not match.
+        """
         machine = self._machine
         stand = self._stand()
         if machine.generation != self._generation:
@@ -190,12 +203,12 @@ class Recorder:
         segments, self._segments = self._segments, [_Segment()]
         self._changes, self._bytes_before = 0, machine.applied_bytes
         before, self._weight_before = self._weight_before, machine.change_log.total_bytes
-        # What comes with a gap may not be in the change log.
+        # Changes around a gap may be missing from the change log, so its size says nothing about them.
         is_light = len(segments) == 1 and not segments[0].is_reshaped and self._weight_before - before < BLOCK_BYTES
         return _Batch(segments, stand, self.shapes(), self._short_names(), is_light)
 
     def shapes(self) -> dict[str, TableShape]:
-        """How the tables look in SQL, by their names; those of the system are not there."""
+        """Return the SQL description of each plugin table, by table name. System tables are left out."""
         found: dict[str, tuple[Any, TableShape]] = {}
         for table in self._machine.tables:
             if table.owner != SYSTEM:
@@ -208,12 +221,17 @@ class Recorder:
         return {name: shape for name, (_, shape) in found.items()}
 
     def _short_names(self) -> tuple[tuple[str, str], ...]:
-        """The bundled plugins' come first, so that no other takes ``kv`` or ``locks`` from them."""
+        """Return the (name, SELECT) pairs that the active plugins declare in ``sql_views``.
+
+        Bundled plugins come first, so that another plugin cannot take over a name such as ``kv`` or ``locks``.
+        """
         bundled_first = sorted(self._machine.active_fsms(), key=lambda fsm: not fsm.fsm_name.startswith("tauraft."))
         return tuple(item for fsm in bundled_first for item in fsm.sql_views.items())
 
     async def flush(self, *, durable: bool = False) -> None:
-        """Write all pending changes. ``durable``: they then survive a power cut."""
+        """Write all pending changes to the history. With ``durable``, also sync them so that they survive a power
+        cut.
+        """
         if not self.is_recording:
             return
         async with self._lock:
@@ -226,8 +244,9 @@ class Recorder:
         await self._run(lambda: self._write(batch, durable))
 
     async def ask(self, question: Question, timeout_s: float) -> Result:
-        """Run a query on the present state, or a slightly later one. Raises what ``Cursor.run`` raises, and ``Unavailable`` if DuckDB's
-        process ended.
+        """Run a SQL query on the current state, or on a slightly later one.
+
+        Raises the errors of ``Cursor.run``, and ``Unavailable`` if the DuckDB process exits.
         """
         from tauraft.sql.database import DatabaseGone
 
@@ -249,7 +268,7 @@ class Recorder:
             else:
                 await self._flush()
                 if self._database is None:
-                    await self._fill()  # a gap has made it outdated
+                    await self._fill()  # the flush dropped the database because of a gap
             database = self._database
             assert database is not None
             cursor = await self._run(database.cursor)
@@ -266,7 +285,7 @@ class Recorder:
         return told
 
     async def _fill(self) -> None:
-        """Start DuckDB and fill it from the present tables, while they change."""
+        """Start DuckDB and load a copy-on-write view of the tables into it, while commands continue to be applied."""
         if not self.is_recording:
             self.is_recording = True
             self._segments, self._generation = [_Segment()], self._machine.generation
@@ -304,7 +323,7 @@ class Recorder:
         if self._files is not None:
             self._files.close()
 
-    # In a worker thread, one call at a time.
+    # These methods run in a worker thread, one call at a time.
 
     def _finish(self, database: AnyDatabase, batch: _Batch) -> None:
         if self._files is not None:
@@ -355,13 +374,16 @@ class Recorder:
                 self._files.sync()
 
     def _write_frames(self, frames: Sequence[RevisionChanges], batch: _Batch, stand: HistoryEnd | None) -> None:
-        """Write frames. ``stand``: up to where history is complete then; None: up to the last frame."""
+        """Write the changes in ``frames`` to the history, in blocks.
+
+        Afterwards the history is complete up to ``stand``, or up to the last frame if ``stand`` is None.
+        """
         blocks = list(_blocks(frames, is_light=batch.is_light)) or ([()] if stand is not None else [])
         for block in blocks:
             reached = stand
             if reached is None or block is not blocks[-1]:
-                # The index at this place is not known. One that is too low does no harm, since changes that come again
-                # are skipped.
+                # The log index of this block is unknown. A value that is too low is safe, because changes that are
+                # replayed are skipped.
                 index = 0 if self._files is None else self._files.stand.index
                 reached = HistoryEnd(block[-1].revision, index, block[-1].wall_ns // 1_000)
             self._write_block(block, batch, reached)
@@ -389,7 +411,7 @@ class Recorder:
                 self._bound_memory(self._database, stand.revision, len(lines))
 
     def _bound_memory(self, database: AnyDatabase, revision: int, size: int) -> None:
-        """Drop the older half if there is too much."""
+        """Discard the older half of the in-memory history if it has outgrown its memory limit."""
         self._lines_kept.append((revision, size))
         if sum(size for _, size in self._lines_kept) > self._memory_bytes:
             half = len(self._lines_kept) // 2 + 1
@@ -404,7 +426,7 @@ class Recorder:
 
     @contextmanager
     def _costs_only_history(self) -> Iterator[None]:
-        """For access to the files: if they fail, only history on disk is lost."""
+        """Catch an ``OSError`` from the history files, log it, and continue without history on disk."""
         try:
             yield
         except OSError as error:
@@ -416,7 +438,9 @@ class Recorder:
 
     @contextmanager
     def _costs_only_sql(self) -> Iterator[None]:
-        """For updates of DuckDB: if it has ended or has no memory left, the next query fills another one."""
+        """Catch a failed update of DuckDB (it exited or ran out of memory), and drop it so the next query reloads
+        it.
+        """
         from tauraft.sql.database import DatabaseGone
 
         try:
@@ -435,8 +459,8 @@ def _reshaped_by(changes: Iterable[Change]) -> str:
 
 
 def _blocks(frames: Sequence[RevisionChanges], *, is_light: bool = False) -> Iterator[Sequence[RevisionChanges]]:
-    """Divide frames into blocks of about ``FLUSH_CHANGES`` changes, or ``BLOCK_BYTES`` of rows. Each revision is in one
-    block.
+    """Split frames into blocks of about ``FLUSH_CHANGES`` frames or ``BLOCK_BYTES`` of rows, never within a
+    revision.
     """
     start = size = 0
     for end, frame in enumerate(frames, 1):
@@ -450,19 +474,19 @@ def _blocks(frames: Sequence[RevisionChanges], *, is_light: bool = False) -> Ite
 
 
 def change_lines(frames: Iterable[RevisionChanges], shapes: dict[str, TableShape]) -> bytes:
-    """The lines of ``history``: one for each changed row of a plugin's table at each revision."""
+    """Format changes as history lines, one for each plugin row that changed in each revision."""
     lines: list[bytes] = []
     merged: dict[tuple[int, str, Any], tuple[int, Any, Any]] = {}
     for frame in frames:
         for table, key, old, new in frame.changes:
             if not table.startswith(_SYSTEM_TABLES):
-                # One revision may have several frames: what a grant undoes, or what an answer causes.
+                # One revision may have several frames, for example when a grant or an answer causes further changes.
                 place = (frame.revision, table, key)
                 first = merged.get(place)
                 merged[place] = (frame.wall_ns // 1_000, old if first is None else first[1], new)
             elif table == MANIFEST and _reshaped_by([(table, key, old, new)]):
                 lines.append(f"{frame.revision}\t{frame.wall_ns // 1_000}\t{RESHAPED}\t{key}\t\t\n".encode())
-    # The last row of each key, with its text: that is the old one of its next change.
+    # Remember each key's latest row with its JSON, because that is the old row of the key's next change.
     written: dict[tuple[str, Any], tuple[Any, bytes]] = {}
     for (revision, table, key), (at, old, new) in merged.items():
         shape = shapes.get(table)
@@ -470,7 +494,7 @@ def change_lines(frames: Iterable[RevisionChanges], shapes: dict[str, TableShape
         key_to_json, row_to_json = (
             (any_to_json, any_to_json) if shape is None else (shape.key_to_json, shape.row_to_json)
         )
-        # Encoded separately: the text of a large value takes megabytes, again for each copy.
+        # The fields are encoded separately, because each copy of a large value's text takes megabytes.
         last, before = written.get((table, key), (ABSENT, b""))
         if last is not old:
             before = b"" if old is ABSENT else _json(row_to_json, old).encode()

@@ -1,7 +1,8 @@
-"""How values of SQL are sent: those in a query's rows, and its parameters.
+"""Encodes SQL parameters and result values for the wire.
 
-msgpack itself has None, booleans, numbers of 64 bits, text, bytes and lists; every other value is a map with one key, its kind: ``{"time":
-...}``. Times have a zone; those that SQL gives without one are UTC. Clients import this module, so it does not need DuckDB.
+msgpack natively supports None, booleans, 64-bit numbers, text, bytes and lists. Any other value is sent as a map whose
+only key names its type, such as ``{"time": ...}``. A datetime without a time zone is taken to be in UTC. Clients import
+this module, so it must not depend on DuckDB.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 
 
 def to_wire(value: Any) -> Any:
-    """Raises ``TypeError`` if SQL has no such value."""
+    """Convert a SQL value to a form that msgpack can encode. Raises ``TypeError`` for an unsupported type."""
     kind = type(value)
     if kind in _PLAIN:
         return value
@@ -61,7 +62,7 @@ def from_wire(value: Any) -> Any:
 
 @cache
 def _as_text() -> Mapping[str, tuple[type, Callable[[str], Any]]]:
-    from decimal import Decimal  # half a megabyte, in each process that never asks in SQL
+    from decimal import Decimal  # imported late, to save half a megabyte in processes that never use SQL
 
     return {
         "date": (date, date.fromisoformat),
