@@ -1,5 +1,6 @@
-"""The replicated state and how committed entries change it: commands, sessions, timers, digests. The same on every
-replica.
+"""The replicated state, and how committed log entries change it: commands, sessions, timers and digests.
+
+Everything in this package is deterministic, so all replicas reach the same state.
 """
 
 from tauraft.machine.apply import Machine

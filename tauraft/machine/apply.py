@@ -1,12 +1,17 @@
-"""The replicated state machine: applies committed entries, in the same way on every replica.
+"""The replicated state machine, which applies committed log entries identically on every replica.
 
-In:  entries, in order, each exactly once (``apply``); queries between them (``answer``).
-Out: for each entry the outcomes of sessions' commands, and sessions that were opened or ended; the changed rows by revision.
+``apply`` receives each entry once, in order, and ``answer`` runs queries between entries. For each entry, the machine
+reports the results of the clients' commands, the sessions that opened or ended, and the changed rows by revision.
 
-Invariants. Nothing here reads a clock, a file, the network or an unseeded random number: the same entries give the same state, byte by
-byte. If a plugin's code raises, its command is undone on every replica alike, and the error is its answer (``runner.py``). A command takes
-effect once: it runs only if its session has neither an answer nor a ticket for its sequence, and the sequence was not acknowledged. Its
-answer is stored after its undo scope has closed (SAFETY 5).
+These invariants hold:
+
+- Nothing here reads a clock, a file, the network or an unseeded random number, so the same entries produce the same
+  state, byte for byte.
+- If a plugin's code raises, its command is rolled back on every replica, and the error becomes its answer
+  (``runner.py``).
+- A command takes effect at most once. It only runs if its sequence number has not been acknowledged, and its session
+  has neither an answer nor a ticket for that number. The answer is stored after the command's rollback scope has closed
+  (SAFETY 5).
 """
 
 from __future__ import annotations
@@ -88,7 +93,7 @@ _DESCRIBES = Describe.tag.encode()
 
 
 class Machine(SessionRunner):
-    """The replicated state of one namespace, and how entries change it."""
+    """Holds the replicated state of one namespace, and applies committed log entries to it."""
 
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
@@ -104,7 +109,7 @@ class Machine(SessionRunner):
         self.warnings: list[str] = []  # about this process's plugins, for the status; not replicated
         self.watched_index = 0  # When this entry has been applied, ``on_watched_index`` is called.
         self.on_watched_index: Callable[[], object] = lambda: None
-        self.applied_bytes = 0  # of all entries so far: a measure of how much their changes hold
+        self.applied_bytes = 0  # the total size of the applied entries, which estimates the size of their changes
         for message in MESSAGES:
             registry.add_message(message)
 
@@ -121,51 +126,61 @@ class Machine(SessionRunner):
 
     @property
     def has_data(self) -> bool:
-        """Has anybody written anything? Once that is so, it stays so."""
+        """Whether any user command has ever written to this cluster. Once true, it stays true."""
         return self.user_commands > 0
 
     @property
     def is_pristine(self) -> bool:
-        """May this cluster dissolve by itself? Nobody has written anything, and people have not decided about it (docs/internals/forming.md)."""
+        """Whether this cluster may automatically dissolve into another one with the same name.
+
+        It may if nothing was written to it and no operator has chosen between them (docs/internals/forming.md).
+        """
         return not self.has_data and self.system.decisions.get(0) is None
 
     @property
     def ending(self) -> Ending | None:
-        """Set once this cluster is dissolved into another one. Nothing has any effect then (docs/internals/forming.md)."""
+        """The record of this cluster's dissolution into another cluster, or None if it has not dissolved.
+
+        Once it is set, log entries have no effect (docs/internals/forming.md).
+        """
         ending: Ending | None = self.system.endings.rows.get(0)
         return ending
 
     def active_fsms(self) -> list[FSM]:
-        """The active plugins, in the order of their activation."""
+        """Return the state machines of the active plugins, in the order of their activation."""
         return list(self._fsms.values())
 
     # Entries.
 
     def skip(self, index: int, term: int) -> None:
-        """A NOOP or CONFIG entry was applied: no new revision."""
+        """Advance past a log entry that runs no commands, such as a NOOP or CONFIG entry. The revision stays the
+        same.
+        """
         self.applied_index, self.applied_term = index, term
         if index == self.watched_index:
             self.on_watched_index()
 
     def batch_of(self, entry: Entry) -> Batch:
-        """The content of ``entry``."""
+        """Return the decoded commands of a BATCH entry, from the ``keep_batch`` cache if possible."""
         for data, batch in self._kept_batches:
             if data is entry.data:
                 return batch
         return decode_batch(entry.data)
 
     def keep_batch(self, data: bytes, batch: Batch) -> None:
-        """An entry was made, or read when it was written. The last two are kept until they are applied: in between a follower usually writes
-        the next one.
+        """Cache the decoded form of an entry that was just proposed or written, so that ``apply`` need not decode it.
+
+        The last two entries are cached, because a follower usually writes the next entry before it applies this one.
         """
         self._kept_batches = (data, batch), self._kept_batches[0]
 
     def apply(
         self, entry: Entry, decoded: Sequence[Message[Any] | None] | None = None
     ) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
-        """Run one BATCH entry. ``decoded``: its messages, if the leader still has them.
+        """Apply one BATCH entry, and return the results of its commands and its session events.
 
-        Raises ``PluginMissing`` before any of it took effect: this replica must stop before this entry (SAFETY 27).
+        The leader may pass the entry's messages as ``decoded`` to avoid decoding them again. ``PluginMissing`` is
+        raised before any part of the entry takes effect, and the replica must then stop applying (SAFETY 27).
         """
         if self.level < levels.KEEPS_SCHEMAS and not BELOW_LEVEL_3.get():
             with at_level(self.level):
@@ -217,7 +232,7 @@ class Machine(SessionRunner):
 
     @property
     def only_renewed(self) -> bool:
-        """Did the last entry only renew sessions? Then it answered nobody, and changed only their deadlines and the timers for these."""
+        """Whether the last applied entry only renewed sessions, so that it changed only their deadlines and timers."""
         return (
             not self._outcomes
             and all(event.kind == "renewed" for event in self._events)
@@ -225,8 +240,9 @@ class Machine(SessionRunner):
         )
 
     def digests(self) -> Parts:
-        """Digests of all that must be equal on every replica at this index: for each plugin its rows and answers, and one for the system's
-        part.
+        """Return the digests that replicas compare to detect divergence at the current log index.
+
+        There is one digest for each plugin's rows and answers, and one for the system's own state.
         """
         sums = self.row_digests()
         counted = [self.revision, self.now_ns, self.wall_ns, self.timers.order, self.user_commands]
@@ -248,7 +264,7 @@ class Machine(SessionRunner):
         return sums
 
     def fingerprint(self) -> bytes:
-        """All ``digests`` as one."""
+        """Return a single digest of the whole state, which combines the results of ``digests``."""
         return digest_of(pack_parts(self.digests()))
 
     def _run_of_session(
@@ -262,7 +278,7 @@ class Machine(SessionRunner):
             return
         session.acknowledge(acked_below, kept)
         if sequence in session.acknowledged:
-            return  # acknowledged or given up: nobody waits for it, and it must not run (SAFETY 5)
+            return  # already acknowledged or abandoned, so it must not run (SAFETY 5)
         hash_ = payload_hash(payload)
         known = session.answers.get(sequence) or session.tickets.get(sequence)
         if known is not None:
@@ -274,8 +290,8 @@ class Machine(SessionRunner):
             return
         outstanding = len(session.answers) + len(session.tickets)
         if outstanding >= 2 * MAX_OUTSTANDING:
-            # Each refusal below is stored as an answer, too: a client that goes on all the same gets none. Ending its
-            # session instead would give its locks to others while it still relies on them.
+            # Each refusal below is also stored as an answer, so a client that keeps sending gets no answer at all.
+            # Ending its session instead would give its locks to others while it still relies on them.
             return
         if outstanding >= MAX_OUTSTANDING or session.kept_bytes >= MAX_SESSION_BYTES:
             too_many = TooManyOutstanding(
@@ -296,7 +312,7 @@ class Machine(SessionRunner):
                 return
         kind, data, undo = self._execute(message, session_id, sequence)
         if kind is None:
-            # The revision of its Ticket; the handler may have taken further ones since.
+            # Store the ticket's revision. The handler may have allocated later revisions since.
             session.wait(sequence, OpenTicket(payload, hash_, self._context.revision))
             withdraw = Withdraw(session_id, sequence, 0, True)
             if wait_ns == TRY_NS:
@@ -315,10 +331,11 @@ class Machine(SessionRunner):
             self._deliver_effects()
 
     def _read(self, payload: bytes, depth: int = 0) -> Message[Any] | None:
-        """Decode a command of the log. None: it cannot be decoded, and is refused when its turn comes, on all replicas alike.
+        """Decode a command from the log. Return None if it is invalid, so that every replica refuses it in its turn.
 
-        Raises ``PluginMissing`` if only this process cannot read it, or a command inside it: the leader could (SAFETY 29), so this process
-        runs an older release. If it answered with an error, its state would differ from the others' for good.
+        Raise ``PluginMissing`` if the command, or one nested in it, belongs to an active plugin but cannot be decoded
+        here. The leader could decode it (SAFETY 29), so this process must be running an older release. Answering with
+        an error would make this replica diverge permanently.
         """
         try:
             message = self.registry.decode(payload)
@@ -329,7 +346,7 @@ class Machine(SessionRunner):
                 f"this process cannot read a command in the log: {unknown}; if other members run a newer release of the plugin, or of tauraft, "
                 "install it here too; if fields of the command were renamed, removed or changed here, put them back; then start again",
             ) from unknown
-        if depth < MAX_PART_DEPTH:  # it is refused later: nested too deep
+        if depth < MAX_PART_DEPTH:  # a command that is nested deeper is refused later
             for field in message.encoded_parts:
                 for part in getattr(message, field):
                     self._read(part, depth + 1)
@@ -376,8 +393,8 @@ class Machine(SessionRunner):
                 for session_id, serial in message.sessions:
                     session = self.sessions.to_change(session_id)
                     if session is not None and session.expires_ns <= self.now_ns:
-                        # Other timers are due before the one that ends this session, but its deadline has passed
-                        # (SAFETY 16).
+                        # The session's deadline has passed, although its expiry timer is still queued behind other
+                        # timers (SAFETY 16).
                         self._end(session_id)
                     elif session is not None:
                         session.expires_ns = min(self.now_ns + session.ttl_ns, INT_MAX)
@@ -450,7 +467,10 @@ class Machine(SessionRunner):
             self._in_own_scope(lambda: self.system.endings.__setitem__(0, ending))
 
     def begin_anew(self) -> None:
-        """This state begins a new cluster, whatever had become of the one that it is from."""
+        """Prepare a restored state to start a new cluster, by clearing the old cluster's dissolution records.
+
+        Plugins that this process lacks are suspended, and the other plugins' digests are updated.
+        """
 
         def begin() -> None:
             self.system.endings.pop(0, None)
@@ -466,7 +486,7 @@ class Machine(SessionRunner):
 
     def _set_wall(self, wall_ns: int) -> None:
         if wall_ns >= self.wall_ns:
-            return  # proposed twice: the first one has done it
+            return  # a duplicate proposal; the first one has already set the clock
         self.revision += 1
         step = WallStep(self.now_ns, self.wall_ns, wall_ns, self._context.proposer)
         self.wall_ns = self._context.wall_ns = wall_ns
@@ -545,8 +565,9 @@ class Machine(SessionRunner):
                     use_table(fsm, name, table)  # Below level 3, a handler could replace it.
 
     def _note_failed(self, command: Activate, error: str) -> None:
-        """Remember that this version failed, so that it is not proposed again until somebody asks for a new trial
-        (docs/internals/releases.md).
+        """Record that activating this version failed, so that the leader does not propose it again.
+
+        Only a new trial upgrade clears the failure (docs/internals/releases.md).
         """
         trial = self.system.trials.get(command.fsm_name)
         if trial is None or (trial.version, trial.digest) != (command.version, command.digest):
@@ -578,7 +599,7 @@ class Machine(SessionRunner):
         self._deliver_effects()
 
     def forget_plugin(self, name: str) -> None:
-        """Delete what the system has of a plugin: its version, its timers and what it was to be told."""
+        """Delete a plugin's system records: its version, trial, schema, timers and queued handler calls."""
         system = self.system
 
         def forget() -> None:
@@ -625,7 +646,9 @@ class Machine(SessionRunner):
         self._in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, told))
 
     def run_as(self, other: Machine, names: Iterable[str]) -> None:
-        """Give a new machine the revision, the times and the versions of plugins of ``other``, without rows."""
+        """Set up this new machine with the revision and clocks of ``other``, and empty copies of its plugins
+        ``names``.
+        """
         self.revision, self.now_ns, self.wall_ns, self.level = other.revision, other.now_ns, other.wall_ns, other.level
         self.timers.order = other.timers.order
         for name in names:
@@ -636,16 +659,17 @@ class Machine(SessionRunner):
     # Snapshots.
 
     def freeze(self) -> MachineView:
-        """A copy-on-write view of the whole state at this index. Close it after use."""
+        """Return a copy-on-write view of the whole state at the current log index. Close it after use."""
         return MachineView(self)
 
     def load(self, meta: SnapshotMeta, extra: bytes, rows: Iterable[tuple[str, bytes, bytes]]) -> None:
-        """Replace the whole state by a snapshot. Raises ``PluginMissing`` or ``SnapshotCorrupt``, with nothing changed."""
+        """Replace the whole state with a snapshot. On ``PluginMissing`` or ``SnapshotCorrupt``, nothing has changed."""
         self.adopt(read_image(self, meta, extra, rows))
 
     def adopt(self, state: PreparedState) -> list[Any]:
-        """Replace the whole state at once, whatever its size. Returns the old rows, which the caller frees in a worker
-        thread.
+        """Install a snapshot that ``read_image`` has prepared, by swapping in its tables without copying rows.
+
+        Return the old rows, which the caller should free in a worker thread.
         """
         before = self.tables.adopt([*self.system.tables(), *state.tables], state.loaded)
         self._fsms = state.fsms

@@ -1,7 +1,7 @@
-"""Encodes and decodes BATCH entries (docs/internals/log-and-disks.md), and the commands that one replica forwards to another.
+"""Encodes and decodes BATCH log entries, and the commands that a follower forwards to the leader.
 
-When the leader makes an entry, all commands that wait go into it: one record on every disk, one message to every
-follower. Followers store and apply exactly these bytes.
+The leader puts all pending commands into one entry, so that they share one record on each disk and one message to each
+follower. Followers store and apply exactly these bytes. See docs/internals/log-and-disks.md.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ FORMAT = 1
 
 @transient
 class Item:
-    """A command that is to enter the log (docs/internals/log-and-disks.md).
+    """A command that is waiting to be appended to the log (docs/internals/log-and-disks.md).
 
-    ``message``: decoded from ``payload`` when the command was admitted; None before.
+    ``message`` is None until the command is admitted, and then holds the decoded ``payload``.
     """
 
     session: int
@@ -35,12 +35,17 @@ class Item:
 
 
 class BatchError(Exception):
-    """A committed entry that cannot be decoded: this replica must stop before it (SAFETY 13, 29)."""
+    """Raised for a batch of commands that cannot be decoded.
+
+    If the batch is a committed entry, the replica must stop before applying it (SAFETY 13, 29).
+    """
 
 
 @transient
 class Batch:
-    """The content of an entry. ``items`` are (session, sequence, acked_below, wait_ns, payload, *kept)."""
+    """The decoded content of a BATCH log entry. Each item is (session, sequence, acked_below, wait_ns, payload,
+    *kept).
+    """
 
     now_ns: int
     wall_ns: int
@@ -60,7 +65,7 @@ def encode_batch(now_ns: int, wall_ns: int, proposer: str, items: Sequence[Item]
 
 
 def decode_batch(data: bytes) -> Batch:
-    """Raises ``BatchError``."""
+    """Decode a BATCH log entry. Raises ``BatchError`` if it is malformed or has an unknown format."""
     try:
         form, now_ns, wall_ns, proposer, items = msgpack.unpackb(data, strict_map_key=True, max_ext_len=0)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -71,14 +76,14 @@ def decode_batch(data: bytes) -> Batch:
 
 
 def unpack_items(value: Any) -> list[Item]:
-    """Items that a peer forwarded. Raises ``BatchError``."""
+    """Validate and decode a list of commands that a peer forwarded. Raises ``BatchError`` if it is malformed."""
     if type(value) is not list:
         raise BatchError("not a list of items")
     return [unpack_item(item) for item in value]
 
 
 def unpack_item(value: Any) -> Item:
-    """An item forwarded by a peer. Raises ``BatchError``."""
+    """Validate and decode one command that a peer forwarded. Raises ``BatchError`` if it is malformed."""
     try:
         session, sequence, acked_below, wait_ns, payload, *kept = value
     except (ValueError, TypeError) as error:

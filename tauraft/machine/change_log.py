@@ -1,19 +1,20 @@
-"""The newest changes by revision: watches are served from here, and the recent past is read from here.
+"""Keeps the most recent row changes in memory, to serve watches and reads at recent revisions.
 
-A *frame* is what one executed command changed (``RevisionChanges``); a whole transaction or the end of a session is one frame, too. The
-frames of plugins' tables are kept, the newest last, as long as they take at most ``max_bytes`` together. ``base`` is the revision up to
-which frames were dropped: a cursor or ``at`` below it is ``Compacted``. The system's own tables are left out.
+A *frame* (``RevisionChanges``) holds the changes of one executed command. A whole transaction, or the end of a session,
+is also one frame. The newest frames are kept, up to a total of ``max_bytes``. ``base`` is the revision up to which
+frames have been dropped, and reading from an earlier revision raises ``Compacted``. Changes to system tables are not
+kept.
 
-Applying entries fills it, so after a restart it has the changes since the snapshot. ``restart`` empties it when its frames no longer lead
-to the present state because a snapshot was installed. When a plugin is upgraded, its older rows no longer fit its
-tables, so ``base_of`` rises for that plugin's tables alone.
+The log is filled by applying entries, so after a restart it holds the changes since the snapshot. ``restart`` empties
+it when a snapshot is installed, because its frames no longer lead to the current state. When a plugin is upgraded, its
+older rows no longer fit its tables, so ``base_of`` rises for that plugin's tables alone.
 
-*The past* (``at``): the row of a key at revision r is the one that the first change after r replaced, or the present row if there was none.
-These replaced rows are collected once for each (table, revision) that is asked for, and the last few collections are kept for further
-pages.
+``at`` reads a past state. The row of a key at revision r is the row that the first change after r replaced, or the
+current row if there was no such change. The replaced rows are collected once for each requested (table, revision), and
+the last few collections are cached for paginated reads.
 
-Rows are immutable and shared with the tables, so a frame costs little until its rows are replaced. Old and new rows both count all the
-same, since later the frames alone keep them in memory.
+Rows are immutable and shared with the tables, so a frame uses little memory until its rows are replaced. Both old and
+new rows still count towards the limit, because eventually only the frames keep them alive.
 """
 
 from __future__ import annotations
@@ -33,18 +34,19 @@ from tauraft.machine.weights import Weigh, weigher
 from tauraft.names import SYSTEM
 
 MAX_BYTES: Final = 24 << 20
-# Bytes of Python's objects, without the text and bytes in them. Counted as 150 bytes for both, 71,000 puts of 100 bytes took 40 MB.
+# The memory overhead of the Python objects, excluding the text and bytes in them. With both set to 150, 71,000 puts of
+# 100 bytes used 40 MB.
 FRAME_BYTES: Final = 180
 CHANGE_BYTES: Final = 200
 KEPT_PASTS: Final = 4
 
 
-# there is one for each command, and a frozen dataclass takes three times as long to make
+# A NamedTuple, because there is one per command and a frozen dataclass takes three times as long to create.
 class RevisionChanges(NamedTuple):
-    """What one executed command changed; all rows of one revision are one frame.
+    """The rows that one executed command changed, also called a *frame*.
 
-    ``session``: the session that sent the command; None if a timer or the end of a session caused it. ``first``: the first revision in the
-    frame.
+    ``session`` is the session that sent the command, or None if a timer or the end of a session caused the changes. The
+    frame covers the revisions from ``first`` to ``revision``.
     """
 
     revision: int
@@ -56,7 +58,7 @@ class RevisionChanges(NamedTuple):
 
 
 class ChangeLog:
-    """See the module's docstring. Used in the engine's loop only."""
+    """A bounded in-memory log of recent row changes, for watches and past reads. Use it only on the engine's loop."""
 
     def __init__(self, tables: TableSet, max_bytes: int = MAX_BYTES) -> None:
         self.base = 0  # frames up to this revision were dropped
@@ -64,7 +66,7 @@ class ChangeLog:
         self.now_ns = 0
         self.total_bytes = 0  # recorded so far, dropped ones included
         self.restarts = 0
-        # The numbers of the first frame that is still here, and of the next one. Numbers never start again, whatever is dropped.
+        # The numbers of the oldest retained frame and of the next frame. Frame numbers are never reused.
         self.first = self.end = 0
         self._tables = tables
         self._max_bytes = max_bytes
@@ -115,7 +117,9 @@ class ChangeLog:
             self._evict()
 
     def record_reshaping(self, frames: Sequence[RevisionChanges], plugins: Sequence[str]) -> None:
-        """Like ``record``, for an entry that upgraded or retired ``plugins``. Their changes up to now become unreadable."""
+        """Record the frames of an entry that upgraded or retired ``plugins``, and make their older changes
+        unreadable.
+        """
         self._reshaped_at |= dict.fromkeys(plugins, self.revision)
         self._pasts.clear()
         self._weighers.clear()
@@ -129,7 +133,7 @@ class ChangeLog:
         )
 
     def restart(self, revision: int, now_ns: int) -> None:
-        """The state was replaced: drop all frames, which do not lead to it."""
+        """Drop all frames after a snapshot has replaced the state, and continue from ``revision``."""
         self._cut = self.first = self.end
         self._frames, self._gone, self._bytes = [], 0, 0
         self._entries.clear()
@@ -164,7 +168,7 @@ class ChangeLog:
     # ---- reading ----
 
     def table(self, name: str) -> Table[Any, Any] | None:
-        """The plugin's table of that name, if there is one now."""
+        """Return the plugin table with this name, or None if it does not exist or is a system table."""
         return None if name.startswith(f"{SYSTEM}/") else self._tables.find(name)
 
     def base_of(self, table: str) -> int:
@@ -172,16 +176,19 @@ class ChangeLog:
         return max(self.base, self._reshaped_at.get(table.partition("/")[0], 0))
 
     def number_after(self, revision: int) -> int:
-        """The number of the first frame that ends after ``revision``, which is not below ``base``."""
+        """Return the number of the first frame that ends after ``revision``. The revision must be at least ``base``."""
         return self._cut + bisect_right(self._frames, revision, lo=self._gone, key=_last_revision)
 
     def frames(self, start: int, most: int | None = None) -> Sequence[RevisionChanges]:
-        """Frames by number, from ``start`` on; it must not be below that of an evicted frame."""
+        """Return up to ``most`` frames, beginning with frame number ``start``, which must not have been evicted."""
         place = start - self._cut
         return self._frames[place : None if most is None else place + most]
 
     def at(self, table: Table[Any, Any], revision: int) -> Past:
-        """The rows of ``table`` at ``revision``. Valid until the next change. Raises ``Compacted``, ``InvalidCommand``."""
+        """Return a view of ``table`` as it was at ``revision``. The view is valid until the next change.
+
+        Raises ``Compacted`` if the revision is too old, and ``InvalidCommand`` if it is in the future.
+        """
         if revision < (oldest := self.base_of(table.name)):
             raise Compacted(
                 f"revision {revision} is not remembered any more; the oldest one is {oldest}", oldest=oldest
@@ -201,7 +208,7 @@ class ChangeLog:
 
 
 class Past:
-    """See ``tauraft.fsm.PastTable``."""
+    """Implements ``tauraft.fsm.PastTable`` by overlaying the current table with the rows that were replaced since."""
 
     def __init__(self, table: Table[Any, Any], replaced: Any) -> None:
         self._table = table
@@ -231,7 +238,7 @@ class Past:
 
 
 class _Past:
-    """The rows that were replaced after a revision, by key; ABSENT if there was none."""
+    """Collects the old row of each key that changed after a given revision (``ABSENT`` if the key was new)."""
 
     def __init__(self, first: int) -> None:
         self.next = first  # number of the next frame to look at

@@ -1,6 +1,7 @@
-"""What handlers of plugins get besides their message: ``Context`` for commands, ``QueryContext`` for queries.
+"""Implements the ``context`` argument of plugin handlers: ``Context`` for commands, ``QueryContext`` for queries.
 
-They hold what a handler may ask for (revision, times, session, random numbers), and pass its actions on to the ``Runner``.
+A context holds the revision, the times, the session and the random generator, and forwards a handler's actions to the
+``Runner``.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from tauraft.names import SYSTEM
 if TYPE_CHECKING:
     from tauraft.machine.runner import Runner
 
-AGAIN_NS: Final = 10_000_000  # between two runs of what a timer wants to be run at once
+AGAIN_NS: Final = 10_000_000  # the delay when a timer's command schedules a timer that is already due
 R = TypeVar("R")
 K = TypeVar("K")
 V = TypeVar("V")
@@ -24,7 +25,7 @@ F = TypeVar("F", bound=FSM)
 
 
 class CommandContext:
-    """The ``Context`` of all handlers; filled anew for each command."""
+    """Implements ``tauraft.fsm.Context``. One instance is shared by all handlers, and is reset for each command."""
 
     __slots__ = ("_machine", "_random", "fsm", "index", "message", "now_ns", "proposer", "revision", "sequence",
                  "session", "wall_ns")  # fmt: skip
@@ -65,8 +66,7 @@ class CommandContext:
         return Ticket(self.session, self.sequence, self.revision)
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:
-        # Encoded while the handler runs: if the answer has a wrong type, that is this command's error, and undone with
-        # it.
+        # Encode the answer while the handler runs, so that a value of the wrong type fails and rolls back this command.
         self._machine.answer_ticket(ticket, value)
 
     def schedule(
@@ -75,8 +75,8 @@ class CommandContext:
         payload = self._machine.registry.encode(command)
         clock_ns = self.wall_ns if clock == "wall" else self.now_ns
         if at_ns <= clock_ns:
-            # It has its turn after all that were due before. A timer that sets itself anew for a time that has passed, for ever,
-            # would leave none to the timers of others in its entry.
+            # Queue it behind the timers that are already due. Without the delay, a timer that keeps rescheduling itself
+            # in the past would starve all other timers.
             at_ns = clock_ns + (AGAIN_NS if self.session is None else 0)
         # In the scope of the running command, so that its timers are undone with it; but the table belongs to the
         # system.
@@ -112,7 +112,7 @@ class CommandContext:
 
 
 class AnswerContext:
-    """The ``QueryContext`` of one query."""
+    """Implements ``tauraft.fsm.QueryContext`` for one query."""
 
     __slots__ = ("_fsm", "_machine", "now_ns", "wall_ns")
 

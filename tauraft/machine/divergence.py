@@ -1,20 +1,23 @@
-"""Finds out whether the replicas have the same state, by digests at equal indexes, while they work (docs/internals/releases.md).
+"""Detects replicas whose state has diverged, by comparing digests at the same log index (docs/internals/releases.md).
 
-Every replica takes a *checkpoint* at certain entries, which all choose alike: when the cluster's clock reaches another second, or when a
-thousand rows have changed since the last one. A checkpoint has a digest of each plugin's rows and answers, and one of the system's own
-part. With each answer to a heartbeat, a member reports one digest of its newest checkpoint. The leader compares it with its own at the same
-index. If they differ, the ``Jury`` asks all members for the digests of the parts at that index.
+All replicas take a *checkpoint* at the same entries: when the cluster clock enters a new second, or when a thousand
+rows have changed since the last checkpoint. A checkpoint has one *part* for each plugin (a digest of its rows and
+answers) and one for the system's own state. In each heartbeat reply, a member reports the combined digest of its newest
+checkpoint. The leader compares that with its own digest at the same index. If they differ, the ``Jury`` asks all
+members for the individual parts at that index.
 
-For each part, the digest that more than half of the voters have counts. Heartbeats tell the members this verdict.
+For each part, the digest of a majority of the voters is taken to be correct. Heartbeats carry this verdict to the
+members.
 
-- If a replica differs in a plugin's part, it takes the state from the majority again, also if it is the leader.
-- If that plugin's part differs again within an hour, or has no majority, the plugin is a *suspect*: it is suspended, and the rest goes on.
-  Nothing changes the rows of a suspended plugin, and if they had no majority, the leader's count.
-- If a replica differs only in the system's part, it halts for good, because its disk or memory is damaged. If that part has no majority and
-  no plugin can be the cause, no replica's state can be trusted, and all stop serving.
+- A replica that differs in a plugin's part fetches the state from the majority, even if it is the leader.
+- If that plugin's part differs again within an hour, or has no majority, the plugin is a *suspect*. It is suspended,
+  and the other plugins continue. The rows of a suspended plugin do not change. If they had no majority, the leader's
+  rows are used.
+- A replica that differs only in the system's part halts permanently, because its disk or memory is damaged. If that
+  part has no majority and no plugin can be the cause, no replica can be trusted, and all stop serving.
 
-Pure: the replica passes reports in, and acts on verdicts. Digests are sums over rows (``fsm.tables``), so a checkpoint only costs the rows
-that changed since the last one.
+This module does no I/O: the replica passes in reports and acts on the verdicts. Digests are sums over rows
+(``fsm.tables``), so a checkpoint only has to hash the rows that changed since the last one.
 """
 
 from __future__ import annotations
@@ -38,12 +41,14 @@ DIGEST_BYTES: Final = 16
 JURY_TIMEOUT_NS: Final = 3_000_000_000  # how long to wait for voters whose answers could decide
 # If a plugin's rows differ a second time within an hour, its code is the cause, not an accident.
 AGAIN_NS: Final = 3_600_000_000_000
-MAX_CHECKPOINTS = 256  # the last seconds of a busy replica; a follower further behind is compared when it has caught up
+MAX_CHECKPOINTS = 256  # a few seconds' worth under load; a follower further behind is compared once it catches up
 ROWS_BETWEEN = 1_000
 
 
 class Checkpoints:
-    """The newest checkpoints of one replica, by index, and when the next one is due."""
+    """Stores a replica's most recent state digests (checkpoints) by log index, and decides when to take the next
+    one.
+    """
 
     def __init__(self) -> None:
         self._taken: OrderedDict[Index, tuple[bytes, bytes]] = OrderedDict()  # (one digest of all parts, the parts)
@@ -56,8 +61,9 @@ class Checkpoints:
         self.answers[fsm] = crc32(data, self.answers.get(fsm, 0))
 
     def is_due(self, now_ns: int, rows: int) -> bool:
-        """An entry was applied that changed ``rows`` rows: is a checkpoint due? The result is the same on every
-        replica.
+        """Count the ``rows`` that an applied entry changed, and return whether a checkpoint is due.
+
+        The result is the same on every replica.
         """
         self._rows += rows
         second = now_ns // SECOND_NS
@@ -73,7 +79,10 @@ class Checkpoints:
         return False
 
     def restart(self, now_ns: int) -> None:
-        """The state came from a snapshot, so it is not known here how much had changed before it. Start again with the next second."""
+        """Reset after a snapshot was loaded. Checkpoints resume once the cluster clock enters a new second.
+
+        Until then, this replica cannot know how many rows have changed since the others' last checkpoint.
+        """
         self._taken.clear()
         self._second, self._rows, self._is_aligned = now_ns // SECOND_NS, 0, False
         self.answers = {}
@@ -94,7 +103,11 @@ class Checkpoints:
         return None if taken is None else unpack_parts(taken[1])
 
     def answer(self, asked: Index) -> tuple[Index, bytes]:
-        """The parts of the checkpoint asked for, if it is still here; otherwise the one digest of the newest; (0, b"") if there is none."""
+        """Return the (index, digest data) to report to the leader in a heartbeat reply.
+
+        If the checkpoint at index ``asked`` is still stored, the data is its per-plugin digests. Otherwise it is the
+        combined digest of the newest checkpoint. Without any checkpoint, the result is ``(0, b"")``.
+        """
         if asked in self._taken:
             return asked, self._taken[asked][1]
         index, (digest, _) = next(reversed(self._taken.items()), (0, (b"", b"")))
@@ -107,7 +120,7 @@ def pack_parts(parts: Parts) -> bytes:
 
 
 def unpack_parts(packed: bytes) -> Parts:
-    """Raises ``ValueError``."""
+    """Decode the per-plugin digests of a checkpoint. Raises ``ValueError`` if they are malformed."""
     parts = msgpack.unpackb(packed, max_ext_len=0)
     if type(parts) is not dict or {type(name) for name in parts} | {type(one) for one in parts.values()} > {str, bytes}:
         raise ValueError("not the parts of a checkpoint")
@@ -120,14 +133,19 @@ def digest_of(packed: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """``parts``: the digests that count at ``index``, packed. Empty: the system's part has no majority."""
+    """The leader's decision on which state digests are correct at log index ``index``.
+
+    ``parts`` holds the packed digests. It is empty if no majority agrees on the system's own state.
+    """
 
     index: Index
     parts: bytes
 
 
 class Jury:
-    """A leader's: compares the members' reports with its own checkpoints, and finds the majority of each part."""
+    """Runs on the leader to compare the members' state digests with its own, and to find the majority if they
+    differ.
+    """
 
     def __init__(self, me: Member) -> None:
         self.verdict: Verdict | None = None
@@ -148,16 +166,19 @@ class Jury:
         suspended: Callable[[], Collection[str]] = tuple,
         now_ns: int = 0,
     ) -> None:
-        """``suspended``: tells which plugins are suspended already."""
+        """Process the state digest that ``member`` reported for log index ``index``.
+
+        ``suspended`` is a function that returns the names of the plugins that are already suspended.
+        """
         if self.asked and own.get(self.asked) is None:
-            self.asked = 0  # no longer here: begin again with a newer one
+            self.asked = 0  # that checkpoint was evicted, so start again with a newer one
         has_parts = len(digest) > DIGEST_BYTES
         verdict = self.verdict
         if has_parts and verdict is not None and verdict.parts and index == verdict.index:
             # A majority has answered before this member, which may be the one that differs.
             self._note_differing([unpack_parts(digest)], verdict, suspended(), now_ns)
         if not self.asked and (has_parts or digest == own.get(index)):
-            return  # as nearly always
+            return  # the usual case
         mine = own.parts(index)
         if mine is None:
             return  # not applied yet, or no longer here: wait for another report
@@ -184,7 +205,7 @@ class Jury:
         for name in plugins - set(suspended):
             self.suspects[name] = "its rows or answers differ on the members, and no majority agrees"
         if plugins <= set(suspended) and (plugins or suspended or SYSTEM not in contested):
-            # Nothing changes the rows of suspended plugins, so any one state will do: the leader's counts.
+            # The rows of suspended plugins do not change, so any member's copy will do. Use the leader's.
             counts |= {name: self._said[self._me].get(name, b"") for name in contested}
         elif plugins:
             return  # wait until they are suspended

@@ -25,13 +25,13 @@ _log = get_logger("tauraft.plugins")
 
 
 class HandlerObserver(Protocol):
-    """Is notified around each handler, in the thread that runs it."""
+    """An object that is notified before and after each handler call, in the thread that runs the handler."""
 
     def entering(self, handler: Handler) -> None:
-        """An exception raised here counts as the handler's own, and the handler does not run."""
+        """Note that ``handler`` is about to run. If this raises, the handler is skipped and counts as having raised."""
 
     def left(self, outer: Handler | None) -> None:
-        """``outer`` is the handler that continues, if the one that ended was a part of it."""
+        """Note that a handler has finished. If the call was nested, ``outer`` is the handler that now continues."""
 
 
 @dataclass(slots=True)

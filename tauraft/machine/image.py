@@ -1,7 +1,8 @@
-"""The whole state of a namespace as a snapshot has it: a view to be written, and the way back.
+"""Converts the whole state of a namespace to the rows of a snapshot, and back.
 
-A ``MachineView`` is a copy-on-write view of the state at one index: the machine goes on while it is written. ``read_image`` checks a
-snapshot and returns a ``PreparedState``, which ``Machine.adopt`` installs at once.
+A ``MachineView`` is a copy-on-write view of the state at one log index, so the machine can keep applying entries while
+the snapshot is written. ``read_image`` validates a snapshot and returns a ``PreparedState``, which ``Machine.adopt``
+installs in one step.
 """
 
 from __future__ import annotations
@@ -29,8 +30,10 @@ SESSIONS = "tauraft.system/sessions"  # the table name of sessions among the row
 
 
 class Header(NamedTuple):
-    """What a snapshot says of its state, beside the rows. ``active``: (name, version, digest, package) of each
-    plugin, and of ``SYSTEM`` the cluster's level.
+    """The part of a snapshot's state that is not stored in rows.
+
+    ``active`` lists (name, version, digest, package) for each active plugin. The version of ``SYSTEM`` is the cluster
+    level.
     """
 
     revision: int
@@ -43,7 +46,7 @@ class Header(NamedTuple):
 
 
 def read_header(extra: bytes) -> Header:
-    """Raises ``SnapshotCorrupt``."""
+    """Decode a snapshot's header. Raises ``SnapshotCorrupt`` if it is malformed or has an unknown format."""
     try:
         form, *fields = msgpack.unpackb(extra)
         if form != SNAPSHOT_FORMAT:
@@ -55,7 +58,7 @@ def read_header(extra: bytes) -> Header:
 
 @dataclass(frozen=True, slots=True)
 class PreparedState:
-    """A snapshot, read and checked."""
+    """A snapshot that has been decoded and validated, and is ready for ``Machine.adopt``."""
 
     meta: SnapshotMeta
     fsms: dict[str, FSM]
@@ -70,7 +73,9 @@ class PreparedState:
 
 
 class MachineView:
-    """The state at one index, to be written as a snapshot while the machine goes on."""
+    """A copy-on-write view of the state at one log index, from which a snapshot is written while entries are
+    applied.
+    """
 
     def __init__(self, machine: Machine) -> None:
         self.index, self.term, self.membership = machine.applied_index, machine.applied_term, machine.membership
@@ -88,8 +93,9 @@ class MachineView:
         self._sessions = machine.sessions.freeze()
 
     def parts(self, max_rows: int) -> Iterator[list[tuple[str, Any, Any]]]:
-        """The rows in slices, for the engine's loop: (table, key, row) as the tables have them, then sessions as
-        (SESSIONS, id, blob).
+        """Yield the state in batches of at most ``max_rows`` rows. Call this on the engine's loop.
+
+        Table rows come first, as unencoded (table, key, row) tuples. Sessions follow as (SESSIONS, id, blob).
         """
         yield from self._tables.rows(max_rows)
         for rows in self._sessions.slices(max_rows):
@@ -103,7 +109,7 @@ class MachineView:
         ]
 
     def slices(self, max_rows: int) -> Iterator[list[tuple[str, bytes, bytes]]]:
-        """``parts`` and ``encode`` together."""
+        """Yield the state as batches of encoded rows, by applying ``encode`` to each batch from ``parts``."""
         return map(self.encode, self.parts(max_rows))
 
     def close(self) -> None:
@@ -114,8 +120,10 @@ class MachineView:
 def read_image(
     machine: Machine, meta: SnapshotMeta, extra: bytes, rows: Iterable[tuple[str, bytes, bytes]]
 ) -> PreparedState:
-    """Read and check the state in a snapshot, for ``adopt``. Changes nothing in ``machine``, so any thread may do it.
-    Raises ``PluginMissing``, ``SnapshotCorrupt``.
+    """Decode and validate a snapshot for ``Machine.adopt``. Any thread may call this, as ``machine`` is not changed.
+
+    Raises ``PluginMissing`` if this process cannot run one of the snapshot's plugins, and ``SnapshotCorrupt`` if the
+    snapshot is damaged.
     """
     revision, now_ns, wall_ns, order, user_commands, digest, active = read_header(extra)
     left_out = machine.registry.left_out
@@ -162,7 +170,7 @@ def read_image(
         loaded = load_rows([*machine.system.tables(), *tables], of_tables())
     except (SnapshotCorrupt, PluginMissing, MemoryError):
         raise
-    except BaseException as error:  # decoding a row runs code of the plugin: its class may refuse what it took before
+    except BaseException as error:  # decoding runs plugin code, and an edited row class may reject old rows
         if owners.get(last, SYSTEM) == SYSTEM:
             raise SnapshotCorrupt(f"a row of the snapshot does not fit: {error}") from error
         fsm = fsms[owners[last]]

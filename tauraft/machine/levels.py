@@ -1,12 +1,14 @@
-"""The cluster's level: the number of what log entries, timers and the system's rows mean.
+"""Defines the cluster level, a version number for the meaning of log entries, timers and system rows.
 
-Members of several releases run the same entries and must get the same state from them. So a release that changes what an entry does keeps
-the old behaviour, and asks for the level: ``if machine.level >= 3``, in a plugin's handler ``context.level``. Each release runs the levels
-from ``OLDEST`` to ``NEWEST``. A member announces its own; when all members can run a higher one, the leader raises the cluster to it by an
-entry of the log (``Upkeep``, ``Machine``). From that entry on, a release that lacks the level does not apply the log, and says what to install.
+Members of different releases apply the same entries and must reach the same state. A release that changes what an entry
+does therefore keeps the old behaviour, and chooses by level: ``if machine.level >= 3``, or ``context.level`` in a
+plugin's handler. Each release supports the levels from ``OLDEST`` to ``NEWEST``, and each member announces the levels
+it supports. When all members support a higher level, the leader raises the cluster to it with a log entry (``Upkeep``,
+``Machine``). From that entry on, a release without that level stops applying the log and reports what to install.
 
-In the replicated state the level is the active version of ``tauraft.system``, beside those of the plugins. The first release knows no levels
-and runs 1: it announces none, and refuses a higher one as it refuses a plugin that it lacks.
+The replicated state stores the level as the active version of ``tauraft.system``, next to the plugins' versions. The
+first release has no notion of levels and runs level 1. It announces no level, and refuses a higher one as if it were a
+missing plugin.
 """
 
 from __future__ import annotations
@@ -27,21 +29,23 @@ DETAILED_ERRORS: Final = 3  # a stored refusal carries its class and all of its 
 KEEPS_OTHERS_HISTORY: Final = 3  # history files mark the upgrade of a plugin with a line instead of a gap
 NEWEST: Final = 3
 
-DIGEST: Final = b""  # of a level, where a plugin's version has the digest of its form
+DIGEST: Final = b""  # levels have no digest, unlike plugin versions
 
 
 def announced(newest: int) -> tuple[tuple[str, int, bytes], ...]:
-    """The levels up to ``newest``, as a replica announces them among its plugins."""
+    """Return the levels up to ``newest`` as (name, version, digest) tuples, the form in which plugins are announced."""
     return tuple((SYSTEM, level, DIGEST) for level in range(OLDEST, newest + 1))
 
 
 def newest_of(supported: tuple[tuple[str, int, bytes], ...]) -> int:
-    """The highest level that a member can run, by what it has announced."""
+    """Return the highest cluster level in a member's announced list of supported versions."""
     return max((version for name, version, _ in supported if name == SYSTEM), default=OLDEST)
 
 
 def must_run(level: int, newest: int) -> None:
-    """Raises ``PluginMissing`` if a release whose newest level is ``newest`` cannot run ``level``."""
+    """Raise ``PluginMissing`` if the cluster's ``level`` is above ``newest``, the highest that this release
+    supports.
+    """
     if level > newest:
         raise PluginMissing(
             f"this cluster is at level {level}, and this release of tauraft runs levels up to {newest}: its members were updated since; "

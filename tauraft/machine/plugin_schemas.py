@@ -46,7 +46,7 @@ def merged(stored: bytes, new: bytes) -> bytes:
 
 
 def after_describing(row: StoredSchema | None, command: Describe) -> StoredSchema | None:
-    """Return the row that ``command`` leaves. If the command contradicts the stored schema, the row stays as it is."""
+    """Return the stored schema after applying ``command``. A command that contradicts it leaves it unchanged."""
     try:
         schema = command.schema if row is None or row.version != command.version else merged(row.schema, command.schema)
     except Incompatible:

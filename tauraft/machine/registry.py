@@ -32,7 +32,9 @@ DIGEST_FORM = 4  # the digests of every release begin with it
 
 
 def load_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) -> Registry:
-    """All plugins of this process in one registry. Raises ``PluginMissing``, ``InvalidOption``."""
+    """Find this process's plugins and return them in a ``Registry``. May raise ``PluginMissing`` or
+    ``InvalidOption``.
+    """
     found = find_plugins(given, autoload=autoload)
     registry = Registry(found.fsms)
     registry.hooks, registry.packages = found.hooks, found.packages
@@ -40,18 +42,18 @@ def load_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) 
 
 
 class Registry:
-    """State machines by (name, version), messages by (FSM, tag)."""
+    """Looks up the state machine classes of this process by (name, version), and message classes by (FSM, tag)."""
 
     def __init__(self, fsms: Iterable[type[FSM]] = ()) -> None:
         self._fsms: dict[tuple[str, int], type[FSM]] = {}
         self._messages: dict[tuple[str, str], tuple[type[Message[Any]], ValueCodec]] = {}
         self._digests: dict[tuple[str, int], bytes] = {}
         self._schemas: dict[tuple[str, int], bytes] = {}
-        self._views: dict[str, str] = {}  # tables by their names in SQL, where case does not count
+        self._views: dict[str, str] = {}  # tables by their lowercased SQL names, since SQL ignores case
         self.newest_level = levels.NEWEST
-        # Plugins that a state is read without: their rows are left out, and their commands of the log fail.
+        # Plugins to omit when a state is loaded. Their rows are skipped, and their commands in the log fail.
         self.left_out: frozenset[str] = frozenset()
-        self.keeps_unknown = False  # may a state have plugins that this process lacks (``machine.unknown``)?
+        self.keeps_unknown = False  # whether a state may contain plugins that this process lacks (``machine.unknown``)
         self.flaws: dict[tuple[str, int], str] = {}  # by (name, version); see ``tauraft.fsm.flaws``
         self.hooks: Any = None
         self.packages: dict[str, str] = {}  # by top-level module: the distribution to install
@@ -59,8 +61,10 @@ class Registry:
             self.add(fsm)
 
     def add(self, fsm: type[FSM]) -> None:
-        """Add a state machine. Raises ``InvalidOption`` if another class has the same name and version, or tables or messages of the two
-        would be mistaken for each other.
+        """Register a state machine class with its messages.
+
+        Raises ``InvalidOption`` if another class has the same name and version, or if a message tag or a table's SQL
+        name conflicts with one that is already registered.
         """
         place = (fsm.fsm_name, fsm.version)
         known = self._fsms.setdefault(place, fsm)
@@ -88,8 +92,9 @@ class Registry:
             self.flaws[place] = "; and ".join(flaws)
 
     def add_message(self, kind: type[Message[Any]]) -> None:
-        """Raises ``InvalidOption`` if another class has the same tag: handlers are found by class, so what that class decodes would have
-        none, on this replica alone.
+        """Register a message class. Raises ``InvalidOption`` if another class has the same FSM name and tag.
+
+        Handlers are looked up by class, so a message decoded as the wrong class would have no handler on this replica.
         """
         known = self._messages.get((kind.fsm, kind.tag))
         if known is not None and known[0] is not kind:
@@ -99,7 +104,10 @@ class Registry:
     # What this process can read.
 
     def fields(self) -> dict[bytes, tuple[str, str, str]]:
-        """The optional fields of all messages, as (FSM, tag, name) by a digest of that. Newer releases add only such fields."""
+        """Return the optional fields of all known messages, as a map from digest to (FSM, tag, field name).
+
+        Newer releases add only optional fields, so this shows which of those additions this process can decode.
+        """
         found = {}
         for (fsm, tag), (kind, _) in self._messages.items():
             for field in [field.name for field in message_schema(kind).fields if field.has_default]:
@@ -107,7 +115,10 @@ class Registry:
         return found
 
     def check_parts(self, message: Message[Any]) -> Iterator[tuple[bytes, Message[Any]]]:
-        """Yields each message inside ``message``, as it was encoded and decoded. Raises ``InvalidCommand``."""
+        """Yield (encoded bytes, decoded message) for each message nested in ``message``, such as a transaction's parts.
+
+        Raises ``InvalidCommand`` if a part cannot be decoded, or if there are too many parts or levels of nesting.
+        """
         waiting, count = [(message, 1)], 0
         while waiting:
             whole, depth = waiting.pop()
@@ -125,11 +136,11 @@ class Registry:
     # State machines.
 
     def supported(self) -> tuple[tuple[str, int, bytes], ...]:
-        """(name, version, digest of all that decides its results), sorted."""
+        """Return the sorted (name, version, digest) tuples of all state machines that this process can run."""
         return tuple(sorted((name, version, self._digests[name, version]) for name, version in self._fsms))
 
     def has(self, name: str, version: int) -> bool:
-        """Is there such a version, whatever its digest?"""
+        """Return whether this version of the state machine is registered, regardless of its digest."""
         return (name, version) in self._fsms
 
     def can_run(self, name: str, version: int, digest: bytes) -> bool:
@@ -139,7 +150,9 @@ class Registry:
         return self._digests[name, version]
 
     def must_run(self, name: str, version: int, digest: bytes, package: str) -> None:
-        """Raises ``PluginMissing`` if this process lacks that version of a plugin, or that level of the cluster."""
+        """Raise ``PluginMissing`` unless this process can run the given plugin version (for ``SYSTEM``, cluster
+        level).
+        """
         if name == SYSTEM:
             levels.must_run(version, self.newest_level)
             return
@@ -195,7 +208,7 @@ class Registry:
         return self._schemas[name, version]
 
     def package_of(self, name: str, version: int) -> str:
-        """What to install to get this plugin: a distribution, or its module if that is not known."""
+        """Return the name of the distribution that provides this plugin, or its top-level module if that is unknown."""
         module = self._fsms[name, version].__module__.partition(".")[0]
         return self.packages.get(module, module)
 
@@ -210,11 +223,13 @@ class Registry:
     # Messages.
 
     def encode(self, message: Message[Any]) -> bytes:
-        """Raises ``TypeError`` if a field has another type than declared, and ``TooLarge``."""
+        """Encode a message. Raises ``TypeError`` if a field has the wrong type, or ``TooLarge`` if it exceeds a
+        limit.
+        """
         return encode_message(message)
 
     def decode(self, payload: bytes) -> Message[Any]:
-        """Raises ``InvalidCommand``."""
+        """Decode a command or query. Raises ``InvalidCommand`` if it is unknown or malformed."""
         try:
             if len(payload) > MAX_ELEMENTS:
                 limit_elements(payload)
@@ -238,7 +253,7 @@ class Registry:
 
 
 def encode_fields(fields: Iterable[bytes]) -> bytes:
-    """The fields as a replica announces them."""
+    """Pack the digests of the message fields that a replica supports into the bytes that it announces."""
     return b"".join(sorted(fields))
 
 
@@ -263,12 +278,14 @@ def _check_constructor(fsm: type[FSM]) -> None:
 
 
 def _decides_results(fsm: type[FSM]) -> bytes:
-    """A digest of all that two replicas must have in common to get the same results (SAFETY 13): shapes, not source
-    text. What tauraft itself does with entries is not in it: the cluster's level is for that.
+    """Return a digest of the declarations that replicas must share to get the same results from an FSM (SAFETY 13).
+
+    It covers the structure of tables and messages, not the source code. tauraft's own handling of entries is versioned
+    by the cluster level instead.
     """
     story = [DIGEST_FORM, fsm.fsm_name, fsm.version]
     story += [f"{name}: {shape(key)} -> {shape(row)}" for name, (key, row) in fsm.table_schemas.items()]
-    # also what a command is answered with: an answer of another type is an error, and undoes the command
+    # Include each command's answer type, because an answer of another type is an error and rolls the command back.
     story += sorted(
         f"{kind.tag} -> {shape(answer_schema(kind)) if issubclass(kind, Command) else ''}" for kind in fsm.messages()
     )

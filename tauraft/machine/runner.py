@@ -41,7 +41,8 @@ R = TypeVar("R")
 F = TypeVar("F", bound=FSM)
 # The result of a command: (None: it waits | kind, encoded answer, may be withdrawn).
 _Result: TypeAlias = tuple[AnswerKind | None, bytes, bool]
-# What undoing a scope restores, besides the tables: open scopes, effects, revision, order of timers, commands of users.
+# What a rollback restores besides the tables: the number of open scopes, the number of pending answers, the revision,
+# the timer counter and the count of user commands.
 _Mark: TypeAlias = tuple[int, int, int, int, int]
 
 
@@ -60,7 +61,7 @@ class Runner:
         self.now_ns = 0
         self.wall_ns = 0
         self.level = levels.OLDEST  # of the cluster
-        # How many commands of plugins were executed, without declarations. 0: nobody has written anything (SAFETY 9).
+        # The number of plugin commands executed, excluding declarations. 0 means that nothing was written (SAFETY 9).
         self.user_commands = 0
         self._fsms: dict[str, FSM] = {}
         self._context = CommandContext(self)
@@ -72,7 +73,7 @@ class Runner:
         self._has_whole_stack = False
         self.monitor = HandlerMonitor()
         self._leaving: FSM | None = None  # the old version of a plugin while the new one takes over
-        # Called with each exception of a plugin's code, after its scope was undone: for logs only.
+        # Called with each exception from plugin code, after the rollback. It is only meant for logging.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
 
     def now_of_reads_ns(self, cluster_now_ns: int) -> int:
@@ -96,12 +97,12 @@ class Runner:
             return self.monitor.call(query.fsm, query.tag, handler, fsm, query, self._reading(query.fsm, now_ns))
         except Exception:
             raise
-        except BaseException as error:  # SystemExit, for example, would end the engine with all that it runs
+        except BaseException as error:  # SystemExit, for example, would stop the whole engine
             raise RuntimeError(f"the handler left with {type(error).__name__}") from error
 
     def _reading(self, fsm: str, now_ns: int) -> AnswerContext:
         now_ns = max(now_ns, self.now_ns)
-        # `wall` is as much later than its last stamp as `now` is.
+        # Advance the wall clock from the last entry's timestamp by as much as the cluster time has advanced.
         wall_ns = _unless_due(self.wall_ns, self.wall_ns + now_ns - self.now_ns, self.timers.next_deadlines_ns()[1])
         return AnswerContext(self, fsm, now_ns, wall_ns)
 
@@ -191,7 +192,7 @@ class Runner:
     # Commands.
 
     def _execute(self, message: Message[Any], session_id: int | None, sequence: int) -> _Result:
-        """Run one command in its scope."""
+        """Run one command in its own scope, which is committed on success and rolled back if the handler raises."""
         first, commands = self.revision + 1, self.user_commands
         try:
             result = self._attempt(self._run_command, message, session_id, sequence)
@@ -199,7 +200,7 @@ class Runner:
             blame(error, (message.fsm, message.tag))  # it may also come from encoding what the handler returned
             raise
         if isinstance(result, Raised):
-            # It takes one revision, wherever it failed: that must not influence later revisions.
+            # A failed command always uses one revision, so that where it failed does not affect later revisions.
             self.revision, self.user_commands = first, commands + (not message.declares)
             return AnswerKind.ERROR, _failure(message, result.error, self.level), False
         self._finish_scope(first, session_id)
@@ -249,7 +250,7 @@ class Runner:
     def _undo(self, mark: _Mark) -> None:
         """Roll back everything that was done since ``_begin`` returned ``mark``."""
         scopes, effects, self.revision, self.timers.order, self.user_commands = mark
-        # inner scopes are still open if the stack was exhausted while they were undone
+        # Inner scopes are still open if a RecursionError interrupted their rollback.
         while len(self.tables.marks) > scopes:
             self.tables.rollback()
         del self._effects[effects:]
@@ -285,7 +286,8 @@ class Runner:
         if isinstance(message, Query):
             return self._counted(encode_answer(message, self.answer(message)))
         if self._withdraw_handler(message) is not None:
-            # Refused even if it would be granted at once: if the caller never learns of the grant, nothing could take it back.
+            # Refuse it even if it would be granted at once. If the caller never learned of the grant, nothing could
+            # release it.
             raise InvalidCommand(f"{message.tag} may wait: that is not possible in a transaction; nothing changed")
         self._parts += 1
         self._depth += 1
@@ -355,7 +357,7 @@ class Runner:
             opened = None if session is None else session.tickets.get(ticket.sequence)
             message = None if opened is None else self._kept(opened.payload)
         if message is None:
-            return  # withdrawn meanwhile, or its session has ended; its plugin was told then
+            return  # it was withdrawn or its session ended, and the plugin was notified then
         if isinstance(value, Refused):
             refusal = errors.encode(value, with_details=self.level >= levels.DETAILED_ERRORS)
             self._effects.append((ticket, message, AnswerKind.ERROR, refusal))
@@ -387,7 +389,7 @@ class Runner:
         tables, fsms = list(self.tables), self._fsms
 
         def run() -> None:
-            self.tables.consist_of(tables)  # also if it is run a second time, with the whole stack
+            self.tables.consist_of(tables)  # reset, in case this is the retry after a RecursionError
             self._fsms = dict(fsms)
             self.monitor.call(name, "upgrade", self._take_over, name, version)
 

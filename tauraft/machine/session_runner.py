@@ -1,7 +1,8 @@
-"""What the machine does with sessions: their answers, their waits, and their end.
+"""Applies the effects of log entries on client sessions: storing answers, withdrawing waits, and ending sessions.
 
-A command's answer is stored in its session, so that a copy of the command finds it (SAFETY 5). A session that ends gives back all that it held:
-its waits are withdrawn, and the plugins are told. Which commands run is decided in ``apply``; how plugins' code runs, in ``runner``.
+A command's answer is stored in its session, so that a retry of the command finds it (SAFETY 5). When a session ends,
+its waiting commands are withdrawn and the plugins are notified to release what it held. ``apply`` decides which
+commands run, and ``runner`` runs the plugins' code.
 """
 
 from __future__ import annotations
@@ -31,14 +32,15 @@ from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import ExpireSession, Open, Withdraw
 
-# A session with more waits than this ends in steps: one entry ends so many, which takes 5 ms, and the next follows after twice that time.
+# A session with more waiting commands than this is ended in batches. One batch takes about 5 ms, and the next follows
+# after twice that time.
 MAX_WAITS_ENDED: Final = 25
 BETWEEN_WAITS_NS: Final = 10_000_000
-MAX_PORTIONS: Final = 10_000  # that a plugin takes back at once when it runs again
+MAX_PORTIONS: Final = 10_000  # limits the calls of @session_ended for one session when a suspended plugin resumes
 
 
 class SessionRunner(Runner):
-    """``Machine`` is built on this."""
+    """The base class of ``Machine`` that opens and ends sessions, and stores and withdraws their answers."""
 
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
@@ -58,7 +60,10 @@ class SessionRunner(Runner):
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
     def has_grants(self, session_id: int, below: int, kept: Collection[int]) -> bool:
-        """Return whether the end of a session would withdraw an answer with a sequence below ``below``, except ``kept``."""
+        """Return whether ending the session would undo a grant whose sequence number is below ``below``.
+
+        Sequence numbers in ``kept`` are ignored.
+        """
         session, unfinished = self.sessions.get(session_id), frozenset(kept)
         return session is not None and any(
             answer.undo is not None and sequence < below and sequence not in unfinished
@@ -75,13 +80,13 @@ class SessionRunner(Runner):
         undo: bytes | None,
         fsm: str = SYSTEM,
     ) -> None:
-        """Store the answer of a command. ``fsm``: the plugin that it comes from."""
+        """Store a command's answer in its session, and report it. ``fsm`` names the plugin that produced it."""
         session.answer(sequence, StoredAnswer(kind, data, hash_, self.revision, undo))
         self.checkpoints.answered(fsm, errors.without_details(data) if kind is AnswerKind.ERROR else data)
         self._outcomes.append(Outcome(session.id, sequence, kind, data))
 
     def _deliver_effects(self) -> None:
-        """Store the answers that handlers gave to tickets in their sessions, and report them to the replica (SAFETY 3)."""
+        """Store the answers to waiting commands in their sessions, and report them to the replica (SAFETY 3)."""
         while self._effects:
             ticket, answered, kind, data = self._effects.pop(0)
             session = self.sessions.to_change(ticket.session)
@@ -99,8 +104,7 @@ class SessionRunner(Runner):
     def _open(self, command: Open) -> None:
         session = self.sessions.opened_by(command.nonce)
         if session is None:
-            # One peer, or one host, may have only as many sessions as it leaves free, so that there is always room for
-            # others.
+            # A peer or host may only have as many sessions as remain free, so that others can always open one.
             if self.sessions.of_place(command.peer_id, command.host) >= MAX_SESSIONS - len(self.sessions):
                 self._events.append(SessionEvent("refused", 0, command.nonce))
                 return
@@ -121,13 +125,14 @@ class SessionRunner(Runner):
         self._in_own_scope(lambda: self.timers.schedule(SYSTEM, f"session/{session.id}", at_ns, payload, False))
 
     def _go_on_later(self, session: Session) -> None:
-        """The next entries end more of it. From now on it counts as expired."""
+        """Mark the session as expired, and set a timer to continue ending it in a later entry."""
         session.expires_ns = min(session.expires_ns, self.now_ns)
         self._watch_expiry(session, self.now_ns + BETWEEN_WAITS_NS)
 
     def _end_some_waits(self, session: Session) -> None:
-        """End ``MAX_WAITS_ENDED`` waits of a session that has more; later entries end the others, and heartbeats are sent in between. The
-        session itself counts as expired from now on.
+        """Withdraw the newest ``MAX_WAITS_ENDED`` waiting commands of an ending session, and mark it as expired.
+
+        Later entries withdraw the rest, so that heartbeats can be sent in between.
         """
         self.revision += 1
         # The latest first, so that no wait is granted something just before it is withdrawn.
@@ -139,7 +144,7 @@ class SessionRunner(Runner):
         self._go_on_later(session)
 
     def _undo_some_grants(self, session: Session, unlearned: Sequence[tuple[int, bytes, int]]) -> None:
-        """The same for what the session was granted and did not learn of."""
+        """Undo one batch of the grants that an ending session has not acknowledged. Later entries undo the rest."""
         self.revision += 1
         for sequence, payload, revision in unlearned:
             session.answer(sequence, replace(session.answers[sequence], undo=None))
@@ -147,14 +152,17 @@ class SessionRunner(Runner):
         self._go_on_later(session)
 
     def _end(self, session_id: int) -> None:
-        """End a session: its waits are withdrawn, and all it held is given back, in one revision. Of very much, later entries give back the rest."""
+        """End a session: withdraw its waiting commands, and release everything that it held, as one atomic change.
+
+        If the session holds too much for one entry, this does one batch and later entries do the rest.
+        """
         session = self.sessions.to_change(session_id)
         if session is None:
             self._events.append(SessionEvent("ended", session_id))
             return
         unlearned = sorted([(s, a.undo, a.revision) for s, a in session.answers.items() if a.undo is not None])
         has_many = self.level >= levels.ENDS_IN_PORTIONS and len(unlearned) > MAX_WAITS_ENDED
-        # All waits end before any grant is undone: else one of its own would get it.
+        # Withdraw all waits before undoing any grant, or one of the session's own waits could receive it.
         if len(session.tickets) > MAX_WAITS_ENDED or (has_many and session.tickets):
             self._end_some_waits(session)
             return
@@ -192,7 +200,7 @@ class SessionRunner(Runner):
             self._events.append(SessionEvent("ended", session_id))
 
     def _tell_ended(self, fsm: FSM, session_id: int) -> bool:
-        """True: it has taken back a part of what the session held, and is to be told again."""
+        """Call a plugin's ``@session_ended`` handlers. Return True if they have more to release in another call."""
         answers = [
             self._guarded(fsm.fsm_name, None, 0, lambda run=handler: run(fsm, session_id, self._context))  # type: ignore[misc]
             for handler in fsm.session_ended_handlers()
@@ -200,7 +208,7 @@ class SessionRunner(Runner):
         return self.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
 
     def _end_rest_later(self, session: Session) -> None:
-        """The session stays, without waits and answers, until plugins have taken back all."""
+        """Keep an ending session, without its waits and answers, until the plugins have released all that it held."""
         for sequence in list(session.tickets):
             session.end_wait(sequence)
         session.acknowledge(INT_MAX)
@@ -213,7 +221,7 @@ class SessionRunner(Runner):
         self._in_own_scope(lambda: self.system.missed_calls.__setitem__(place, call))
 
     def _tell_missed(self, fsm: FSM) -> None:
-        """A suspended plugin runs again: tell it what it missed, and run its timers that were due."""
+        """Deliver the notifications that a plugin missed while it was suspended, and reschedule its overdue timers."""
         name = fsm.fsm_name
         for place, call in [(place, call) for place, call in self.system.missed_calls.items() if call.fsm == name]:
             self._in_own_scope(lambda place=place: self.system.missed_calls.__delitem__(place))  # type: ignore[misc]
@@ -290,8 +298,9 @@ class SessionRunner(Runner):
             self._guarded(message.fsm, caller, sequence, lambda: handler(fsm, message, ticket, self._context))
 
     def _guarded(self, fsm: str, session: int | None, sequence: int, run: Callable[[], object]) -> object:
-        """Run a plugin's reaction to something that it cannot refuse. If it raises, its changes are undone, and the
-        cluster goes on.
+        """Run a ``@withdraws`` or ``@session_ended`` handler, which has no caller to report an error to.
+
+        If the handler raises, its changes are rolled back and the cluster continues.
         """
 
         def react() -> object:
@@ -306,7 +315,9 @@ class SessionRunner(Runner):
         return returned
 
     def _end_waits(self, fsm: str, tags: Collection[str], why: str) -> None:
-        """End the waits of the plugin's commands, except for those with ``tags``: nobody would answer them."""
+        """Fail the plugin's waiting commands whose tag is not in ``tags``, because no handler would ever answer
+        them.
+        """
         for session in list(self.sessions):
             for sequence, ticket in sorted(session.tickets.items()):
                 name, tag = names_of(ticket.payload)
@@ -318,7 +329,7 @@ class SessionRunner(Runner):
 
 
 def _is_ending(session: Session) -> bool:
-    """Plugins have taken back a part of what it held."""
+    """Return whether the session is being ended in batches, and plugins have already released part of what it held."""
     return session.acknowledged.floor == INT_MAX
 
 

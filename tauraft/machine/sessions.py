@@ -1,13 +1,14 @@
-"""Clients' sessions and their stored answers, by which each command takes effect exactly once (SAFETY 3 to 5).
+"""Client sessions and their stored answers, which make each command take effect exactly once (SAFETY 3 to 5).
 
-By sequence, a session has the answers that its client has not acknowledged, and the tickets of commands that still wait. A sequence in
-``acknowledged`` was answered or given up: a late copy of its command is ignored, never run. Answers are a set, not a high-water mark,
-because commands of one session may commit in another order than they were sent.
+A session stores, by sequence number, the answers that its client has not acknowledged and the tickets of commands that
+are still waiting. A number in ``acknowledged`` was answered or abandoned, so a late duplicate of its command is
+ignored. Answers are tracked individually rather than with a high-water mark, because a session's commands may commit in
+a different order than they were sent.
 
-Apply stores an answer after the command's undo scope has closed, so a command that is undone has an answer, too.
+An answer is stored after the command's rollback scope has closed, so a command that was rolled back has an answer too.
 
-In memory a session is an object; in snapshots it is one blob. ``freeze`` starts a copy-on-write view: a session that changes while the view
-is open is encoded first, so the loop does not have to encode all of them at the start of a snapshot.
+A session is an object in memory, and one blob in a snapshot. ``freeze`` creates a copy-on-write view, which encodes a
+session just before it changes. The loop therefore does not have to encode all sessions when a snapshot starts.
 """
 
 from __future__ import annotations
@@ -28,16 +29,16 @@ from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
 from tauraft.records import dataclass
 
-_BEFORE_RANK: Final = 10  # so many fields of an encoded session stand before its rank, which is left out for a member's
+_BEFORE_RANK: Final = 10  # the number of encoded session fields before the rank, which is omitted for members
 
 
 def payload_hash(payload: bytes) -> bytes:
-    """Distinguishes a command that is sent again from another one with the same sequence."""
+    """Hash a command, to tell a retry from a different command that reuses the same sequence number."""
     return blake2b(payload, digest_size=8).digest()
 
 
 class Outcome(NamedTuple):
-    """The stored answer of one command. ``data``: an encoded answer, or an encoded error."""
+    """The result of one command of a session. ``data`` is the encoded answer or the encoded error."""
 
     session: int
     sequence: int
@@ -48,16 +49,18 @@ class Outcome(NamedTuple):
 class StoredState(IntEnum):
     UNKNOWN = 0  # never applied here
     WAITING = 1  # its ticket is open
-    ACKNOWLEDGED = 2  # its client has the answer, or gave it up: it must never run
+    ACKNOWLEDGED = 2  # its client has received or abandoned the answer, so it must never run
 
 
 @dataclass(frozen=True, slots=True)
 class SessionEvent:
-    """What an applied entry did to a session: ``opened``; ``refused`` for want of room (``nonce`` names the request); ``renewed``
-    (``serial`` names the keepalive); or ``ended``.
+    """Reports what an applied log entry did to a session.
 
-    Two kinds concern no session. ``announced``: a replica announced where it is. ``replaced``: this replica's whole state was replaced by a
-    newer one, so nothing was told of the entries between them.
+    ``kind`` is ``opened``, ``refused`` (too many sessions; ``nonce`` identifies the request), ``renewed`` (``serial``
+    identifies the keepalive) or ``ended``.
+
+    Two more kinds are not about a session. ``announced`` means that a replica announced its addresses. ``replaced``
+    means that a snapshot replaced this replica's state, so the events of the skipped entries were never reported.
     """
 
     kind: str
@@ -120,8 +123,9 @@ class Session:
         return ticket
 
     def acknowledge(self, acked_below: int, kept: Sequence[int] = ()) -> None:
-        """Drop the answers of all sequences below ``acked_below`` except those in ``kept``; tickets stay until they are
-        answered or withdrawn.
+        """Drop the stored answers with sequence numbers below ``acked_below``, except those in ``kept``.
+
+        The tickets of waiting commands stay until they are answered or withdrawn.
         """
         acknowledged, answers = self.acknowledged, self.answers
         floor, had_kept = acknowledged.floor, bool(acknowledged.kept)
@@ -189,7 +193,7 @@ class Sessions:
         return iter(self._by_id.values())
 
     def get(self, session_id: int) -> Session | None:
-        """For reading only; to change the session, use ``to_change``."""
+        """Return a session for reading, or None if it does not exist. To modify a session, use ``to_change``."""
         return self._by_id.get(session_id)
 
     def to_change(self, session_id: int) -> Session | None:
@@ -200,7 +204,7 @@ class Sessions:
         return session
 
     def may_attach(self, session_id: int, secret: bytes, peer_id: str) -> bool:
-        """False: wrong secret, another peer than the one that opened it, or no such session (SAFETY 34)."""
+        """Return whether the session exists, was opened by ``peer_id``, and has this secret (SAFETY 34)."""
         found = self._by_id.get(session_id)
         return (
             found is not None
@@ -209,7 +213,10 @@ class Sessions:
         )
 
     def presences(self, peer_id: str) -> dict[int, str]:
-        """By session: the presence of its process, for sessions opened through that peer's data directory."""
+        """Map the id of each session opened through this peer's data directory to its presence marker.
+
+        The peer uses the marker to detect that the session's process has exited.
+        """
         return {one.id: one.presence for one in self if one.presence and one.peer_id == peer_id}
 
     def opened_by(self, nonce: bytes) -> Session | None:
@@ -222,7 +229,10 @@ class Sessions:
         self._counts.update(_places(session.peer_id, session.host))
 
     def of_place(self, peer_id: str, host: str) -> int:
-        """How many sessions that peer has, or that host, since each client on a host may have an identity of its own."""
+        """Return the number of sessions of this peer or of this host, whichever is greater.
+
+        Hosts count too, because each client on a host may have its own peer id.
+        """
         return max(self._counts[place] for place in _places(peer_id, host))
 
     def remove(self, session_id: int) -> None:
@@ -241,7 +251,7 @@ class Sessions:
         return view
 
     def replace(self, sessions: Iterable[Session]) -> None:
-        """Replace all sessions by these."""
+        """Replace all sessions with ``sessions``."""
         self._by_id.clear()
         self._by_nonce.clear()
         self._counts.clear()
@@ -250,7 +260,7 @@ class Sessions:
 
 
 class FrozenSessions:
-    """The sessions as they were when the view was taken."""
+    """A copy-on-write view of all sessions at one moment, for writing a snapshot."""
 
     def __init__(self, by_id: dict[int, Session], closed: Callable[[Any], None]) -> None:
         self._by_id = by_id
@@ -264,8 +274,9 @@ class FrozenSessions:
             self._preserved[session.id] = session.encode()
 
     def slices(self, max_rows: int) -> Iterator[list[tuple[int, bytes]]]:
-        """(id, blob) in the order of opening, in slices bounded by rows and by bytes. Sessions may change between
-        slices.
+        """Yield batches of (session id, encoded session), limited by count and by size, in the order of opening.
+
+        The live sessions may change between batches without affecting the view.
         """
         rows, size = list[tuple[int, bytes]](), 0
         for session_id in self._ids:

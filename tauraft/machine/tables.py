@@ -1,7 +1,7 @@
-"""The system's own replicated tables: timers, the manifest, the replicas.
+"""tauraft's own replicated tables, such as the timers, the active plugin versions (the manifest) and the replicas.
 
-They are an FSM like a plugin's, so that undo, snapshots, SQL and digests work for them, too. The apply engine runs its
-commands itself, since these also change sessions and other FSMs.
+They are declared as an FSM, like a plugin's tables, so that rollback, snapshots and digests work for them too.
+``Machine`` runs the system commands itself, because they also change sessions and other FSMs.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from tauraft.names import SYSTEM
 from tauraft.protocol.system import Announce, UseToken, VersionTried
 from tauraft.records import dataclass
 
-MAX_WALL_STEPS: Final = 100  # of the wall clock; kept for people to see
-TOKENS_KEPT_S: Final = 86_400  # after their end: clocks of leaders differ
+MAX_WALL_STEPS: Final = 100  # how many backward steps of the wall clock are kept for operators to see
+TOKENS_KEPT_S: Final = 86_400  # how long after expiry a join token is kept, since leaders' clocks differ
 
 
 @dataclass(frozen=True, slots=True)
 class TimerRow:
-    """A command that is due at the row's key (deadline, order). To cancel it, name ``(fsm, key)``."""
+    """A scheduled command, stored under the table key (deadline, order). ``(fsm, key)`` identifies the timer."""
 
     fsm: str
     key: str
@@ -54,7 +54,10 @@ class StoredSchema:
 
 @dataclass(frozen=True, slots=True)
 class MissedCall:
-    """What a suspended plugin was not told: that a session has ended or, with ``payload``, that its command was withdrawn."""
+    """A notification that is queued for a suspended plugin until it resumes.
+
+    It reports that a session has ended or, if ``payload`` is set, that the command in ``payload`` was withdrawn.
+    """
 
     fsm: str
     session: int
@@ -65,7 +68,7 @@ class MissedCall:
 
 @dataclass(frozen=True, slots=True)
 class TrialResult:
-    """``state``: a digest of the upgraded copy; empty if the upgrade failed with ``error``."""
+    """One replica's result of a trial upgrade: the digest of the upgraded copy (``state``), or else an ``error``."""
 
     peer_id: str
     incarnation: int
@@ -75,11 +78,10 @@ class TrialResult:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """The trial of a plugin's next version on every replica, before it is activated. ``number``: the revision at which
-    it began.
+    """A trial upgrade, in which every replica tests a plugin's next version before the cluster activates it.
 
-    ``failure``: why the activation failed, on a later state, though the trial had passed; that failure was the same on
-    all replicas.
+    ``number`` is the revision at which the trial began. ``failure`` is set if the trial passed, but the real upgrade
+    then failed on the later state (identically on all replicas).
     """
 
     version: int
@@ -89,14 +91,14 @@ class Trial:
     failure: str = ""
 
     def with_result(self, told: VersionTried) -> Trial:
-        """A replica counts once: its newest result replaces an earlier one."""
+        """Return a copy of the trial with this result added, replacing any earlier result from the same replica."""
         others = [one for one in self.results if (one.peer_id, one.incarnation) != (told.peer_id, told.incarnation)]
         return replace(self, results=(*others, TrialResult(told.peer_id, told.incarnation, told.state, told.error)))
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaRow:
-    """What a replica announced of itself."""
+    """The addresses, location and supported plugins that a replica last announced."""
 
     incarnation: int
     addresses: tuple[str, ...]
@@ -117,7 +119,9 @@ class ReplicaRow:
 
 @dataclass(frozen=True, slots=True)
 class WallStep:
-    """The cluster's wall clock was set back by ``leader``: when (on the clock `now`), from where, and to where."""
+    """Records that ``leader`` set the cluster's wall clock back from ``from_ns`` to ``to_ns``, at cluster time
+    ``now_ns``.
+    """
 
     now_ns: int
     from_ns: int
@@ -127,7 +131,7 @@ class WallStep:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Which of two clusters people keep (``protocol.system.Keep``)."""
+    """An operator's choice of which of two clusters with the same name to keep (``protocol.system.Keep``)."""
 
     number: int
     cluster_id: bytes
@@ -135,7 +139,10 @@ class Decision:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """This cluster was dissolved into the cluster ``into``, of which ``contacts`` are members. ``had_data``: somebody had written to it."""
+    """Records that this cluster was dissolved into the cluster ``into``.
+
+    ``contacts`` lists members of that cluster. ``had_data`` says whether anything had been written to this one.
+    """
 
     into: bytes
     contacts: Contacts
@@ -163,9 +170,10 @@ class System(FSM, name=SYSTEM, version=1):
     decisions: Table[int, Decision]  # the newest one, at 0
     endings: Table[int, Ending]  # at 0, once this cluster is dissolved
     tokens: Table[str, TokenRow]  # join tokens, by number
-    # Plugins that were retired, with their last version: not activated again until no member has them, or somebody resumes them.
+    # Retired plugins with their last version. They are not activated again until an operator resumes them, or until
+    # they have been uninstalled from all members.
     retired: Table[str, int]
-    lasting_learners: Table[str, str]  # peers that never become voters by themselves, with the token that says so
+    lasting_learners: Table[str, str]  # peers that are never promoted automatically, with their join token
     schemas: Table[str, StoredSchema]  # by the plugin's name; empty below level 3
 
     @property
@@ -179,13 +187,13 @@ class System(FSM, name=SYSTEM, version=1):
             del self.wall_steps[next(iter(self.wall_steps))]
 
     def forget_retired(self) -> None:
-        """Of the retired plugins, those that no member has any more."""
+        """Remove the records of retired plugins that are no longer installed on any member."""
         installed = {name for row in self.replicas.values() for name, _, _ in row.supported}
         for name in [name for name in self.retired if name not in installed]:
             del self.retired[name]
 
     def note_token(self, command: UseToken, now_s: int) -> None:
-        """It was used or revoked. Also forget those that expired long ago."""
+        """Record the use or revocation of a join token, and delete the records of tokens that expired long ago."""
         tokens = self.tokens
         for number in [number for number, row in tokens.items() if row.expires_s + TOKENS_KEPT_S < now_s]:
             del tokens[number]

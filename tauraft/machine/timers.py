@@ -1,11 +1,13 @@
-"""The deadlines of all plugins, in two replicated queues: one for the clock `now`, one for `wall`.
+"""The timers of all plugins, in two replicated queues: one for cluster time (`now`) and one for the wall clock.
 
-Due timers are taken in (deadline, order) order, where ``order`` counts the timers as they were scheduled. A timer's row is deleted in a
-scope of its own before its command runs: if the command raises and is undone, the timer does not fire again and again (SAFETY 21).
+Due timers fire in (deadline, order) order, where ``order`` is the sequence in which they were scheduled. A timer's row
+is deleted in a separate scope before its command runs, so a command that raises and is rolled back does not make the
+timer fire again (SAFETY 21).
 
-**Many at one moment.** All timers that are due at an entry's stamp fire before its commands. So that commands, and the keepalives of others,
-need not wait for thousands of them, a leader holds its clocks back: at no stamp are more than ``AT_ONCE`` due (``hold_back``), or a few times as
-many where that lasts. From level 2 on no more than ``AT_ONCE`` have the same deadline; the others are a few nanoseconds later.
+All timers that are due at an entry's timestamp fire before its commands. To keep commands and keepalives from waiting
+behind thousands of timers, the leader holds back the timestamps (``hold_back``). At most ``AT_ONCE`` timers are then
+due per entry, or a few times as many if the backlog persists. From level 2 on, at most ``AT_ONCE`` timers share a
+deadline, and further ones are moved a few nanoseconds later.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ class Timers:
     def __init__(self, system: System) -> None:
         self._system = system
         self.order = 0  # of the timer scheduled last; replicated, and in the snapshot's header
-        self._deadlines: tuple[int | None, int | None] = (None, None)  # for these shapes of the two tables
+        self._deadlines: tuple[int | None, int | None] = (None, None)  # cached until either table's shape changes
         self._shapes = (-1, -1)
 
     def schedule(self, fsm: str, key: str, at_ns: int, payload: bytes, is_wall: bool) -> None:
@@ -51,12 +53,15 @@ class Timers:
         return True
 
     def is_any_due(self, now_ns: int, wall_ns: int) -> bool:
-        """Asked for each entry, and rarely true."""
+        """Return whether any timer is due. This is called for every entry, so it uses the cached deadlines."""
         next_ns, next_wall_ns = self.next_deadlines_ns()
         return (next_ns is not None and next_ns <= now_ns) or (next_wall_ns is not None and next_wall_ns <= wall_ns)
 
     def next_deadlines_ns(self) -> tuple[int | None, int | None]:
-        """On `now` and on `wall`. Asked several times for each call, so they are kept until a timer comes or goes."""
+        """Return the next deadline in cluster time and the next on the wall clock, with None where there is no timer.
+
+        This is called several times per request, so the result is cached until a timer is added or removed.
+        """
         system = self._system
         shapes = system.timers.shape, system.wall_timers.shape
         if shapes != self._shapes:
@@ -64,7 +69,7 @@ class Timers:
         return self._deadlines
 
     def take_due(self, now_ns: int, wall_ns: int) -> tuple[int, TimerRow] | None:
-        """(deadline, timer) of the earliest one that is due, whose row is deleted; None if there is none."""
+        """Remove the earliest due timer and return (deadline, timer), or return None if no timer is due."""
         for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
             first = table.first()
             if first is not None and first[0][0] <= clock:
@@ -75,7 +80,7 @@ class Timers:
         return None
 
     def wall_was_set_back(self, wall_ns: int) -> None:
-        """The wall clock was set back: all its timers are due now, so that their plugins compute new times."""
+        """Make all wall-clock timers due now, after that clock was set back, so that their plugins reschedule them."""
         table = self._system.wall_timers
         for (deadline_ns, order), row in list(table.range((wall_ns, END))):
             del table[deadline_ns, order]
@@ -97,12 +102,19 @@ class Timers:
         return None if first is None else first[0][0]
 
     def hold_back(self, now_ns: int, wall_ns: int, at_once: int = AT_ONCE) -> tuple[int, int]:
-        """The latest clocks, up to these, at which no more than ``at_once`` timers are due; but the next timer's deadline is always reached."""
+        """Return the latest times, up to ``now_ns`` and ``wall_ns``, at which at most ``at_once`` timers are due.
+
+        A time is never held back below the earliest deadline, so timers always make progress.
+        """
         system = self._system
         return _held_back(system.timers, now_ns, at_once), _held_back(system.wall_timers, wall_ns, at_once)
 
     def whose_never_end(self, order: int, now_ns: int, wall_ns: int) -> str | None:
-        """If all timers that are due were scheduled after the one with that ``order``: the FSM that has most of them."""
+        """Return the name of the plugin that seems to create due timers endlessly, or None.
+
+        If the oldest due timer was scheduled after the timer numbered ``order``, that is the plugin with the most due
+        timers.
+        """
         for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
             first = table.first()
             if first is not None and first[0][0] <= clock:
@@ -114,7 +126,7 @@ class Timers:
         return None
 
     def has_backlog(self, now_ns: int, wall_ns: int) -> bool:
-        """Are more timers due than one entry may fire? Then nothing else is admitted until they have fired."""
+        """Return whether more timers are due than one entry may fire. New commands then wait until they have fired."""
         for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
             if len(table) > MAX_FIRED_PER_ENTRY:
                 due = table.range(None, (clock + 1, 0))
@@ -132,7 +144,7 @@ def _held_back(table: Table[tuple[int, int], TimerRow], clock_ns: int, at_once: 
 
 
 def _first_with_room(table: Table[tuple[int, int], TimerRow], at_ns: int) -> int:
-    """The first deadline from ``at_ns`` on that fewer than ``AT_ONCE`` timers have."""
+    """Return the earliest deadline, at or after ``at_ns``, that fewer than ``AT_ONCE`` timers share."""
 
     def is_full_until(end_ns: int) -> bool:
         return table.count((at_ns, 0), (end_ns + 1, 0)) >= AT_ONCE * (end_ns + 1 - at_ns)

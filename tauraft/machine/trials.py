@@ -1,12 +1,12 @@
-"""This replica's part in trying a plugin's next version before the cluster runs it (docs/internals/releases.md).
+"""Tries a plugin's next version on a copy of the state, before the cluster activates it (docs/internals/releases.md).
 
-At the entry that begins a trial, a copy-on-write view is taken of what the upgrade may touch: the plugin's tables and timers, and the
-tables that it reads. A task walks that view in slices, as for a snapshot; a worker thread puts the rows, by reference, into a separate
-machine and runs the upgrade there. Heartbeats and commands go on meanwhile, however long it takes. ``Replica`` proposes the result, a
-digest or an error, until the cluster has it.
+The entry that begins a trial creates a copy-on-write view of everything the upgrade may touch: the plugin's tables and
+timers, and the tables that it reads. A task reads that view in batches, as for a snapshot. A worker thread puts the
+rows, by reference, into a separate machine and runs the upgrade there. Heartbeats and commands continue in the
+meantime. The replica then proposes the result, a digest or an error, until it is committed.
 
-``judge`` decides by the results of all voters. Not here: when a version is tried or activated (``upkeep``); what the cluster remembers of
-it (``machine.apply``).
+``judge`` combines the results of all voters. ``replica.upkeep`` decides when a version is tried or activated, and
+``machine.apply`` records trials in the replicated state.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class TrialState(Enum):
 
 
 def judge(trial: Trial, voters: Collection[Member]) -> TrialState:
-    """A trial has passed if every voter got the same state from it."""
+    """Return the state of a trial upgrade. It has passed once every voter has reported the same upgraded state."""
     results = {Member(result.peer_id, result.incarnation): result for result in trial.results}
     heard = [results[voter] for voter in voters if voter in results]
     if trial.failure or any(result.error for result in heard) or len({result.state for result in heard}) > 1:
@@ -51,8 +51,9 @@ def judge(trial: Trial, voters: Collection[Member]) -> TrialState:
 
 
 class Trials:
-    """See the module's docstring. ``run`` is its only task; the rest is called in the engine's loop and returns at
-    once.
+    """Runs trial upgrades of plugins on this replica, and keeps their results.
+
+    ``run`` is the background task. The other methods are called on the engine's loop and do not block.
     """
 
     def __init__(self, machine: Machine, me: Member, run_in_worker: RunInWorker) -> None:
@@ -64,7 +65,7 @@ class Trials:
         machine.on_trial = self._begin
 
     def result(self, fsm_name: str, number: int) -> VersionTried | None:
-        """The result of the trial that began at revision ``number``, once it has ended here."""
+        """Return this replica's result of the trial that began at revision ``number``, or None if it has none yet."""
         found = self._results.get(fsm_name)
         return found if found is not None and found.number == number else None
 
@@ -80,7 +81,7 @@ class Trials:
             self._has_begun.set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run each trial upgrade that begins, one at a time, until cancelled."""
         try:
             while True:
                 await self._has_begun.wait()
@@ -122,8 +123,9 @@ class Trials:
 
 
 class _Copy:
-    """A copy of the part of the state that an upgrade may touch. It is made, walked and closed in the engine's loop, and filled and
-    upgraded in a worker thread.
+    """A copy of the part of the state that a plugin upgrade may touch, on which the upgrade is tried.
+
+    The view is created, read and closed on the engine's loop. The copy is filled and upgraded in a worker thread.
     """
 
     def __init__(self, machine: Machine, command: TryVersion) -> None:
@@ -145,7 +147,9 @@ class _Copy:
                 tables[name].rows[key] = row
 
     def upgrade(self, rows: Sequence[tuple[str, Any, Any]]) -> tuple[bytes, str]:
-        """(a digest of all that the upgrade changed, why it failed): one of them is empty."""
+        """Add the last ``rows`` and run the upgrade. Return ``(state digest, "")``, or ``(b"", error text)`` on
+        failure.
+        """
         self.add(rows)
         machine = self._machine
         # This uses the newest rules at every level, because the result of a trial is proposed and never replayed.
@@ -169,7 +173,7 @@ class _Copy:
 
 
 def _said(error: BaseException) -> str:
-    """The exception as text. Making that text runs code of the plugin, which may fail, too."""
+    """Format an exception as one short line, even if its ``__str__``, which is plugin code, raises."""
     name = type(error).__name__
     try:
         text = " ".join(str(error).encode(errors="replace").decode().split())

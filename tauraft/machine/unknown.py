@@ -1,8 +1,9 @@
-"""A plugin whose code this process lacks, while a state becomes that of a new cluster (``node.new_cluster``).
+"""A placeholder for a plugin that is not installed, used while a state is restored into a new cluster.
 
-The command line restores a backup of a program that gives its plugins as ``plugins=[...]``, and need not have them. Their rows are kept as the
-bytes that they are. Commands of theirs cannot run. What they would be told, of sessions that end for instance, is noted as for a suspended
-plugin, which they then are; the new cluster's first leader resumes them (``Upkeep``).
+The command line may restore the backup of a program that passes its plugins in ``plugins=[...]``, without having their
+code (``node.new_cluster``). The rows of such a plugin are kept as undecoded bytes, and its commands cannot run. The
+plugin is marked as suspended, so notifications such as the end of a session are queued for it. The new cluster's first
+leader resumes it (``Upkeep``).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class _Every(frozenset[str]):
 
 
 class _AsIs:
-    """The codec of what is not decoded."""
+    """A pass-through codec for keys and rows that are kept as undecoded bytes."""
 
     def encode_accepted(self, value: bytes) -> bytes:
         return value
@@ -37,7 +38,7 @@ class Unknown(FSM, name="tauraft.unknown"):
         self.tags = _Every()  # type: ignore[misc]
 
     def add(self, loaded: LoadedRows, table: str, key: bytes, row: bytes) -> None:
-        """A row of ``table``, by its full name."""
+        """Add an undecoded row to ``loaded``, creating the table if needed. ``table`` is the table's full name."""
         if table not in own_tables(self):
             made: Any = Table(self.fsm_name, table.rpartition("/")[2], bytes, bytes)
             made.key_codec = made.row_codec = _AsIs()

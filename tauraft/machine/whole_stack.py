@@ -1,8 +1,9 @@
-"""Gives a plugin's code the same room on the stack in every process.
+"""Gives plugin code the same available stack depth in every process.
 
-How deep Python code may nest depends on how deep its caller already is: in the engine's loop, in a test, in a thread of the program. A
-handler that needs more could fail on one replica and not on another. So if code runs out of stack, it is undone and run again in a new
-thread, with an empty stack above it. That outcome counts, and it is the same everywhere.
+How deeply Python code can recurse depends on how deep its caller already is, which differs between the engine's loop, a
+test and an application thread. A deeply recursive handler could therefore fail on one replica and succeed on another.
+Code that raises ``RecursionError`` is rolled back and run again in a new thread, which starts with an empty stack. The
+outcome of that second run is used, and it is the same everywhere.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ T = TypeVar("T")
 
 
 def run_with_whole_stack(run: Callable[[], T]) -> T:
-    """Returns what ``run`` returns, and raises what it raises."""
+    """Call ``run`` in a new thread, which has an empty stack, and return its result or raise its exception."""
     results: list[T] = []
     errors: list[BaseException] = []
 
