@@ -1,4 +1,6 @@
-"""Other libraries on a tauraft cluster: a module for each, an extra of the same name (``tauraft[limits]``) and a page in docs/integrations.
+"""Backends that run other libraries on a tauraft cluster.
 
-They use what any program may use of tauraft. Each module imports its library, so nothing here is imported before it is asked for.
+Each library has a module here, an extra of the same name (such as ``tauraft[limits]``), and a page in
+docs/integrations. The modules use only tauraft's public API. Each one imports its library, so this package does not
+import them itself.
 """

@@ -1,13 +1,15 @@
-"""``celery beat -S tauraft``: beat on every host, and each tick is sent, by one of them.
+"""A Celery beat scheduler that can run on every host while only one of them sends tasks: ``celery beat -S tauraft``.
 
-One beat leads (``cluster.election``) and sends what is due; the others wait to be elected, and go on within the ``session_ttl`` when it dies.
+One beat process is elected leader (``cluster.election``) and sends the tasks that are due. If it dies, another one
+takes over within ``session_ttl``.
 
-When each entry was last due is a key in the cluster. The leader writes it *before* it sends the task, with the id that the task will have, by a
-write that is refused to anyone who does not lead any more; and once more when the task is sent. So the next leader knows of a tick that may not
-have been sent, because its beat died between the two writes or lost the broker. It sends it again, with the same id: if the first message was
-sent after all, the second is a copy, by which nobody can mistake it for another tick.
+A key in the cluster records when each schedule entry was last due. The leader writes that key *before* sending the
+task, including the task's id, and again after sending it. These writes are fenced, so a former leader cannot make them.
+If a leader dies or loses the broker between the two writes, the next leader sees that the task may not have been sent,
+and sends it again with the same id. A duplicate can therefore be recognised, and is never mistaken for the next
+scheduled run.
 
-The setting ``tauraft`` of the Celery application is the address (``tauraft_integrations.clusters``).
+The Celery setting ``tauraft`` holds the cluster's address (see ``tauraft_integrations.clusters``).
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from celery.utils import uuid
 import tauraft
 from tauraft_integrations.clusters import AnyCluster, cluster_at, fitting
 
-WAIT_S: Final = 30.0  # for an election, before beat's loop goes round
+WAIT_S: Final = 30.0  # how long to wait for the election before returning to beat's loop
 RETRY_S: Final = 1.0
 CLOSE_S: Final = 2.0  # for the last write
 
@@ -33,15 +35,17 @@ logger = logging.getLogger("celery.beat")
 
 
 class TauraftScheduler(Scheduler):
-    """Celery finds it by the name ``tauraft``."""
+    """A beat scheduler that sends tasks only while it is the elected leader. Celery loads it by the name
+    ``tauraft``.
+    """
 
     _term: tauraft.Term | None = None
-    _is_current = False  # the schedule is that of the cluster
+    _is_current = False  # whether the schedule's state has been loaded from the cluster
 
     def __init__(self, app: Any, *arguments: Any, schedule_filename: str | None = None, **options: Any) -> None:
         self._name = f"celery/beat/{app.main or 'celery'}"
         # Ids of tasks, by the entry's name.
-        self._to_send: dict[str, str] = {}  # on record as not sent yet
+        self._to_send: dict[str, str] = {}  # recorded in the cluster as not sent yet
         self._sent: dict[str, str] = {}  # the last one that this beat has sent
         super().__init__(app, *arguments, **options)
 
@@ -57,7 +61,7 @@ class TauraftScheduler(Scheduler):
         return cluster_at(address)
 
     def tick(self, *arguments: Any, **options: Any) -> float:
-        """Seconds until the next call. Waits while another beat leads."""
+        """Send the tasks that are due, and return the seconds until the next call. Blocks while another beat leads."""
         try:
             try:
                 if not self._leads():
@@ -76,9 +80,9 @@ class TauraftScheduler(Scheduler):
         return RETRY_S
 
     def reserve(self, entry: ScheduleEntry) -> ScheduleEntry:
-        """Called for an entry that is due, before its task is sent."""
+        """Record in the cluster that ``entry`` is due, and advance it. Celery calls this before sending the task."""
         following: ScheduleEntry = next(entry)
-        if self._term is not None:  # otherwise somebody sends it by hand
+        if self._term is not None:  # otherwise the entry is being sent manually
             task_id = uuid()
             self._write(self._term, following, task_id)
             self._to_send[entry.name] = task_id
@@ -86,12 +90,12 @@ class TauraftScheduler(Scheduler):
         return following
 
     def apply_entry(self, entry: ScheduleEntry, producer: Any = None) -> None:
-        """Send the task of a tick that is on record, and write down that it is sent."""
+        """Send the task of an entry that ``reserve`` recorded, and then record that it was sent."""
         task_id = self._to_send.get(entry.name)
-        if self._term is None or task_id is None:  # somebody sends it by hand
+        if self._term is None or task_id is None:  # the entry is being sent manually
             super().apply_entry(entry, producer=producer)
             return
-        self._term.check()  # this process may have been stopped for a while since that write
+        self._term.check()  # this process may have been paused since it recorded the entry
         super().apply_entry(entry, producer=producer)
         if self._sent.get(entry.name) != task_id:
             raise OperationalError(f"{entry.name} was not sent")
@@ -109,13 +113,13 @@ class TauraftScheduler(Scheduler):
             result = super().apply_async(identified, producer=producer, advance=False, **options)
         except SchedulingError as error:
             if not isinstance(error.__context__, OperationalError):
-                self._sent[entry.name] = task_id  # as good as: to try it again would be of no use
+                self._sent[entry.name] = task_id  # count it as sent, because a retry would fail too
             raise
         self._sent[entry.name] = task_id
         return result
 
     def close(self) -> None:
-        """Another beat goes on at once."""
+        """Close the scheduler and resign the leadership, so that another beat takes over immediately."""
         try:
             super().close()
         finally:
@@ -125,7 +129,7 @@ class TauraftScheduler(Scheduler):
     def _leads(self) -> bool:
         if self._term is None or self._term.lost.is_set():
             self._term, self._is_current = None, False
-            self._ensure_connected()  # a beat that does not reach the broker leaves it to the others
+            self._ensure_connected()  # a beat that cannot reach the broker must not stand for election
             try:
                 self._term = self._cluster.election(self._name).campaign(socket.gethostname(), timeout=WAIT_S)
             except tauraft.WaitTimeout:
@@ -140,14 +144,17 @@ class TauraftScheduler(Scheduler):
         return True
 
     def _resign(self) -> None:
-        """Without waiting for the cluster: when all beats are told to end, there is no majority for the last one."""
+        """Give up the leadership without waiting for the cluster to confirm.
+
+        When all beats shut down together, the last one has no quorum to wait for.
+        """
         term, self._term = self._term, None
         if term is not None and not term.lost.is_set():
             with term:
                 pass
 
     def _write_down_what_is_sent(self) -> None:
-        """When this beat is told to end between sending and that write."""
+        """Record the tasks that were sent but not yet marked as sent, because a shutdown came between the two steps."""
         if self._term is None:
             return
         for name, task_id in self._to_send.items():
@@ -159,7 +166,7 @@ class TauraftScheduler(Scheduler):
                     logger.warning("beat: the next one will send %s again, as it cannot know of it: %s", name, error)
 
     def _disconnect(self) -> None:
-        """The next use of ``producer`` connects anew."""
+        """Drop the broker connection, so that the next use of ``producer`` reconnects."""
         self.__dict__.pop("producer", None)
         connection = self.__dict__.pop("connection", None)
         if connection is not None:
@@ -169,7 +176,7 @@ class TauraftScheduler(Scheduler):
         return fitting(f"{self._name}/{name}")  # by default an entry's name has all arguments of its task
 
     def _read(self, term: tauraft.Term) -> None:
-        """Go on where the last leader stopped."""
+        """Load the schedule's state from the cluster, to continue where the previous leader stopped."""
         self._to_send = {}
         known = {entry.key: json.loads(entry.value) for entry in self._cluster.kv.items(f"{self._name}/")}
         for name, entry in self.schedule.items():
@@ -183,10 +190,10 @@ class TauraftScheduler(Scheduler):
                     was,
                 )
             if last is None:
-                self._write(term, entry)  # an interval counts from now, whoever leads when it is over
+                self._write(term, entry)  # start the interval now, whichever beat leads when it ends
                 continue
             last_run_at = datetime.fromisoformat(last["last_run_at"])
-            if last_run_at.tzinfo is not None:  # an offset, which does not follow a change of the clocks
+            if last_run_at.tzinfo is not None:  # a fixed offset would not follow daylight saving time
                 last_run_at = last_run_at.astimezone(self.app.timezone)
             entry.last_run_at = last_run_at
             entry.total_run_count = last["total_run_count"]
@@ -204,12 +211,14 @@ class TauraftScheduler(Scheduler):
             )
             self._cluster.fenced(term.token).delete(
                 key
-            )  # an entry that comes back begins anew, as with Celery's own scheduler
+            )  # if the entry is added again it starts afresh, as with Celery's own scheduler
         if known:
-            self._heap = None  # it is filled anew
+            self._heap = None  # Celery rebuilds it
 
     def _write(self, term: tauraft.Term, entry: ScheduleEntry, to_send: str | None = None) -> None:
-        """Raises ``NotHolder`` if another beat leads by now."""
+        """Store an entry's state, retrying while the cluster is unavailable. Raises ``NotHolder`` if no longer
+        leader.
+        """
         kv = self._cluster.fenced(term.token)
         while True:
             try:
@@ -218,12 +227,12 @@ class TauraftScheduler(Scheduler):
             except tauraft.SessionLost:
                 raise
             except tauraft.Unavailable as error:
-                # It may have been written. To write it again does no harm, and then this is known.
+                # The write may or may not have happened. It is idempotent, so retry until it is confirmed.
                 logger.warning("beat: %s has to wait: %s", entry.name, error)
 
 
 def _record(entry: ScheduleEntry, to_send: str | None = None) -> str:
-    """``to_send``: the id of its last tick's task, if that may not have been sent."""
+    """Return an entry's state as JSON. ``to_send`` is the id of its latest task, if that may not have been sent yet."""
     last = {
         "last_run_at": entry.last_run_at.isoformat(),
         "total_run_count": entry.total_run_count,

@@ -1,11 +1,12 @@
-"""Which cluster a text in somebody's settings means: ``tauraft:///app``.
+"""Turns an address in a library's settings, such as ``tauraft:///app``, into a started cluster object.
 
-Libraries are configured with an address, not with an object, and make many objects from one address without closing any. So all that is made
-from one address in one process shares a cluster, which is closed when the process ends. A forked process gets one of its own.
+Libraries are configured with an address rather than an object, and they create many backends from one address without
+closing them. All users of one address in a process therefore share one cluster object, which is closed when the process
+exits. A forked process gets its own.
 
-    tauraft:///app                      this process's part in /raft/app, with the options of the environment and of tauraft.toml
+    tauraft:///app                 join /raft/app as a member, with the options from the environment and tauraft.toml
     tauraft:///app?data_dir=/var/lib/app/tauraft&expect=3
-    tauraft://10.0.0.5:4001/app         a client of the node there; several are separated by commas
+    tauraft://10.0.0.5:4001/app    connect as a client to that node; separate several nodes with commas
 """
 
 from __future__ import annotations
@@ -26,15 +27,17 @@ from tauraft.typed import boolean, clean, listed, seconds, whole
 AnyCluster: TypeAlias = tauraft.Cluster | tauraft.Client
 
 START_S: Final = (
-    30.0  # a cluster that is being formed needs some seconds; after this its callers are told what it waits for
+    30.0  # forming a cluster takes a few seconds; after this, callers get an error that explains the delay
 )
 LONGEST_KEY: Final = 512  # bytes
-AGAIN_S: Final = 1.0  # how long they wait after that
+AGAIN_S: Final = 1.0  # how long each call waits once START_S has passed
 
 
 def fitting(name: str) -> str:
-    """``name`` as a key of the cluster. The libraries have no limit for their names: of one that is too long the key has the beginning, and a hash of
-    all of it.
+    """Return ``name``, shortened if necessary to fit the cluster's limit on the length of keys.
+
+    Other libraries allow names of any length. A name that is too long is truncated, and a hash of the full name is
+    appended.
     """
     data = name.encode()
     if len(data) <= LONGEST_KEY:
@@ -65,7 +68,10 @@ _OF_MEMBERS: Final[Mapping[str, Callable[[str], Any]]] = MappingProxyType(
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """What an address says. ``nodes``: those to be a client of; without any, this process is a member."""
+    """A parsed ``tauraft://`` address.
+
+    ``nodes`` lists the nodes to connect to as a client. If it is empty, this process joins as a member.
+    """
 
     namespace: str
     nodes: tuple[str, ...]
@@ -73,7 +79,11 @@ class Address:
 
     @classmethod
     def parse(cls, uri: str, **others: Callable[[str], Any]) -> tuple[Address, dict[str, Any]]:
-        """The address, and the options among ``others``, which are those of the caller. Raises ``InvalidOption``, ``InvalidNamespace``."""
+        """Parse ``uri``, and return the address together with the values of the caller's own options.
+
+        ``others`` maps the name of each extra option that the caller accepts to a function that parses it. Raises
+        ``InvalidOption`` or ``InvalidNamespace`` if the address is invalid.
+        """
         parts = urlsplit(clean(uri))
         nodes = listed(unquote(parts.netloc)) if parts.netloc else ()
         known = _OF_CLIENTS if nodes else _OF_MEMBERS
@@ -99,21 +109,24 @@ class Address:
         return cls(f"/raft{unquote(parts.path)}", nodes, options), own
 
     def make(self, **more: Any) -> AnyCluster:
-        """The object, not started. ``more``: options that are not in the address."""
+        """Create an unstarted ``Cluster`` or ``Client``. ``more`` gives defaults for options that the address omits."""
         options = {**more, **self.options}
         if self.nodes:
             return tauraft.Client(self.namespace, self.nodes, **options)
         return tauraft.Cluster(self.namespace, **options)
 
     def make_async(self) -> tauraft.AsyncCluster | tauraft.AsyncClient:
-        """As ``make``, for asyncio and trio."""
+        """Create an unstarted ``AsyncCluster`` or ``AsyncClient`` for this address."""
         if self.nodes:
             return tauraft.AsyncClient(self.namespace, self.nodes, **self.options)
         return tauraft.AsyncCluster(self.namespace, **self.options)
 
 
 class _Shared:
-    """The cluster of one address in this process, which a thread of its own starts, for as long as that takes: those who want it wait together."""
+    """The cluster object that all users of one address share in this process.
+
+    A background thread starts it, and retries while the cluster is unavailable. All callers wait for that one thread.
+    """
 
     def __init__(self, address: Address) -> None:
         self._address = address
@@ -125,7 +138,7 @@ class _Shared:
 
     @property
     def has_failed(self) -> bool:
-        """For good: it is not tried again by itself."""
+        """Whether starting has failed permanently, so that the background thread has stopped retrying."""
         return self._is_over.is_set() and self._cluster is None
 
     def _start(self) -> None:
@@ -161,20 +174,22 @@ def _unlocked() -> None:
     _making, _process = threading.Lock(), os.getpid()
 
 
-os.register_at_fork(after_in_child=_unlocked)  # another thread may have held it at that moment
+os.register_at_fork(after_in_child=_unlocked)  # another thread may have held the lock during the fork
 
 
 def check_address(uri: str) -> None:
-    """Raises what is wrong with it. Nothing is connected."""
+    """Raise an error if ``uri`` is not a valid ``tauraft://`` address. This does not connect to anything."""
     Address.parse(uri)[0].make()
 
 
 def cluster_at(uri: str) -> AnyCluster:
-    """The started cluster of this address, which this process shares. Raises ``NoLeader`` when it cannot serve in time: after ``START_S`` the first
-    time, and soon while that lasts.
+    """Return this process's shared cluster object for ``uri``, starting it if necessary.
+
+    Raises ``NoLeader`` if the cluster is not ready within ``START_S``. After that, further calls fail within a second
+    until it is ready.
     """
     if os.getpid() != _process:
-        _unlocked()  # forked by a program in C, such as uWSGI, which tells Python nothing
+        _unlocked()  # forked by C code, such as uWSGI, which does not run Python's fork hooks
     key = os.getpid(), uri
     with _making:
         shared = _shared.get(key)

@@ -1,17 +1,18 @@
-"""``KazooClient`` without a ZooKeeper: kazoo's own client and recipes, on a cluster of the processes that use it.
+"""A drop-in ``KazooClient`` that runs kazoo and its recipes on a tauraft cluster instead of ZooKeeper.
 
     from tauraft_integrations.kazoo import KazooClient  # was: from kazoo.client import KazooClient
 
     client = KazooClient("tauraft:///shop")
 
-The class is kazoo's. What is replaced is its connection: requests are not written to a socket, but carried out on the state machine in
-``tauraft_integrations.znodes``, one after another, as a ZooKeeper server does with those of a session. So all that kazoo has around them is
-there: checks of arguments, retries, listeners, transactions, and its recipes unchanged.
+The class extends kazoo's own, and only replaces its connection. Instead of being written to a socket, requests run in
+order on the state machine in ``tauraft_integrations.znodes``, as a ZooKeeper server runs the requests of a session.
+Kazoo's argument checks, retries, listeners, transactions and recipes therefore work unchanged.
 
-Watches follow the rows of the tree. A watcher is told of changes after the revision at which its node was read, also if they arrived first.
+Watches follow the changes of the znode table. A watcher is notified of changes after the revision at which its node was
+read, even if they arrive before the watcher is registered.
 
-- No quorum: the state is SUSPENDED, as with ZooKeeper, and CONNECTED again when the cluster serves.
-- The session is lost: LOST, and then a new session.
+- Without a quorum the state is SUSPENDED, as with ZooKeeper. It becomes CONNECTED again when the cluster recovers.
+- If the session is lost, the state is LOST, and then a new session is opened.
 """
 
 from __future__ import annotations
@@ -41,9 +42,9 @@ from tauraft_integrations.znodes import NODES, Change, Changed, Look, Node, Seen
 
 EPHEMERAL: Final = 1
 SEQUENCE: Final = 2
-POLL_S: Final = 1.0  # how soon a lost session is noticed by a client that asks for nothing
+POLL_S: Final = 1.0  # how soon an idle client notices a lost session
 MIN_SESSION_S: Final = 1.0
-MIN_START_S: Final = 5.0  # a node that gives up sooner cannot say what it waits for
+MIN_START_S: Final = 5.0  # with a shorter timeout, a node cannot report what it is waiting for
 REMEMBERED: Final = 10_000  # changes that a watcher may have missed between reading a node and being registered
 
 What: TypeAlias = Literal["data", "children"]
@@ -51,7 +52,11 @@ Watcher: TypeAlias = Callable[[WatchedEvent], object]
 
 
 class KazooClient(ZooKeeperClient):
-    """As ``kazoo.client.KazooClient``. ``hosts`` is an address as in ``tauraft_integrations.clusters``, with the option ``chroot=/path``."""
+    """A ``kazoo.client.KazooClient`` that connects to a tauraft cluster instead of ZooKeeper.
+
+    ``hosts`` is a ``tauraft://`` address (see ``tauraft_integrations.clusters``), which also accepts the option
+    ``chroot=/path``.
+    """
 
     chroot: str | None
 
@@ -60,7 +65,7 @@ class KazooClient(ZooKeeperClient):
         self._connection = _Connection(self, self._conn_retry.copy(), logger=self.logger)
 
     def set_hosts(self, hosts: str, randomize_hosts: bool | None = None) -> None:
-        """The next connection is to this address. The chroot cannot change."""
+        """Set the ``tauraft://`` address to use for the next connection. The chroot must stay the same."""
         if not hosts.startswith("tauraft:"):
             raise exceptions.ConfigurationError(f"hosts is an address like tauraft:///app, not {hosts!r}")
         try:
@@ -73,7 +78,7 @@ class KazooClient(ZooKeeperClient):
         self.hosts, self.chroot, self._address = [hosts], chroot, address
 
     def start(self, timeout: float = 15) -> None:
-        """Raises the time-out of the handler, and says what it waited for."""
+        """Connect to the cluster. On timeout, raise kazoo's timeout exception with the reason for the delay added."""
         try:
             super().start(timeout)
         except self.handler.timeout_exception as error:
@@ -83,7 +88,7 @@ class KazooClient(ZooKeeperClient):
             raise self.handler.timeout_exception(f"{error}: {problem}") from problem
 
     def _call(self, request: Any, async_object: Any) -> Any:
-        """In a forked process nobody takes requests from the queue."""
+        """Queue a request, or fail it immediately in a forked process, where no thread would serve the queue."""
         if self._connection.pid not in (None, os.getpid()):
             async_object.set_exception(
                 exceptions.ConnectionClosedError(
@@ -94,7 +99,10 @@ class KazooClient(ZooKeeperClient):
         return super()._call(request, async_object)
 
     def command(self, cmd: bytes = b"ruok") -> str:
-        """Only ``ruok``, and ``envi`` for ``server_version``; `tauraft status` and `tauraft doctor` say more."""
+        """Answer ZooKeeper's four-letter commands ``ruok`` and ``envi`` (which ``server_version`` uses).
+
+        No others are supported. Use ``tauraft status`` or ``tauraft doctor`` instead.
+        """
         if not self.connected:
             raise exceptions.ConnectionLoss("not connected")
         answers = {b"ruok": "imok", b"envi": "Environment:\nzookeeper.version=3.8.0-tauraft\n"}
@@ -103,26 +111,27 @@ class KazooClient(ZooKeeperClient):
         return answers[cmd]
 
     def _reset_watchers(self) -> None:
-        super()._reset_watchers()  # tells them
+        super()._reset_watchers()  # this notifies the watchers
         if isinstance(getattr(self, "_connection", None), _Connection):
             self._connection.watches.forget()
 
 
 class _Watches:
-    """When the client's watchers are told. Events come from the watching thread, watchers from the connection's.
+    """Triggers the client's one-shot watchers when znodes change.
 
-    They are kept where kazoo keeps them, for its recipes look there. A watcher is told once.
+    The connection's thread registers watchers, and the watching thread delivers changes. Watchers are stored in kazoo's
+    own dicts, because its recipes access those directly.
     """
 
     def __init__(self, client: KazooClient) -> None:
         self._client = client
         self._lock = threading.Lock()
-        # (what, path) -> revision by id of the watcher: a watcher that its recipe has taken back must not be kept alive.
+        # (what, path) -> {id(watcher): revision}. Using ids avoids keeping alive a watcher that its recipe has removed.
         self._since: dict[tuple[What, str], dict[int, int]] = defaultdict(dict)
         self._told: deque[tuple[What, str, str, int]] = deque(maxlen=REMEMBERED)
 
     def add(self, what: What, path: str, watcher: Watcher | None, revision: int) -> None:
-        """``revision``: that at which the node was read."""
+        """Register a watcher for changes after ``revision``, or call it now if such a change has already arrived."""
         if watcher is None:
             return
         with self._lock:
@@ -136,7 +145,7 @@ class _Watches:
     def tell(self, told: Frame[str, Node] | State[str, Node]) -> None:
         with self._lock:
             if isinstance(told, State):
-                # Some changes were missed: everybody looks again.
+                # Some changes were missed, so trigger all watchers to make them read again.
                 for what, path in list(self._since):
                     self._fire(what, path, EventType.CHANGED if what == "data" else EventType.CHILD, told.revision)
                 return
@@ -157,7 +166,7 @@ class _Watches:
             self._told.clear()
 
     def _watchers(self, what: What) -> dict[str, set[Watcher]]:
-        """Kazoo makes new ones when the connection is lost."""
+        """Return kazoo's current dict of data or child watchers. Kazoo replaces these when the connection is lost."""
         found: dict[str, set[Watcher]]
         found = self._client._data_watchers if what == "data" else self._client._child_watchers
         return found
@@ -180,7 +189,10 @@ class _Watches:
 
 
 class _Connection(ConnectionHandler):
-    """Takes the client's requests from its queue and carries them out. It has the cluster object, which is the session."""
+    """Replaces kazoo's socket connection: takes requests from the client's queue and runs them on the cluster.
+
+    It owns a cluster object, whose session plays the role of the ZooKeeper session.
+    """
 
     def __init__(self, client: KazooClient, retry_sleeper: Any, logger: Any) -> None:
         super().__init__(client, retry_sleeper, logger=logger)
@@ -191,7 +203,10 @@ class _Connection(ConnectionHandler):
         self.pid: int | None = None  # of the process that has the connection
 
     def _connect_loop(self, retry: Any) -> object:
-        """Called until it returns STOP_CONNECTING: connects, and serves until the client is closed or something breaks."""
+        """Connect, and serve requests until the client closes or the connection fails.
+
+        Kazoo calls this repeatedly until it returns ``STOP_CONNECTING``.
+        """
         client, self.pid = self.client, os.getpid()
         if client._state != KeeperState.CONNECTING:
             client._session_callback(KeeperState.CONNECTING)
@@ -233,7 +248,7 @@ class _Connection(ConnectionHandler):
 
     def _connect_to(self, address: Address, timeout_s: float) -> AnyCluster:
         if self._cluster is None:
-            # As a ZooKeeper server, a cluster has a least time-out for sessions.
+            # Like a ZooKeeper server, a cluster has a minimum session timeout.
             made = address.make(label="kazoo", session_ttl=max(timeout_s, MIN_SESSION_S))
             self._cluster = made.start(max(timeout_s, MIN_START_S))
             self._session = made.session
@@ -266,16 +281,20 @@ class _Connection(ConnectionHandler):
             for told in watch:
                 self.watches.tell(told)
         except tauraft.TauraftError as error:
-            self.logger.info("Watches end: %s", error)  # with the session, which the connection notices
+            self.logger.info("Watches end: %s", error)  # the session has ended, which the connection will notice
 
     def _serve(self, cluster: AnyCluster) -> None:
-        """A client that asks for nothing asks whether the cluster serves, as kazoo's pings do: so it is told before its locks go to others."""
+        """Run the client's requests until it closes.
+
+        While the client is idle, poll the cluster, as kazoo's pings do. The client then learns of an outage before its
+        locks pass to others.
+        """
         queue, session = self.client._queue, self._session
         assert session is not None
         heard_s, timeout_s = time.monotonic(), session.ttl / 3
         while True:
             readable = self.handler.select([self._read_sock], [], [], POLL_S)[0]
-            if session.lost.is_set():  # another one has followed it, but here it ends with the connection
+            if session.lost.is_set():  # tauraft opens a new session, but kazoo expects the connection to end
                 raise exceptions.SessionExpiredError("the cluster has ended it")
             if not readable:
                 if time.monotonic() - heard_s > timeout_s:
@@ -357,7 +376,10 @@ class _Connection(ConnectionHandler):
             raise exceptions.EXCEPTIONS[number](str(error)) from None
 
     def _transaction(self, cluster: AnyCluster, request: requests.Transaction) -> list[Any]:
-        """The answer to each change; when one is refused, its error among those of the others, as ZooKeeper has it."""
+        """Run a transaction, and return one result per operation.
+
+        As in ZooKeeper, if an operation fails, the list holds its error, and placeholder errors for all the others.
+        """
         try:
             done = cluster.submit(Write(tuple(map(_change, request.operations))))
         except tauraft.Refused as error:
@@ -398,7 +420,7 @@ def _of_transaction(client: KazooClient, request: Any, done: Changed) -> Any:
 
 
 def _refusal(error: tauraft.Refused) -> tuple[int, int]:
-    """(ZooKeeper's number of the error, which of the changes it was). Raises ``error`` if it is another one."""
+    """Return (ZooKeeper error code, index of the failed change) for a refusal. Any other refusal is re-raised."""
     kind, _, rest = error.code.partition(".")
     if kind != "zookeeper":
         raise error

@@ -1,10 +1,10 @@
-"""Storage for ``limits``, and so for Flask-Limiter and SlowAPI: one limit for all processes on all hosts, without a Redis.
+"""A storage backend for ``limits``, Flask-Limiter and SlowAPI, which shares rate limits across hosts without Redis.
 
-    import tauraft_integrations.limits  # makes the scheme known
+    import tauraft_integrations.limits  # registers the tauraft:// scheme
     storage = limits.storage.storage_from_string("tauraft:///app")
 
-Every hit is one command of the state machine in ``tauraft_integrations.windows``, which each member has by installing tauraft. All three
-strategies of ``limits`` work.
+Each hit is one command of the state machine in ``tauraft_integrations.windows``, which ships with tauraft. All three
+strategies of ``limits`` are supported.
 """
 
 from __future__ import annotations
@@ -19,7 +19,11 @@ from tauraft_integrations.windows import Forget, Hit, Look
 
 
 class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
-    """``uri`` as in ``tauraft_integrations.clusters``, or ``cluster``, one that is started and stays its owner's."""
+    """A ``limits`` storage that counts hits in a tauraft cluster.
+
+    Pass either ``uri``, a ``tauraft://`` address (see ``tauraft_integrations.clusters``), or ``cluster``, a started
+    cluster object that the caller remains responsible for closing.
+    """
 
     STORAGE_SCHEME = ["tauraft"]  # noqa: RUF012  # as their base class has it
 
@@ -31,11 +35,11 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
             raise tauraft.InvalidArgument("a storage takes an address like tauraft:///app, or cluster=", option="uri")
         self._uri, self._given = uri, cluster
         if uri is not None:
-            check_address(uri)  # a wrong one is told here; the first request connects
+            check_address(uri)  # report a bad address now, although only the first request connects
 
     @property
     def _cluster(self) -> AnyCluster:
-        """Asked for each time, for after a fork it is another one."""
+        """The cluster object. It is looked up on each use, because a forked process needs its own."""
         if self._given is not None:
             return self._given
         assert self._uri is not None
@@ -46,7 +50,7 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         return tauraft.TauraftError
 
     def check(self) -> bool:
-        """Whether the cluster answers."""
+        """Return whether the cluster is reachable and answers queries."""
         try:
             self._cluster.query(Look("", "fixed"))
         except tauraft.Unavailable:

@@ -1,11 +1,11 @@
-"""For Starlette and FastAPI: the cluster starts and ends with the application, and its endpoints ask for it.
+"""Starlette and FastAPI integration: starts and closes the cluster with the application, and provides it to endpoints.
 
     app = FastAPI(lifespan=lifespan("tauraft:///shop"))
 
     @app.post("/orders")
     async def order(cluster: Annotated[tauraft.AsyncCluster, Depends(get_cluster)]): ...
 
-Each worker process of a server runs the lifespan, after it was forked, and so has a session of its own.
+Each worker process of a server runs the lifespan after it is forked, so each has its own session.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ Lifespan: TypeAlias = Callable[[Any], AbstractAsyncContextManager[Mapping[str, A
 def lifespan(
     cluster: str | tauraft.AsyncCluster | tauraft.AsyncClient, inside: Lifespan | None = None
 ) -> Callable[[Any], AbstractAsyncContextManager[dict[str, Any]]]:
-    """The ``lifespan`` of an application. ``cluster``: an address as in ``tauraft_integrations.clusters``, of which each start makes a new
-    object; or an object, not yet started, as functions with ``@cluster.cron`` need it. ``inside``: a lifespan of your own, entered when the
-    cluster is there.
+    """Return a ``lifespan`` that starts the cluster with the application and closes it at shutdown.
+
+    ``cluster`` is either a ``tauraft://`` address, from which each startup creates a new cluster object, or an
+    unstarted cluster object. Pass an object if you declare jobs with ``@cluster.cron``. ``inside`` is an optional
+    lifespan of your own, which is entered after the cluster has started.
     """
     address = Address.parse(cluster)[0] if isinstance(cluster, str) else None
     if inspect.isasyncgenfunction(inside):  # its decorator was forgotten
@@ -50,7 +52,7 @@ def lifespan(
 
 
 async def get_cluster(connection: HTTPConnection) -> tauraft.AsyncCluster:
-    """The cluster of the application that answers: FastAPI's ``Depends(get_cluster)``, or ``await get_cluster(request)``."""
+    """Return the application's cluster object. Use ``Depends(get_cluster)`` or ``await get_cluster(request)``."""
     cluster: tauraft.AsyncCluster | None = getattr(connection.state, STATE, None)
     if cluster is None:
         raise tauraft.Shutdown(

@@ -1,12 +1,14 @@
-"""A driver for ``tooz``, by which OpenStack's services and others find each other, elect leaders and lock.
+"""A driver for ``tooz``, the library that OpenStack services and others use for groups, leader election and locks.
 
     coordinator = tooz.coordination.get_coordinator("tauraft:///app", b"host-1")
 
-``tooz`` finds it by entry point. Each coordinator is a cluster object, and so a session, of its own: when its process dies, the cluster ends its
-memberships, terms and locks after ``session_ttl`` seconds; no heartbeat is needed. Addresses are those of ``tauraft_integrations.clusters``,
-with one option more: ``breakable=1`` gives locks that can be broken, but not shared.
+``tooz`` finds the driver through an entry point. Each coordinator has its own cluster object, and so its own session.
+If its process dies, the cluster releases its memberships, leaderships and locks after ``session_ttl`` seconds, so no
+heartbeat calls are needed. Addresses are described in ``tauraft_integrations.clusters``. The extra option
+``breakable=1`` selects locks that can be broken but not shared.
 
-A group exists before anybody is in it, which ours do not; so a group is a key, and its members are a tauraft group of the same name.
+A tooz group can exist without members, but a tauraft group cannot. A key therefore records that the group exists, and a
+tauraft group of the same name holds its members.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ NO_TEXT: Final = "\ufffd"
 
 
 def _text(name: bytes | str) -> str:
-    """As a name in the cluster. For tooz names are any bytes, such as those of a UUID: what is no text is written in hexadecimal digits."""
+    """Convert a tooz name, which may be arbitrary bytes, to a string. Bytes that are not UTF-8 are written in hex."""
     if isinstance(name, str):
         return name
     try:
@@ -38,12 +40,12 @@ def _text(name: bytes | str) -> str:
 
 
 def _bytes(name: str) -> bytes:
-    """What ``_text`` was made of."""
+    """Convert a string from ``_text`` back to the original tooz name."""
     return bytes.fromhex(name.removeprefix(NO_TEXT)) if name.startswith(NO_TEXT) else name.encode()
 
 
 def _translated(call: F) -> F:
-    """What goes wrong is told in tooz's errors, caused by ours."""
+    """Decorate a method so that tauraft's errors are re-raised as the corresponding tooz errors."""
 
     @functools.wraps(call)
     def translate(*arguments: Any, **named: Any) -> Any:
@@ -58,7 +60,7 @@ def _translated(call: F) -> F:
 
 
 def _later(call: F) -> Callable[..., coordination.CoordinatorResult]:
-    """It runs on a thread of the driver; the caller gets tooz's future."""
+    """Decorate a driver method so that it runs in the driver's executor and returns a tooz future."""
     translated = _translated(call)
 
     @functools.wraps(call)
@@ -69,7 +71,7 @@ def _later(call: F) -> Callable[..., coordination.CoordinatorResult]:
 
 
 class TauraftLock(locking.Lock):
-    """``shared`` None: it can be broken, and not shared."""
+    """A tooz lock backed by a tauraft lock. If ``shared`` is None, the lock can be broken but not shared."""
 
     def __init__(
         self, name: str, exclusive: tauraft.Lock | tauraft.RwMode, shared: tauraft.RwMode | None = None
@@ -117,7 +119,7 @@ class TauraftLock(locking.Lock):
 
 
 class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordination.CoordinationDriverWithExecutor):
-    """Made by ``tooz.coordination.get_coordinator``."""
+    """The tooz driver for ``tauraft://`` addresses. Create it with ``tooz.coordination.get_coordinator``."""
 
     CHARACTERISTICS = (
         coordination.Characteristics.NON_TIMEOUT_BASED,  # sessions renew themselves, as ZooKeeper's do
@@ -157,7 +159,7 @@ class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordinati
         return self._cluster.group(f"tooz/{_text(group_id)}")
 
     def _changing(self, group_id: bytes) -> tauraft.Lock:
-        """Nobody may join a group that is being deleted."""
+        """Return the lock that serializes joining and deleting a group, so that nobody joins while it is deleted."""
         return self._cluster.lock(f"tooz-group/{_text(group_id)}")
 
     def _member(self, group_id: bytes, member_id: bytes) -> tauraft.GroupMember:
@@ -239,7 +241,7 @@ class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordinati
 
     @_translated
     def run_elect_coordinator(self) -> None:
-        """Stands for election where somebody asked to be told of it, and does not wait."""
+        """Try, without waiting, to become leader of each group that has an election callback, and run it on success."""
         for group_id, hooks in self._hooks_elected_leader.items():
             term = self._terms.get(group_id)
             if term is not None and not term.lost.is_set():

@@ -1,15 +1,17 @@
-"""The state machine that counts hits in windows of time, for ``tauraft_integrations.limits``.
+"""The state machine that counts hits in time windows, for ``tauraft_integrations.limits``.
 
-Each hit is one command, decided in the cluster's time; so no host's clock matters, and many processes that hit one key at once do not
-have to try again, as they would with compare-and-set. (``cluster.rate_limit`` is a token bucket: it cannot say how many hits a window had.)
+Each hit is one command and is timed by the cluster's clock, so the hosts' clocks do not matter. Concurrent hits on one
+key need no retries, as they would with compare-and-set. ``cluster.rate_limit`` cannot be used instead, because a token
+bucket does not know how many hits a window had.
 
-Three kinds of window:
+There are three kinds of window:
 
-- *fixed*: begins with its first hit and lasts ``seconds``.
-- *sliding*: as fixed, but the window before still counts, by the part of it that is not yet ``seconds`` ago.
-- *moving*: each hit counts for ``seconds``. Hits are rows of their own, so one costs the same however many there are.
+- A *fixed* window begins with its first hit and lasts ``seconds``.
+- A *sliding* window also counts the previous window, weighted by how much of it lies within the last ``seconds``.
+- In a *moving* window, each hit counts for ``seconds``. Hits are separate rows, so the cost of a hit does not depend on
+  how many there are.
 
-Windows in which nothing counts any more are deleted by a timer.
+A timer deletes each window once none of its hits count any more.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ Kind: TypeAlias = Literal["fixed", "sliding", "moving"]
 
 @dataclass(frozen=True, slots=True)
 class Hit(Command[int | None], fsm=WINDOWS):
-    """Answered with how many hits the window has with these; None: they would be more than ``limit``, and nothing was counted."""
+    """Adds ``amount`` hits to a window, and returns the window's new count.
+
+    If that would exceed ``limit``, nothing is counted and the answer is None.
+    """
 
     key: str
     kind: Kind
@@ -51,7 +56,7 @@ class Hit(Command[int | None], fsm=WINDOWS):
 
 @dataclass(frozen=True, slots=True)
 class Forget(Command[int], fsm=WINDOWS):
-    """Delete the windows of one key, or all windows. Answered with how many there were."""
+    """Deletes the windows of one key, or all windows if ``key`` is None. Returns how many were deleted."""
 
     key: str | None = None
 
@@ -64,8 +69,10 @@ class WindowEnds(Command[None], fsm=WINDOWS, by_timer=True):
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """``count`` hits, and ``before`` in the window before (of sliding ones). ``ends_in``: seconds until the window is over; for a
-    moving one, until its oldest hit does not count any more.
+    """The current state of a rate-limit window.
+
+    ``count`` is its number of hits, and ``before`` is the previous window's (sliding windows only). ``ends_in`` is the
+    seconds until the window ends or, for a moving window, until its oldest hit expires.
     """
 
     count: int = 0
@@ -87,7 +94,7 @@ class Window:
     before: int = 0
 
     def at(self, now_ns: int, kind: Kind) -> Window | None:
-        """What it is at that time, unless it is a moving one; None: nothing of it counts any more."""
+        """Return this fixed or sliding window as it stands at ``now_ns``, or None if all of its hits have expired."""
         past = (now_ns - self.began_ns) // self.length_ns
         if past == 0:
             return self
@@ -101,7 +108,7 @@ class Window:
 
 
 class Windows(FSM, name=WINDOWS, version=1):
-    windows: Table[tuple[str, str], Window]  # (key, kind); of a moving one, ``began_ns`` is the time of its last hit
+    windows: Table[tuple[str, str], Window]  # by (key, kind); in a moving window, ``began_ns`` is the last hit's time
     hits: Table[tuple[str, int], int]  # of moving windows: (key, cluster time) -> how many
 
     @applies(Hit)
@@ -152,7 +159,7 @@ class Windows(FSM, name=WINDOWS, version=1):
         return Seen(present.count, present.before, (present.began_ns + present.length_ns - now_ns) / NANOSECONDS)
 
     def _still_counting(self, key: str, until_ns: int, window: Window | None) -> int:
-        """Deletes the hits up to ``until_ns``, and returns how many are left."""
+        """Delete a moving window's hits up to the time ``until_ns``, and return how many remain."""
         count = 0 if window is None else window.count
         for old in [old for old, _ in self.hits.range((key, 0), (key, until_ns + 1))]:
             count -= self.hits.pop(old)

@@ -1,10 +1,12 @@
-"""ZooKeeper's tree of nodes as a state machine, for ``tauraft_integrations.kazoo``.
+"""A state machine that implements ZooKeeper's tree of znodes, for ``tauraft_integrations.kazoo``.
 
-It decides as a ZooKeeper server does: a node needs its parent, a parent numbers its sequential children, ephemeral nodes end with the
-session that made them and have no children, versions count writes, and of several changes in one ``Write`` all take effect or none. Paths are
-absolute and without a slash at their end; "/" is always there. Nodes have no access lists: who may use a cluster is said by its keys.
+It follows ZooKeeper's rules. A node needs a parent, and the parent numbers its sequential children. An ephemeral node
+has no children and is deleted when its session ends. A node's version counts its writes. The changes in one ``Write``
+are atomic. Paths are absolute and have no trailing slash, and "/" always exists. Nodes have no ACLs, because the
+cluster's keys control access.
 
-A refusal has the code ``zookeeper.<number>.<place>``: ZooKeeper's own number of the error, without its sign, and which change it was.
+A refusal has the code ``zookeeper.<number>.<place>``, where ``number`` is ZooKeeper's error code without its sign, and
+``place`` is the index of the failed change.
 """
 
 from __future__ import annotations
@@ -32,8 +34,10 @@ Kind: TypeAlias = Literal["create", "delete", "set", "check"]
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """Revisions stand for ZooKeeper's transaction ids. ``owner``: the session with which it ends, or 0. ``next_child``: the number of the
-    next sequential one. Instants are of the cluster's wall clock.
+    """A znode's data and metadata.
+
+    Revisions take the place of ZooKeeper's transaction ids, and times come from the cluster's wall clock. ``owner`` is
+    the session of an ephemeral node, or 0. ``next_child`` is the number for the next sequential child.
     """
 
     data: bytes | None = b""
@@ -51,7 +55,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """``version``: which it must have to be deleted, set or checked."""
+    """One operation on a znode. A delete, set or check fails unless ``version`` is the node's or ``ANY_VERSION``."""
 
     kind: Kind
     path: str
@@ -63,7 +67,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """``node``: as it is afterwards; of a deleted one, as it was."""
+    """The result of one znode operation. ``node`` is the state afterwards or, for a deleted node, its last state."""
 
     path: str
     node: Node
@@ -71,14 +75,17 @@ class Changed:
 
 @dataclass(frozen=True, slots=True)
 class Write(Command[tuple[Changed, ...]], fsm=ZNODES):
-    """All changes or none, in this order."""
+    """Applies a list of znode operations in order and atomically: either all take effect or none does."""
 
     changes: tuple[Change, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """``node`` None: there is none at ``revision``. ``children``: their names, if they were asked for."""
+    """The result of reading a znode at ``revision``.
+
+    ``node`` is None if it does not exist. ``children`` holds the names of its children, if they were requested.
+    """
 
     revision: int
     node: Node | None
@@ -175,7 +182,7 @@ class Znodes(FSM, name=ZNODES, version=1):
         self.nodes[path] = replace(
             parent,
             children=parent.children + more,
-            # As ZooKeeper, which numbers by how many children were ever made, sequential or not.
+            # Like ZooKeeper, number by how many children were ever created, whether sequential or not.
             next_child=parent.next_child + (more > 0),
             children_version=parent.children_version + 1,
             children_revision=context.revision,

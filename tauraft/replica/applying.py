@@ -27,11 +27,11 @@ from tauraft.replica.snapshots import SnapshotMover
 from tauraft.replica.stored_log import StoredLog
 
 _log = get_logger("tauraft.node")
-MAX_READ_BYTES: Final = 4 << 20  # of the log at a time
+MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
 
 
 class AppliedListener(Protocol):
-    """Is notified of each applied entry. The replica implements this."""
+    """Receives a notification for each applied log entry. The replica implements this protocol."""
 
     def entry_applied(self, index: Index, outcomes: Sequence[Outcome], events: Sequence[SessionEvent]) -> None: ...
 
@@ -55,19 +55,20 @@ class Applying:
         self.missing_plugin: PluginMissing | None = None  # if set, nothing is applied any more
         self.is_renewing = False  # this replica's state differs from the majority's and is being replaced
         self.is_split = False  # the replicas' states differ, and no majority agrees
-        self.has_news = False  # since it was set to False, more than renewals of sessions was applied
+        self.has_news = False  # whether anything but session renewals was applied since this was last reset
         self.news_ns = clock.monotonic_ns()  # when ``has_news`` last became True
         self._listener, self._raft, self._machine, self._log = listener, raft, machine, log
         self._snapshots, self._proposer = snapshots, proposer
         self._clock, self._cluster_clock = clock, cluster_clock
-        self._committed: Index = machine.applied_index  # the last committed entry that the core gave out
+        self._committed: Index = machine.applied_index  # the last committed entry that the Raft core handed over
         self._waiting: list[tuple[Index, int, Callable[[], object]]] = []
         self._order = 0
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether this replica's rows differ from the majority's, or no majority agrees. Replaying the log may repair
-        that.
+        """Whether this replica's rows differ from the majority's, or no majority agrees.
+
+        Replaying the log may repair that.
         """
         return self.is_renewing or self.is_split
 
@@ -187,11 +188,15 @@ class Applying:
         self._raft.never_lead()  # until the rows are replaced
 
     def take_renewed(self, meta: SnapshotMeta) -> bool:
-        """Handle the arrival of the leader's state. Return True if the log ends before it, so the core must install it."""
+        """Handle a snapshot that the leader sent to replace this replica's diverged state.
+
+        Return True if the snapshot is ahead of this replica's log, in which case the Raft core must install it.
+        """
         if not self.is_renewing or meta.index < self._machine.applied_index:
             return False
         if self._committed < meta.index <= self._log.last_index():
-            # The core would give out entries that the new state has already. Wait for the next snapshot: by then they are committed here.
+            # The core would hand over entries that the new state already includes. Wait for the next snapshot, by which
+            # time they are committed here.
             return False
         if meta.index > self._log.last_index():
             return True

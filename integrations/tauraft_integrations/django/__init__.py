@@ -1,4 +1,5 @@
-"""For Django: a cache that all processes share (``cache.py``), and ``manage.py migrate`` under a lock.
+"""Django integration: a shared cache, a task backend, and a ``manage.py migrate`` that runs under a distributed lock.
 
-As one of INSTALLED_APPS this package replaces ``migrate``; the cache needs only its line in CACHES.
+Adding this package to INSTALLED_APPS replaces ``migrate`` and adds ``tauraft_worker``. The cache only needs its entry
+in CACHES.
 """

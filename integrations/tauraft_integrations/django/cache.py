@@ -1,9 +1,10 @@
-"""A cache for Django that all processes on all hosts share.
+"""A Django cache backend that all processes on all hosts share.
 
     CACHES = {"default": {"BACKEND": "tauraft_integrations.django.cache.TauraftCache", "LOCATION": "tauraft:///shop"}}
 
-An entry is a key of ``cluster.kv`` with a ttl. Its value is pickled, as with Django's other caches: whoever may write to the cluster can have its
-readers run code. ``OPTIONS``: ``{"consistency": "stale"}`` reads from the replica at hand, without asking the others.
+Each cache entry is a key in ``cluster.kv`` with a TTL. Values are pickled, as in Django's other caches, so anyone who
+can write to the cluster can run code in the processes that read the cache. With ``{"consistency": "stale"}`` in
+``OPTIONS``, reads use the nearest replica without contacting the others.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ Changed = tuple[bytes, float | None]
 
 
 class TauraftCache(BaseCache):
-    """``location`` as in ``tauraft_integrations.clusters``. Nothing is culled: entries go when their time is over."""
+    """A Django cache that stores its entries in a tauraft cluster. Entries are never culled; they only expire.
+
+    ``location`` is a ``tauraft://`` address (see ``tauraft_integrations.clusters``).
+    """
 
     def __init__(self, location: str, params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -39,7 +43,7 @@ class TauraftCache(BaseCache):
         return fitting(f"{PREFIX}{self.make_and_validate_key(key, version=version)}")
 
     def _ttl(self, timeout: Any) -> float | None:
-        """None: for ever; 0: it is over already."""
+        """Convert a Django timeout to a TTL in seconds. None means that it never expires, and 0 that it has expired."""
         found = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if found is None else max(0.0, float(found))
 
@@ -68,7 +72,9 @@ class TauraftCache(BaseCache):
         return self._kv.delete(self._key(key, version)) > 0
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> int:
-        """Raises ``ValueError`` if there is no such key. Its time goes on."""
+        """Atomically add ``delta`` to a cached value, keeping its expiry. Raises ``ValueError`` if the key is
+        missing.
+        """
 
         def add(entry: tauraft.Entry) -> Changed:
             return pickle.dumps(pickle.loads(entry.value) + delta), entry.expires_in
@@ -84,7 +90,7 @@ class TauraftCache(BaseCache):
         kv, found, consistency = self._kv, {}, self._consistency
         for name, key in names.items():
             entry = kv.get(name, consistency=consistency)
-            consistency = "stale"  # which is no older than what the first one has seen
+            consistency = "stale"  # later stale reads are at least as recent as the first read
             if entry is not None:
                 found[key] = pickle.loads(entry.value)
         return found
@@ -102,7 +108,9 @@ class TauraftCache(BaseCache):
         self._write((self._key(key, version), None, None) for key in keys)
 
     def _write(self, writes: Iterable[tuple[str, bytes | None, float | None]]) -> None:
-        """(name, value or None to delete it, ttl): any number of them, in as many batches as that takes."""
+        """Apply any number of (name, value, ttl) writes, in as many batches as needed. A value of None deletes the
+        key.
+        """
         kv, waiting = self._kv, list(writes)
         place = 0
         while place < len(waiting):
@@ -116,17 +124,20 @@ class TauraftCache(BaseCache):
                             batch.put(name, value, ttl=ttl)
                     except tauraft.TooLarge:
                         if place == first:
-                            raise  # this value alone is
+                            raise  # this value is too large even on its own
                         break
                     place += 1
 
     def clear(self) -> None:
-        """Delete all caches of this cluster, whatever their KEY_PREFIX."""
+        """Delete the entries of all Django caches in this cluster, regardless of their KEY_PREFIX."""
         while page := self._kv.keys(PREFIX, limit=CLEARED_AT_ONCE):
             self._kv.delete(range=(page[0], f"{page[-1]}\0"))
 
     def _change(self, name: str, change: Callable[[tauraft.Entry], Changed]) -> bytes | None:
-        """Write the value and ttl that ``change`` makes of the entry, again if another process was faster. None: there is no entry."""
+        """Update an entry with compare-and-set, retrying on conflict. ``change`` returns the new value and TTL.
+
+        Return the value that was written, or None if the entry does not exist.
+        """
         entry = self._kv.get(name)
         while entry is not None:
             value, ttl = change(entry)

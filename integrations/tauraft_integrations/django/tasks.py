@@ -1,16 +1,18 @@
-"""Django's tasks on a queue of the cluster. ``manage.py tauraft_worker`` runs them.
+"""A backend for Django's task framework that uses the cluster's queues. ``manage.py tauraft_worker`` runs the tasks.
 
     TAURAFT = "tauraft:///shop"
     TASKS = {"default": {"BACKEND": "tauraft_integrations.django.tasks.TauraftBackend"}}
 
-A task is an item of a queue, which says whose turn it is, and a key with all that ``TaskResult`` tells. Both are written in one step. The worker
-that claims the item writes to the key that the task is running, runs it, writes what became of it, and then acknowledges the item.
+Each task is stored as a queue item, which decides when and where it runs, and a key, which holds the data of its
+``TaskResult``. Both are written in one transaction. The worker that claims the item marks the task as running, runs it,
+stores the result, and then acknowledges the item.
 
-It can write only as long as its claim is in force. If it dies, or loses the cluster for longer than the claim lasts, the item goes back to its
-place. Then the next worker looks at the key: a task with a result is only acknowledged, any other is run again, up to ``max_attempts`` times. So a
-task runs at least once, or with ``max_attempts`` 1 at most once.
+A worker's writes are fenced by its claim. If the worker dies, or is disconnected for longer than the claim lasts, the
+item returns to the queue. The next worker then checks the key. It only acknowledges a task that already has a result,
+and runs any other task again, up to ``max_attempts`` times in total. A task therefore runs at least once, or at most
+once if ``max_attempts`` is 1.
 
-For Django 5.2 the module works in the same way with the package ``django-tasks``, from which Django has its tasks.
+On Django 5.2 this module uses the ``django-tasks`` package, on which Django's own task framework is based.
 """
 
 from __future__ import annotations
@@ -56,10 +58,11 @@ else:
     from django_tasks.utils import normalize_json
 
 DEFAULTS: Final[Mapping[str, Any]] = MappingProxyType({"keep_results": 86_400, "max_attempts": 3})
-# A key has 1 MiB. What is enqueued leaves room for an error, of which a character may need 12 bytes.
+# A key's value holds 1 MiB. The enqueued data must leave room for a traceback, at up to 12 bytes per character.
 MOST_ENQUEUED_BYTES: Final = 768 << 10
 LONGEST_TRACEBACK: Final = 20_000
-# While a new version is deployed, workers get tasks that their code does not have yet. They leave them to others, for ten minutes in all.
+# During a deployment, a worker may claim a task that its code does not have yet. It returns the task to the queue for
+# other workers, for up to ten minutes in total.
 UNKNOWN_DELAY_S: Final = 10.0
 UNKNOWN_CLAIMS: Final = 60
 
@@ -67,19 +70,28 @@ logger = logging.getLogger(__name__)
 
 
 class WorkerDied(Exception):
-    """The task's workers died, or lost the cluster, before they could say what became of it. It may have been done, in part or in full."""
+    """Recorded as a task's error when all workers that started it died or were disconnected before storing a result.
+
+    The task may have run partly or completely.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimedTaskContext(TaskContext):
-    """What a task gets with ``takes_context``. ``claim.token`` is a fencing token: what the task writes to can refuse a worker that was overtaken."""
+    """The context that a ``takes_context`` task receives, extended with the worker's queue ``claim``.
+
+    ``claim.token`` is a fencing token, with which other systems can reject writes from a worker that lost the task.
+    """
 
     claim: tauraft.Claim
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What the key of a task has, as JSON. ``path`` is where its function is found; times are in ISO format."""
+    """The state of one task, which is stored as JSON in its key.
+
+    ``path`` is the import path of the task's function. Times are in ISO 8601 format.
+    """
 
     path: str
     queue_name: str
@@ -126,7 +138,7 @@ class Record:
         return replace(self, status=TaskResultStatus.FAILED.value, finished_at=_now(), errors=[*self.errors, told])
 
     def result(self, result_id: str, alias: str) -> TaskResult:
-        """As Django has it. Raises ``InvalidTask`` if this process's code has no such task."""
+        """Convert the record to a Django ``TaskResult``. Raises ``InvalidTask`` if the task cannot be imported."""
         try:
             task = import_string(self.path)
         except ImportError as error:
@@ -154,8 +166,10 @@ class Record:
 
 
 class TauraftBackend(BaseTaskBackend):
-    """``OPTIONS``: ``keep_results``, for how many seconds the result of a finished task can be asked for; ``max_attempts``, how many workers may
-    begin with a task if each of them dies.
+    """A Django task backend that stores tasks and their results in a tauraft cluster.
+
+    It has two ``OPTIONS``. ``keep_results`` is how many seconds the result of a finished task is kept. ``max_attempts``
+    is how many times a task is started if its workers keep dying.
     """
 
     supports_async_task = True
@@ -192,13 +206,16 @@ class TauraftBackend(BaseTaskBackend):
 
     @property
     def cluster(self) -> AnyCluster:
-        """Asked for each time, for after a fork it is another one."""
+        """The shared cluster object. It is looked up on each use, because a forked process needs its own."""
         return cluster_at(self._address)
 
     # ---- for those who enqueue ----
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
-        """On the disks of a majority when it returns, whatever becomes of a transaction in the database."""
+        """Enqueue a task. When this returns, a majority of the voters have stored it durably.
+
+        The task stays enqueued even if a surrounding database transaction is rolled back.
+        """
         self.validate_task(task)
         record = Record(
             path=task.module_path,
@@ -212,7 +229,7 @@ class TauraftBackend(BaseTaskBackend):
         id_ = get_random_string(32)
         delay = 0.0 if task.run_after is None else max(0.0, task.run_after.timestamp() - time.time())
         data = record.encode()
-        result = Record.decode(data).result(id_, self.alias)  # as all others will see it: JSON has only text as names
+        result = Record.decode(data).result(id_, self.alias)  # as workers will see it: JSON keys are strings
         if len(data) > MOST_ENQUEUED_BYTES:
             raise tauraft.TooLarge(
                 f"{record.path} with these arguments has {len(data)} bytes, at most {MOST_ENQUEUED_BYTES} are allowed; "
@@ -230,7 +247,7 @@ class TauraftBackend(BaseTaskBackend):
         try:
             entry = self.cluster.kv.get(self._name(result_id))
         except tauraft.InvalidArgument:
-            entry = None  # too long for a key: ids come from addresses of pages
+            entry = None  # too long for a key; ids often come from URLs
         if entry is None:
             raise TaskResultDoesNotExist(result_id)
         return Record.decode(entry.value).result(result_id, self.alias)
@@ -238,11 +255,15 @@ class TauraftBackend(BaseTaskBackend):
     # ---- for workers ----
 
     def claim(self, queue_name: str, timeout: float | None) -> tauraft.Claim:
-        """The next task of the queue, for ``run``. Raises ``tauraft.QueueEmpty``."""
+        """Claim the next task of a queue, to pass to ``run``. Raises ``tauraft.QueueEmpty`` after ``timeout``."""
         return self.cluster.queue(self._name(queue_name)).claim(timeout=timeout)
 
     def run(self, claim: tauraft.Claim, worker_id: str) -> None:
-        """Run a claimed task, and keep what becomes of it. Raises ``tauraft.NotHolder`` if the claim was lost meanwhile, and ``tauraft.Unavailable``."""
+        """Run a claimed task, and store its result or error.
+
+        Raises ``tauraft.NotHolder`` if the claim was lost in the meantime, and ``tauraft.Unavailable`` if the cluster
+        cannot be reached.
+        """
         with claim:
             entry = self.cluster.kv.get(self._name(claim.id))
             record = None if entry is None else Record.decode(entry.value)
@@ -261,7 +282,7 @@ class TauraftBackend(BaseTaskBackend):
                 if not may_start:
                     raise WorkerDied(f"{', '.join(record.worker_ids)} began with it, and did not say what became of it")
                 finished = record.succeeded(self._call(claim, record))
-                Put(self._name(claim.id), finished.encode())  # raises ``TooLarge`` here, where it is the task's failure
+                Put(self._name(claim.id), finished.encode())  # raise ``TooLarge`` here, so that it fails the task
             except KeyboardInterrupt:
                 raise
             except BaseException as error:
@@ -283,12 +304,15 @@ class TauraftBackend(BaseTaskBackend):
         value = result.task.call(*context, *result.args, **result.kwargs)
         if inspect.isawaitable(
             value
-        ):  # a coroutine function behind a plain decorator, which Django does not know as one
+        ):  # a coroutine function behind a plain decorator, which Django does not detect as async
             value = asyncio.run(_awaited(value))
         return normalize_json(value)
 
     def _finish(self, claim: tauraft.Claim, record: Record) -> None:
-        """Called where the task's exception is handled: Django's logging asks for it."""
+        """Store a finished task's record, and send the ``task_finished`` signal.
+
+        For a failed task, call this inside the ``except`` block, because Django's logging reads the current exception.
+        """
         self._write(claim, record, ttl=self.keep_results)
         try:
             result = record.result(claim.id, self.alias)
@@ -298,7 +322,7 @@ class TauraftBackend(BaseTaskBackend):
             task_finished.send_robust(type(self), task_result=result)
 
     def _write(self, claim: tauraft.Claim, record: Record, ttl: float | None = None) -> None:
-        """Tries as long as the claim is in force: what a long task has brought is not lost to an election."""
+        """Store the task's record, retrying while the claim is valid, so that an election does not lose a result."""
         while True:
             try:
                 self.cluster.fenced(claim.token).put(self._name(claim.id), record.encode(), ttl=ttl)
@@ -309,7 +333,7 @@ class TauraftBackend(BaseTaskBackend):
                 time.sleep(error.retry_after or 0.1)
 
     def _name(self, name: str) -> str:
-        """Of a queue, or of a task's key."""
+        """Return the name under which a queue or a task's key is stored in the cluster."""
         return f"django/tasks/{self.alias}/{name}"
 
 

@@ -1,10 +1,10 @@
-"""``manage.py migrate``, by one process at a time in the whole cluster.
+"""Runs ``manage.py migrate`` under a distributed lock, so that only one process migrates at a time.
 
-All hosts may run it when they start: the first migrates, the others wait and find nothing left to do. ``TAURAFT`` in the settings is the address
-of the cluster. ``--plan`` and ``--check`` change nothing, and do not wait.
+Every host may run it at startup. The first one migrates, and the others wait and then find nothing to do. The setting
+``TAURAFT`` is the cluster's address. ``--plan`` and ``--check`` change nothing, so they do not take the lock.
 
-These processes are often the cluster's members, and each ends when it is done, so the last ones may find no majority any more. That is no
-failure unless something is left to migrate.
+These processes are often the cluster's members, and each exits when it is done, so the last ones may have no quorum.
+That only counts as a failure if migrations remain to be applied.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from django.core.management.commands import migrate
 import tauraft
 from tauraft_integrations.clusters import cluster_at
 
-# For a cluster without a majority. After the first it is asked whether anything is left; if so, it may be an election that takes long.
+# How long to wait for a cluster without a quorum. If migrations remain after the first timeout, wait longer, because a
+# slow election may be the cause.
 TIMEOUTS_S: Final = (3.0, 30.0)
 
 
@@ -45,13 +46,16 @@ class Command(migrate.Command):
         raise problem
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
-        """Raises ``LockLost`` before a migration that another process may have begun by now."""
+        """Check that the lock is still held before each migration, and raise ``LockLost`` if it is not."""
         if self._hold is not None and action in ("apply_start", "unapply_start"):
             self._hold.check()
         super().migration_progress_callback(action, migration, fake)
 
     def _acquired(self, address: str, database: str, timeout_s: float) -> tauraft.Hold:
-        """Waits as long as others migrate, and ``timeout_s`` for a cluster that does not serve."""
+        """Acquire the migration lock, waiting for as long as another process holds it.
+
+        ``timeout_s`` only limits the wait for an unavailable cluster.
+        """
         lock = cluster_at(address).lock(f"django/migrate/{database}", reason="manage.py migrate")
         try:
             return lock.acquire(timeout=0)
@@ -65,7 +69,7 @@ class Command(migrate.Command):
 
     def _is_something_left(self, *args: Any, **options: Any) -> bool:
         if options.get("run_syncdb") or options.get("prune"):
-            return True  # --check says nothing of these
+            return True  # --check does not cover these options
         try:
             super().handle(*args, **{**options, "check_unapplied": True})
         except SystemExit:

@@ -1,7 +1,8 @@
-"""``manage.py tauraft_worker``: runs the tasks that ``TauraftBackend`` has enqueued.
+"""``manage.py tauraft_worker`` runs the tasks that ``TauraftBackend`` has enqueued.
 
-Each queue has a thread, which runs one task at a time. To run a task, one must hold the lock ``turn`` of its thread. To stop, the main
-thread takes all of them: so it waits for the tasks that run, and no other begins.
+Each queue has a thread, which runs one task at a time while holding that thread's ``turn`` lock. For a graceful
+shutdown, the main thread acquires all of these locks, which waits for the running tasks and keeps new ones from
+starting.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import tauraft
 from tauraft_integrations.django.tasks import TauraftBackend, task_backends
 
 logger = logging.getLogger(__name__)
-PAUSE_S = 1.0  # after the cluster could not serve
+PAUSE_S = 1.0  # how long to wait before retrying when the cluster is unavailable
 
 
 class Command(BaseCommand):
@@ -73,7 +74,7 @@ class Worker:
         self._ended: SimpleQueue[BaseException | None] = SimpleQueue()  # None: by a signal
 
     def work(self, queue: str, timeout: float | None, turn: AbstractContextManager[Any]) -> bool:
-        """Run the next task; False: there is none."""
+        """Claim and run the next task of ``queue``. Return False if none arrived within ``timeout``."""
         try:
             claim = self._backend.claim(queue, timeout)
         except tauraft.QueueEmpty:
@@ -89,7 +90,7 @@ class Worker:
         return True
 
     def run(self, queues: list[str]) -> None:
-        """Until a signal, or an error in one of the threads."""
+        """Run tasks with one thread per queue, until SIGINT or SIGTERM arrives or one of the threads fails."""
         turns = [threading.Lock() for _ in queues]
         for number in signal.SIGINT, signal.SIGTERM:
             signal.signal(number, self._stop)
@@ -113,5 +114,5 @@ class Worker:
             self._ended.put(error)
 
     def _stop(self, number: int, frame: FrameType | None) -> None:
-        signal.signal(number, signal.SIG_DFL)  # the second one ends it at once
+        signal.signal(number, signal.SIG_DFL)  # a second signal ends the process immediately
         self._ended.put(None)
