@@ -26,9 +26,7 @@ from tauraft.typed import boolean, clean, listed, seconds, whole
 
 AnyCluster: TypeAlias = tauraft.Cluster | tauraft.Client
 
-START_S: Final = (
-    30.0  # forming a cluster takes a few seconds; after this, callers get an error that explains the delay
-)
+START_S: Final = 30.0  # forming a cluster takes a few seconds; after this, callers get an error that explains the delay
 LONGEST_KEY: Final = 512  # bytes
 AGAIN_S: Final = 1.0  # how long each call waits once START_S has passed
 

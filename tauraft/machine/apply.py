@@ -278,7 +278,7 @@ class Machine(SessionRunner):
             return
         session.acknowledge(acked_below, kept)
         if sequence in session.acknowledged:
-            return  # already acknowledged or abandoned, so it must not run (SAFETY 5)
+            return  # acknowledged or given up by its client, so it must not run (SAFETY 5)
         hash_ = payload_hash(payload)
         known = session.answers.get(sequence) or session.tickets.get(sequence)
         if known is not None:
