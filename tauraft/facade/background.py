@@ -50,7 +50,9 @@ class AsyncBackground:
         return work
 
     def reset(self) -> None:
-        """Prepare for another start of a cluster object that was closed."""
+        """Prepare for another start of a cluster object that was closed, or that has stopped by itself."""
+        self.drain()
+        self.stop()
         self._claims, self._phase = {}, "new"
 
     async def start(self) -> None:

@@ -12,7 +12,10 @@ import pytest
 from tauraft import errors
 from tauraft.handle import AsyncBackgroundWork, AsyncHolder, BackgroundWork, Holder
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
+from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Get, Put
+from tests.facade.test_facade import blocking
+from tests.replica.machine_replica import MachineHost
 
 WHOLE_LIFE = ["start", "closing", "stop", "wait"]
 
@@ -88,6 +91,16 @@ def test_work_starts_again_with_the_cluster_object() -> None:
         with cluster:
             assert work.tasks.count == 1
     assert work.calls == WHOLE_LIFE * 2
+
+
+def test_work_is_stopped_before_a_cluster_object_that_ended_by_itself_starts_again() -> None:
+    with blocking(MachineHost([KeyValue])) as cluster:
+        work = cluster.background(Recorder)
+        cluster._caller.close()  # as when its node fails: nobody has called close()
+        cluster.start()
+        assert work.calls == ["start", "stop", "start"]
+        work.threads[0].join(5)
+        assert not work.threads[0].is_alive()
 
 
 def test_work_that_is_added_after_the_close_waits_for_the_next_start() -> None:

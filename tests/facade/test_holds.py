@@ -17,11 +17,12 @@ from tauraft.client.session import Session
 from tauraft.client.waiters import Submission
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.fsm.codec import names_of
+from tauraft.holds.blocking import acquire_hold, next_attempt
 from tauraft.machine import apply
 from tauraft.protocol.system import Close
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
-from tauraft_primitives.locks.messages import Break, QueuePosition
+from tauraft_primitives.locks.messages import Acquire, Break, GiveBack, QueuePosition
 from tauraft_primitives.partitions.messages import AwaitCall
 from tests.facade.test_facade import awaited, blocking, wait_until
 from tests.replica.machine_replica import MachineHost
@@ -539,3 +540,28 @@ def test_a_fenced_write_is_refused_once_the_hold_is_gone(cluster: Primitives, ot
     with cluster.semaphore("s", 1) as permit, cluster.rwlock("r").read as reader:
         other.fenced(permit.token).put("k", b"4")
         other.fenced(reader.token).put("k", b"5")
+
+
+# ---- acquire_hold, as the handle of a plugin calls it ----
+
+
+def acquire_plainly(cluster: Primitives, **options: Any) -> int:
+    """Acquire the lock "x" with none of the optional arguments, and return the token."""
+    attempt = next_attempt()
+    command, give_back = Acquire("x", attempt=attempt), GiveBack(("x",), attempt)
+    return acquire_hold(
+        cluster, command, give_back, lambda grant, _: grant.token, wait_timeout=None, what="x", **options
+    )
+
+
+def test_a_deadlock_reaches_a_handle_that_has_no_query_for_its_place_in_the_queue(cluster: Primitives) -> None:
+    token = acquire_plainly(cluster)
+    with pytest.raises(errors.Deadlock):
+        acquire_plainly(cluster)
+    assert cluster.lock("x").info().token == token
+
+
+def test_a_ttl_without_renewals_is_refused_before_anything_is_sent(cluster: Primitives) -> None:
+    with pytest.raises(TypeError, match="needs renewals="):
+        acquire_plainly(cluster, ttl=5)
+    assert not cluster.lock("x").locked()
