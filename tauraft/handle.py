@@ -1,19 +1,23 @@
-"""What the author of a handle imports: how it sends commands, and how it learns that something was lost.
+"""What the author of a handle imports: how to send commands, watch tables, run background work and detect a lost hold.
 
-A handle is a class that uses an ``AsyncSubmitter`` and awaits only ``submit``, ``query``, ``transaction``, watches and ``Signal.wait``. So
-its sync version can be generated (``tauraft twin``), and it works in any event loop. A handle that gives out holds takes an
-``AsyncHolder``, which every cluster and client is, too: its ``tenure`` renews a hold, and counts it as lost in time (SAFETY 2, 17).
+A handle is a class that wraps an ``AsyncSubmitter``, which every cluster and client object is. If it awaits only what
+this module and ``tauraft.holds`` offer, it works in any event loop, and ``tauraft twin`` can generate its sync version.
 
-To follow changes, ``submitter.watch(TABLE, low="a/", high="a0")`` follows the rows of a table in a range of keys. It yields a ``Frame`` for
-each command, or a ``State`` if frames were missed; ``map`` converts them to events of the handle:
+A handle that grants holds takes an ``AsyncHolder`` instead, and builds on ``tauraft.holds``. The holder's ``tenure``
+renews a hold, and declares it lost in time (SAFETY 2, 17). ``AsyncBackgroundWork`` is for work that starts and stops
+with the cluster object.
+
+``submitter.watch(TABLE, low="a/", high="a0")`` follows the rows in a range of keys. It yields a ``Frame`` for each
+command, or a ``State`` if frames were missed. ``map`` converts these to the handle's own events:
 
     def leaders(self) -> AsyncWatch[Leader | None]:
         return self._cluster.watch(TERMS, key=self.name, with_state=True).map(_leaders_of)
 
-This module also has the checks that every handle makes when it is called, before anything is sent: a wrong type is a ``TypeError``, a wrong
-value an ``InvalidArgument``.
+The ``check_`` functions validate arguments before anything is sent. They raise ``TypeError`` for a wrong type, and
+``InvalidArgument`` for a wrong value.
 
-Not here: how commands reach the engine (``engine.bridge``, ``facade.caller``), and the handles themselves (``tauraft_primitives``).
+How commands reach the engine is left to ``engine.bridge`` and ``facade.caller``. The bundled handles are in
+``tauraft_primitives``.
 """
 
 from __future__ import annotations
@@ -66,17 +70,21 @@ MAX_TIMEOUT_S: Final = 60.0
 
 
 class AsyncSubmitter(Protocol):
-    """What a handle sends its commands through: any ``AsyncCluster`` or ``AsyncClient``."""
+    """The object through which a handle sends commands: any ``AsyncCluster`` or ``AsyncClient``."""
 
     async def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
-        """Run ``command`` once. If it waits, ``timeout`` ends the wait with ``WaitTimeout``, and nothing is held;
-        otherwise it raises ``Unavailable``, whose ``outcome`` says whether the command may have taken effect.
+        """Run ``command`` exactly once and return its answer.
+
+        When ``timeout`` expires, a command that waits raises ``WaitTimeout`` and holds nothing. Any other command
+        raises ``Unavailable``, whose ``outcome`` says whether it may have taken effect.
         """
 
     async def query(
         self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None
     ) -> R:
-        """Ask something, without changing anything. ``consistency="stale"``: as the replica in use has it."""
+        """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
+        old, state.
+        """
 
     @overload
     async def transaction(self, a: Command[A], /, *, timeout: float | None = None) -> tuple[A]: ...
@@ -99,11 +107,12 @@ class AsyncSubmitter(Protocol):
         since_revision: int | None = None,
         with_state: bool = False,
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
-        """Follow the rows of ``table``: that of one ``key``, or those with ``low`` <= key < ``high``; None means no bound.
+        """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``. None means no
+        bound.
 
-        It yields changes from the moment it is entered; or all after ``since_revision``; or, ``with_state``, a
-        ``State`` first. No frame is skipped or given twice, even after a reconnection. If some are no longer kept, a
-        ``State`` gives the present rows.
+        The watch yields the changes from the moment it is entered, or all changes after ``since_revision``. With
+        ``with_state``, it first yields the current rows as a ``State``. No frame is skipped or repeated, even after a
+        reconnection. If some frames are no longer kept, it yields a ``State`` instead.
         """
 
 
@@ -111,10 +120,12 @@ class Submitter(Protocol):
     """The sync version of ``AsyncSubmitter``: any ``Cluster`` or ``Client``."""
 
     def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
-        """As ``AsyncSubmitter.submit``."""
+        """Run ``command`` exactly once and return its answer. See ``AsyncSubmitter.submit``."""
 
     def query(self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None) -> R:
-        """Ask, without changing anything. ``consistency="stale"``: as the replica in use has it."""
+        """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
+        old, state.
+        """
 
     @overload
     def transaction(self, a: Command[A], /, *, timeout: float | None = None) -> tuple[A]: ...
@@ -137,83 +148,96 @@ class Submitter(Protocol):
         since_revision: int | None = None,
         with_state: bool = False,
     ) -> Watch[Frame[K, V] | State[K, V]]:
-        """Follow the rows of ``table``: that of one ``key``, or those with ``low`` <= key < ``high``; None means no bound.
+        """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``. None means no
+        bound.
 
-        It yields changes from the moment it is entered; or all after ``since_revision``; or, ``with_state``, a
-        ``State`` first. No frame is skipped or given twice, even after a reconnection. If some are no longer kept, a
-        ``State`` gives the present rows.
+        The watch yields the changes from the moment it is entered, or all changes after ``since_revision``. With
+        ``with_state``, it first yields the current rows as a ``State``. No frame is skipped or repeated, even after a
+        reconnection. If some frames are no longer kept, it yields a ``State`` instead.
         """
 
 
 class Tenure(Protocol):
-    """How long a hold can be relied on. It can be checked from any thread, without asking the cluster."""
+    """Tracks how long a hold can be relied on. Any thread can check it, without asking the cluster."""
 
     @property
     def deadline(self) -> float:
-        """In seconds of CLOCK_BOOTTIME; never later than the cluster's own deadline."""
+        """When the hold is lost, in seconds of CLOCK_BOOTTIME. It is never later than the cluster's own deadline."""
 
     def remaining(self) -> float:
-        """Seconds until this process must consider the hold lost; <= 0: it is lost. Raises ``ForkedProcess`` in a
-        child.
+        """Return the seconds until this process must consider the hold lost. Zero or less means that it is lost.
+
+        Raises ``ForkedProcess`` in a forked child.
         """
 
     @property
     def is_lost(self) -> bool:
-        """Compares the deadline with the clock: so it is True as soon as the deadline has passed, even if the process
-        was suspended.
+        """Whether the hold is lost. This reads the clock, so it is correct even right after the process was suspended.
 
-        Raises ``ForkedProcess`` in a child of the process that holds it.
+        Raises ``ForkedProcess`` in a forked child.
         """
 
     @property
     def state(self) -> bridge.SignalState:
-        """Set when the hold is lost; not when it was given back."""
+        """The state of a signal that is set when the hold is lost, but not when it is released."""
 
     def restart(self, *, ttl: float, started: float) -> None:
-        """The cluster has granted a new ``ttl`` from ``started`` on, in place of the old one. If the hold was lost, it
-        stays lost.
+        """Replace the ttl with a new one that the cluster has granted, counted from ``started``. A lost hold stays
+        lost.
         """
 
     def renew_by(self, renewal: Command[Any]) -> None:
-        """From now on renew it by ``renewal``, each third of its ttl. It is lost if that is refused, or answered with ``()``."""
+        """Renew the hold periodically with ``renewal`` from now on. It is lost if that is refused or answered with
+        ``()``.
+        """
 
     def end(self) -> None:
-        """The hold was given back: it is not renewed any more, and can no longer be lost."""
+        """Record that the hold was released. It is no longer renewed, and can no longer be lost."""
 
     def lose(self) -> None:
-        """Consider the hold lost now, whatever its deadline: what is done under it must stop."""
+        """Declare the hold lost now, whatever its deadline, so that the work under it stops."""
 
     def lose_when(self, command: Command[Any]) -> None:
-        """Consider the hold lost when ``command``, which waits, is answered or refused. If the hold is given back
-        before, ``command`` is withdrawn.
+        """Submit ``command``, which waits, and declare the hold lost when it is answered or refused.
+
+        If the hold is released first, the command is withdrawn.
         """
 
     def return_by(self, command: Callable[[], Command[A]], returned: Callable[[A, float], object]) -> None:
-        """If the session is lost, submit ``command()`` in the one that follows, and call ``returned(answer, started)``, which makes a new
-        tenure. It runs in the engine, and must neither wait nor raise. Nothing happens if the hold was given back before.
+        """Acquire the hold again in the next session if this one is lost, unless the hold was released before.
+
+        ``command()`` is submitted in the new session, and ``returned(answer, started)`` is called to make a new tenure.
+        Both run on the engine's thread, and must neither block nor raise.
         """
 
     def body_begins(self) -> None:
-        """A block begins that is cancelled if this hold is lost. When the cluster object is closed, it waits a moment
-        for the block to end, before others get what it held.
+        """Record the start of a block that is cancelled if this hold is lost.
+
+        Closing the cluster object waits briefly for the block to end, before others are granted the hold.
         """
 
     def body_ended(self) -> None:
-        """That block has ended, in whatever way."""
+        """Record the end of the block that ``body_begins`` announced, however it ended."""
 
     def block_begins(self) -> None:
-        """This thread begins a block that nobody can cancel. If the hold's session is lost, its calls raise ``LockLost`` until the block ends."""
+        """Record that this thread begins a block that cannot be cancelled.
+
+        If the hold's session is lost, the thread's calls to the cluster raise ``LockLost`` until the block ends.
+        """
 
     def block_ended(self) -> None:
-        """That block has ended, in whatever way."""
+        """Record the end of the block that ``block_begins`` announced, however it ended."""
 
     def leaving(self) -> Work:
-        """For the time between the end of a block and that of its hold: a ``close`` meanwhile waits until this has ``ended()``."""
+        """Mark the hold as being released, so that a concurrent ``close()`` waits for the release.
+
+        Call this when the ``with`` block exits, and call ``ended()`` on the result afterwards.
+        """
 
 
 @dataclass(frozen=True, slots=True)
 class RaftStanding:
-    """``leads``: the replica in use is the Raft leader. ``changed`` is set when that may have changed: ask again then."""
+    """Whether the connected replica ``leads`` Raft. ``changed`` is set when this may be out of date."""
 
     leads: bool
     changed: bridge.SignalState
@@ -221,11 +245,12 @@ class RaftStanding:
 
 @dataclass(frozen=True, slots=True)
 class Recall:
-    """How others take a hold away: its holder is told first, and the next one gets it when the holder has given it back (SAFETY 46).
+    """Describes how a hold is taken away. Its holder is notified first, and the next in line gets it after the release
+    (SAFETY 46).
 
-    ``listen(known)`` makes a command that waits until a hold of this session is to be given back whose token is not in ``known``; its
-    answer has the tokens of all such holds. One command waits for all holds of its kind. ``give_back`` is sent once this process considers
-    the hold lost.
+    ``listen(known)`` makes a command that waits until this session has a recalled hold whose token is not in ``known``.
+    Its answer lists the tokens of all recalled holds. One such command serves all holds with the same ``listen``.
+    ``give_back`` is sent once this process considers the hold lost.
     """
 
     token: int
@@ -235,46 +260,52 @@ class Recall:
 
 class _TenureMaker(Protocol):
     def whoami(self) -> Owner:
-        """This process, with the peer id of the replica in use (empty while unknown): shown to others that wait."""
+        """Describe this process for others to see. ``peer_id`` is the connected replica's, or empty if it is unknown."""
 
     def now(self) -> float:
-        """CLOCK_BOOTTIME in seconds. For a tenure, take it *before* the command is submitted that starts it."""
+        """Return CLOCK_BOOTTIME in seconds. For a tenure, read it *before* submitting the command that acquires."""
 
     def place(self) -> tuple[str, bool]:
-        """(peer id of the node whose data directory this process uses, "" if none; whether this process runs that node itself)."""
+        """Return the peer id of the node whose data directory this process uses, and whether this process runs that
+        node.
+
+        The peer id is empty if there is no such node.
+        """
 
     def raft_standing(self) -> RaftStanding:
-        """Does the replica in use lead Raft, as far as that is known now?"""
+        """Return whether the connected replica leads Raft, as far as this process knows."""
 
     def tenure(
         self, *, ttl: float | None, started: float, renewal: Command[Any] | None, recall: Recall | None = None
     ) -> Tenure:
-        """A tenure. ``ttl`` None: as long as the session. Otherwise ``ttl`` from ``started`` on, and again with each
-        answered ``renewal``.
+        """Begin to track a hold that was just granted.
 
-        ``recall``: set if others may take the hold away.
+        With ``ttl=None`` it lasts as long as the session. Otherwise it lasts ``ttl`` seconds from ``started``, and each
+        successful ``renewal`` extends it. Pass ``recall`` if others may take the hold away.
         """
 
     def begin_work(self) -> Work:
-        """This process has begun something that it will report. When the cluster object is closed, its session lasts until ``ended`` was called
-        for this, for some seconds at most.
+        """Record that this process has begun work whose result it will submit.
+
+        A graceful close keeps the session open, up to its timeout, until ``ended()`` is called on the returned object.
         """
 
     def submit_soon(self, command: Command[Any]) -> None:
-        """Pass ``command`` to the engine without waiting. The engine sends it until the cluster has taken it or the session ends.
+        """Submit ``command`` without waiting. The engine resends it until the cluster accepts it or the session ends.
 
-        In order: whatever this process submits or asks afterwards finds it done.
+        The command is ordered before anything that this process submits or queries afterwards.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class Reminder:
-    """For a wait of more than ``after`` seconds: a query is sent, and ``tell`` is called with its answer.
+    """Describes what to log when a command has waited for more than ``after`` seconds.
 
-    ``ask(session)`` makes the query, given the session's id. ``tell`` runs on a thread of its own, never after the wait has ended. It returns
-    a sentence for the log, to which the number of other callers that wait is added; or None, if there is nothing to say.
+    ``ask(session)`` makes a query, given the session's id. ``tell`` gets the answer and returns a sentence for the log,
+    or None to log nothing. It runs on a thread of its own, and never after the wait has ended.
 
-    However many callers of a process wait, it asks one question at a time. Those that wait for the same ``what`` are told of together.
+    A process sends one such query at a time, however many of its callers wait. Callers that wait for the same ``what``
+    share one log line, which also counts the others that wait.
     """
 
     ask: Callable[[int], Query[Any]]
@@ -284,7 +315,7 @@ class Reminder:
 
 
 class AsyncHolder(AsyncSubmitter, _TenureMaker, Protocol):
-    """A submitter that can also keep holds."""
+    """A submitter that can also track holds and run background work. Every cluster and client object is one."""
 
     async def submit(
         self, command: Command[R], *, timeout: float | None = None, reminder: Reminder | None = None
@@ -365,19 +396,18 @@ class BackgroundWork(_BackgroundWork):
 
 
 class _Signal:
-    """Off at first; once set, it stays set."""
+    """A flag that is clear at first, and stays set once it is set."""
 
     def __init__(self, state: bridge.SignalState) -> None:
         self._state = state
 
     def is_set(self) -> bool:
+        """Return whether the signal is set."""
         self._state.must_be_own()
         return self._state.is_set
 
     def add_callback(self, call: Callable[[], object]) -> None:
-        """Run ``call`` once when the signal is set, or at once if it is set already. It runs on a thread of its own,
-        never on the engine's.
-        """
+        """Run ``call`` once when the signal is set, or now if it already is. It runs on a thread of its own."""
         check_callback(call, "call", ())
         self._state.add_callback(call)
 
@@ -386,7 +416,7 @@ class AsyncSignal(_Signal):
     """A signal that is awaited in asyncio or trio."""
 
     async def wait(self, timeout: float | None = None) -> bool:
-        """True once it is set; False if ``timeout`` ran out first."""
+        """Wait until the signal is set and return True, or return False when ``timeout`` expires."""
         return await self._state.wait(check_patience(timeout))
 
 
@@ -394,12 +424,12 @@ class Signal(_Signal):
     """The sync version of ``AsyncSignal``."""
 
     def wait(self, timeout: float | None = None) -> bool:
-        """True once it is set; False if ``timeout`` ran out first."""
+        """Wait until the signal is set and return True, or return False when ``timeout`` expires."""
         return self._state.wait_blocking(check_patience(timeout))
 
 
 class AsyncWith:
-    """A base class of what is entered with ``async with``: somebody who writes ``with`` is told. Type checkers know it without this."""
+    """A base class for async context managers. It raises a helpful error when one is used in a plain ``with``."""
 
     __slots__ = ()
     if not TYPE_CHECKING:
@@ -414,7 +444,7 @@ class AsyncWith:
 
 
 class With:
-    """The same for the sync versions."""
+    """A base class for sync context managers. It raises a helpful error when one is used in ``async with``."""
 
     __slots__ = ()
     if not TYPE_CHECKING:
@@ -439,7 +469,7 @@ E = TypeVar("E", bound=_AsyncContext)
 
 
 class AsyncOpening(AsyncWith, Generic[E]):
-    """For methods whose result can be awaited or entered: ``await queue.claim()``, ``async with queue.claim() as job``."""
+    """A result that can be awaited or entered, as in ``await queue.claim()`` and ``async with queue.claim() as job``."""
 
     def __init__(self, opening: Coroutine[Any, Any, E]) -> None:
         self._opening = opening
@@ -495,7 +525,7 @@ class _WatchOpener(_Watcher, Protocol):
 
 
 class _Watch(Generic[R]):
-    """What both kinds of watch share. ``translate`` makes any number of events of a frame or state."""
+    """What the async and the sync watch share. ``translate`` turns a frame or state into any number of events."""
 
     def __init__(self, caller: Any, request: WatchRequest, translate: Callable[[Any], Iterable[R]]) -> None:
         self._caller = caller
@@ -518,7 +548,7 @@ class _Watch(Generic[R]):
         return self._subscription
 
     def _take(self, subscription: Subscription) -> Any:
-        """The next event, or ``_NOTHING`` if there is none yet. Raises the error with which the watch ended."""
+        """Return the next event, or ``_NOTHING`` if there is none yet. Raise the error that ended the watch, if any."""
         events = self._events
         while True:
             try:
@@ -538,15 +568,21 @@ class _Watch(Generic[R]):
 
 
 class AsyncWatch(AsyncWith, _Watch[R]):
-    """``async with cluster.kv.watch("k") as watch: async for event in watch``. The watch begins when it is entered.
+    """A stream of events, made by ``AsyncSubmitter.watch``. It begins when it is entered.
 
-    Several tasks may iterate over it; each event goes to one of them. Made by ``AsyncSubmitter.watch``.
+        async with cluster.kv.watch("k") as watch:
+            async for event in watch:
+                ...
+
+    Several tasks may iterate over one watch. Each event goes to one of them.
     """
 
     _caller: _AsyncWatchOpener
 
     def map(self, translate: Callable[[R], Iterable[S]]) -> AsyncWatch[S]:
-        """A new watch, not entered yet, of the events that ``translate`` makes of each item: any number."""
+        """Return a new watch, not yet entered, that yields the events that ``translate`` makes of each event of this
+        one.
+        """
         before = self._translate
         return AsyncWatch(
             self._caller, self._request, lambda frame: (made for item in before(frame) for made in translate(item))
@@ -561,7 +597,7 @@ class AsyncWatch(AsyncWith, _Watch[R]):
         self._leave()
 
     async def next(self, timeout: float | None = None) -> R:
-        """The next event. Raises ``WaitTimeout`` if none comes in time; the watch goes on."""
+        """Return the next event. If none arrives in time, raise ``WaitTimeout``; the watch remains usable."""
         import anyio.lowlevel
 
         wait_timeout = check_patience(timeout)
@@ -587,12 +623,19 @@ class AsyncWatch(AsyncWith, _Watch[R]):
 
 
 class Watch(With, _Watch[R]):
-    """The sync version: ``with cluster.kv.watch("k") as watch: for event in watch``. Threads may share it."""
+    """The sync version of ``AsyncWatch``, which threads may share.
+
+    with cluster.kv.watch("k") as watch:
+        for event in watch:
+            ...
+    """
 
     _caller: _WatchOpener
 
     def map(self, translate: Callable[[R], Iterable[S]]) -> Watch[S]:
-        """A new watch, not entered yet, of the events that ``translate`` makes of each item: any number."""
+        """Return a new watch, not yet entered, that yields the events that ``translate`` makes of each event of this
+        one.
+        """
         before = self._translate
         return Watch(
             self._caller, self._request, lambda frame: (made for item in before(frame) for made in translate(item))
@@ -607,7 +650,7 @@ class Watch(With, _Watch[R]):
         self._leave()
 
     def next(self, timeout: float | None = None) -> R:
-        """The next event. Raises ``WaitTimeout`` if none comes in time; the watch goes on."""
+        """Return the next event. If none arrives in time, raise ``WaitTimeout``; the watch remains usable."""
         wait_timeout = check_patience(timeout)
         subscription = self._entered()
         give_up = None if wait_timeout is None else self._caller.now() + wait_timeout
@@ -637,9 +680,9 @@ Returned: TypeAlias = Annotated[T, "returned"]
 
 
 class AsyncLossGuard:
-    """Cancels the body of an ``async with`` when one of ``tenures`` is lost. ``was_cut``: it did so.
+    """Cancels the body of its ``with`` block when one of ``tenures`` is lost. ``was_cut`` then becomes True.
 
-    If a body ends in another task than it began in, as in an async generator, nothing can cancel it.
+    A body that ends in another task than it began in, as in an async generator, cannot be cancelled.
     """
 
     def __init__(self, *tenures: Tenure) -> None:
@@ -676,8 +719,10 @@ class AsyncLossGuard:
 
 
 class LossGuard:
-    """The sync version: a blocking body cannot be cancelled, so it must check by itself (``hold.check()``). If its session is lost, its calls
-    on the cluster are refused.
+    """The sync version of ``AsyncLossGuard``.
+
+    A blocking body cannot be cancelled, so it must call ``hold.check()`` itself. If its session is lost, its calls to
+    the cluster are refused.
     """
 
     was_cut = False
@@ -697,18 +742,18 @@ class LossGuard:
 
 
 class AsyncHere:
-    """Identifies the task that makes a call: for ``reentrant="task"``, to match the end of a ``with`` to its beginning,
-    and to find deadlocks.
+    """Identifies the calling task, for reentrant holds, for deadlock detection, and to match a block's exit to its
+    entry.
     """
 
     @staticmethod
     def scope() -> int:
-        """The number of the running asyncio or trio task. No other task or thread of this process ever has it."""
+        """Return a number for the running asyncio or trio task. No other task or thread of this process ever has it."""
         return bridge.task_number()
 
 
 class Here:
-    """The sync version: identifies the thread."""
+    """The sync version of ``AsyncHere``, which identifies the calling thread."""
 
     @staticmethod
     def scope() -> int:
@@ -716,7 +761,7 @@ class Here:
 
 
 def how_long_since(instant: datetime) -> str:
-    """The time since ``instant``, for people, by this machine's wall clock: "7 s", "4 m", "3 h", "2 d"."""
+    """Format the time since ``instant`` by this machine's wall clock, as "7 s", "4 m", "3 h" or "2 d"."""
     seconds = max(0, int((datetime.now(UTC) - instant).total_seconds()))
     for unit, size in (("d", 86_400), ("h", 3_600), ("m", 60)):
         if seconds >= size:
@@ -728,7 +773,7 @@ def how_long_since(instant: datetime) -> str:
 
 
 def as_bytes(value: object, option: str = "value") -> bytes:
-    """Bytes as they are, text as UTF-8."""
+    """Return bytes unchanged, and text encoded as UTF-8. ``option`` names the argument in errors."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):
@@ -754,7 +799,7 @@ def _seconds(value: object, option: str) -> float:
 
 
 def check_timeout(timeout: object) -> float | None:
-    """Check the time-out of an operation that does not wait: None, or 0 < seconds <= 60."""
+    """Validate and return the timeout of an operation that does not wait: None, or over 0 and at most 60 seconds."""
     if timeout is None:
         return None
     seconds = _seconds(timeout, "timeout")
@@ -767,8 +812,9 @@ def check_timeout(timeout: object) -> float | None:
 
 
 def check_patience(timeout: object) -> float | None:
-    """Check the time-out of a wait: None for ever, 0 not at all, otherwise seconds. More than ``MAX_DURATION_S`` also
-    means for ever.
+    """Validate and return the timeout of a wait, in seconds.
+
+    Zero means not to wait. None, or more than ``MAX_DURATION_S``, means to wait forever.
     """
     if timeout is None:
         return None
@@ -781,7 +827,7 @@ def check_patience(timeout: object) -> float | None:
 
 
 def check_ttl(ttl: object, option: str = "ttl") -> float | None:
-    """Check a ttl: None, or a duration over 0 that the cluster can count."""
+    """Validate and return a ttl: None, or over 0 and at most ``MAX_DURATION_S`` seconds."""
     if ttl is None:
         return None
     seconds = _seconds(ttl, option)

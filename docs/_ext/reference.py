@@ -163,12 +163,19 @@ def _docstring(value: Any) -> list[nodes.Node]:
     for block in inspect.cleandoc(own or "").split("\n\n"):
         if block.startswith("    "):
             found.append(nodes.literal_block(text=inspect.cleandoc(block), language="text"))
+        elif block.startswith("- "):
+            items = re.split(r"^- ", block, flags=re.MULTILINE)[1:]
+            found.append(nodes.bullet_list("", *(nodes.list_item("", _paragraph(item)) for item in items)))
         elif block:
-            paragraph = nodes.paragraph()
-            for place, part in enumerate(re.split(r"``(.+?)``", " ".join(block.split()))):
-                paragraph += nodes.literal(text=part) if place % 2 else nodes.Text(part)
-            found.append(paragraph)
+            found.append(_paragraph(block))
     return found
+
+
+def _paragraph(text: str) -> nodes.paragraph:
+    paragraph = nodes.paragraph()
+    for place, part in enumerate(re.split(r"``(.+?)``", " ".join(text.split()))):
+        paragraph += nodes.literal(text=part) if place % 2 else nodes.Text(part)
+    return paragraph
 
 
 class SqlViews(Directive):

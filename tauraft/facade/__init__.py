@@ -1,1 +1,1 @@
-"""What a user holds: clusters, clients and nodes, awaited or blocking."""
+"""The objects that users work with: clusters, clients and nodes, in async and sync form."""

@@ -1,8 +1,8 @@
-"""The objects that users make: ``AsyncCluster`` (a member, or a standby of this machine's member), ``AsyncNode`` (a node with many
-namespaces) and ``AsyncClient``.
+"""The objects that users create: ``AsyncCluster``, ``AsyncNode`` and ``AsyncClient``.
 
-The constructors check every option (``tauraft.config``: argument, then environment, file and preset) and do no I/O. ``start`` has the
-engine enter a *host*: for a cluster ``tauraft.node.host.open_host``, for a client ``tauraft.facade.client_host.open_host``. These are
+The constructors validate all options and do no I/O. ``tauraft.config`` takes each option from the argument, the
+environment, the file or the preset, in that order. ``start`` makes the engine enter a *host*:
+``tauraft.node.host.open_host`` for a cluster, or ``tauraft.facade.client_host.open_host`` for a client. These are
 imported only then, so that a client never loads the code of a member.
 
 The sync version, ``tauraft/facade/_blocking/cluster.py``, is generated from this file.
@@ -34,7 +34,7 @@ ClusterState: TypeAlias = Literal["stopped", "starting", "leader", "follower", "
 
 
 class _Unset:
-    """An option that was not given: the environment, ``tauraft.toml`` or the preset has it."""
+    """Marks an option that was not passed, and so comes from the environment, ``tauraft.toml`` or the preset."""
 
     def __repr__(self) -> str:
         return "<as configured>"
@@ -48,13 +48,13 @@ logger = get_logger("tauraft.cluster")
 
 
 def _given(local: dict[str, Any]) -> dict[str, Any]:
-    """The options that a method was called with, of its ``locals()``."""
+    """Pick the options that were passed to a method from its ``locals()``."""
     others = ("self", "namespace", "on_session", "signals", "_open_host", "__class__")
     return {name: value for name, value in local.items() if value is not UNSET and name not in others}
 
 
 class ClusterHost(Host, Protocol):
-    """This process's node, or the way to the process that runs the node of the data directory."""
+    """This process's node, or the connection to the process that runs the node of the same data directory."""
 
     @property
     def peer_id(self) -> str: ...
@@ -69,7 +69,9 @@ class ClusterHost(Host, Protocol):
     def leader(self) -> Member | None: ...
 
     def measurements(self) -> Sequence[Sample] | None:
-        """What this process's node measures, in the engine's loop; None if another process runs the node."""
+        """Return this process's node's metrics, or None if another process runs the node. Call it on the engine's
+        thread.
+        """
 
 
 def _measurements(host: Any) -> Sequence[Sample] | None:
@@ -77,41 +79,49 @@ def _measurements(host: Any) -> Sequence[Sample] | None:
 
 
 class AsyncAdministration(AsyncPrimitives):
-    """What operators do to a cluster. Any node takes the request, and passes it on to the leader where only that can do it."""
+    """The operations for administrators. Any node accepts them, and forwards them to the leader where necessary."""
 
     async def add_voter(self, peer_id: str, address: str | None = None) -> None:
-        """Let a member vote, or a node at ``address`` that looks for a cluster. Idempotent."""
+        """Promote a member to a voter, or add the node at ``address`` that is looking for a cluster. This is
+        idempotent.
+        """
         at = None if address is None else config.check_address("address", address)
         arguments = {"peer_id": check_name(peer_id, "peer_id"), "address": at}
         await self._caller.call("add_voter", arguments, None)
 
     async def remove_server(self, peer_id: str) -> None:
-        """Remove a member, which may be the leader. Idempotent. Raises ``Refused`` for the last member."""
+        """Remove a member, which may be the leader. This is idempotent. Raises ``Refused`` for the last member."""
         await self._caller.call("remove_server", {"peer_id": check_name(peer_id, "peer_id")}, None)
 
     async def member_keys(self) -> tuple[MemberKeys, ...]:
-        """Which shared keys each member accepts. Drop an old one only when all accept the new."""
+        """List the shared keys that each member accepts. Drop an old key only when all members accept the new one."""
         told = await self._caller.call("keys", {}, None)
         return tuple(MemberKeys(one["peer_id"], one["host"], tuple(one["keys"]), one["problem"]) for one in told)
 
     async def revoke_token(self, token: str) -> None:
-        """Let nobody join with this join token any more. A node that has joined with it remains a member. Idempotent."""
+        """Revoke a join token. Nodes that have already joined with it remain members. This is idempotent."""
         invitation = config.check_token("token", token)
         await self._caller.call("revoke_token", {"number": invitation.number, "expires_s": invitation.expires_s}, None)
 
     async def transfer_leadership(self, to: str | None = None) -> None:
-        """Have the member ``to`` lead, or else the one that is most up to date."""
+        """Transfer leadership to the member ``to``, or by default to the most up-to-date member."""
         await self._caller.call("transfer_leadership", {"to": to}, None)
 
     async def resume_plugin(self, name: str) -> None:
-        """Let a suspended plugin run again unchanged, if a fault of a machine and not its code made the replicas differ. Idempotent."""
+        """Resume a suspended plugin unchanged. This is idempotent.
+
+        Use it if the replicas diverged because of a faulty machine, and not because of the plugin's code.
+        """
         await self._caller.call("resume_plugin", {"name": name}, None)
 
     async def retire_plugin(self, name: str) -> tuple[str, ...]:
-        """Drop a plugin that nobody needs any more, with all its rows; take a ``backup`` before. Then members can start without it. Idempotent.
+        """Remove a plugin and all its rows from the cluster, so that members can start without it. This is idempotent.
 
-        Returns the hosts of members that did not answer: they need the plugin for their next start, or `tauraft set-aside`. ``resume_plugin``
-        lets it begin anew, without rows, where it is still installed.
+        The rows are lost, so take a ``backup`` first. ``resume_plugin`` activates the plugin again, empty, where it is
+        still installed.
+
+        Returns the hosts of the members that did not answer. For their next start, they need either the plugin or
+        `tauraft set-aside`.
         """
         told: dict[str, Any] = {"writing": 1}
         while told["writing"]:
@@ -120,38 +130,43 @@ class AsyncAdministration(AsyncPrimitives):
         return tuple(told["away"])
 
     async def heal(self, keep: str = "") -> Mapping[str, Any]:
-        """Of two clusters of this name that both have data, keep the one with the id ``keep``; its beginning is enough.
+        """Resolve a split brain: of two clusters with this name that both have data, keep the one whose id begins with
+        ``keep``.
 
-        The other one takes nothing any more, its members archive its data and join the kept one. Its sessions are lost, that of this object
-        perhaps among them. May be repeated. Returns ``{"kept": id, "dissolved": [id, ...]}``. Raises ``SplitBrain`` if ``keep`` is left out
-        and there are two.
+        The discarded cluster stops accepting writes at once. Its members archive their data, which is not merged, and
+        join the kept cluster. Its sessions are lost, possibly including this object's. The call can be repeated.
+
+        Returns ``{"kept": id, "dissolved": [id, ...]}``. Raises ``SplitBrain`` if there are two clusters and ``keep``
+        is not passed.
         """
         told: Mapping[str, Any] = await self._caller.call("heal", {"keep": keep}, HEAL_TIMEOUT_S)
         return told
 
     async def snapshot(self) -> int:
-        """Have this node write a snapshot, however long that takes. Returns its index once it is written and verified."""
+        """Make the connected node write a snapshot. Return its index once it is written and verified, with no timeout."""
         told: dict[str, int] = {}
         while "written" not in told:
             told = await self._caller.call("snapshot", told, None)
         return told["written"]
 
     async def examine(self) -> Examination:
-        """Ask every member how it is, and judge what they say; `tauraft doctor` prints it. Takes some seconds if a member does not answer.
+        """Check the health of all members, and return the findings that `tauraft doctor` prints.
 
-        A node answers also while the cluster has no leader, if this client was made with ``stale=True``.
+        This takes a few seconds if a member does not answer. A client made with ``stale=True`` gets an answer even
+        while the cluster has no leader.
         """
         return examination(await self._caller.call("examine_all", {}, None))
 
     async def backup(self) -> AsyncIterator[bytes]:
-        """The whole state, for ``tauraft restore``: pieces of a tar file, to be written one after another.
+        """Yield a backup of the whole state, as the consecutive chunks of a tar file for ``tauraft restore``.
 
-        with open("app.tar", "wb") as file:
-            async for piece in cluster.backup():
-                file.write(piece)
+            with open("app.tar", "wb") as file:
+                async for chunk in cluster.backup():
+                    file.write(chunk)
 
-        It has all that was acknowledged before the first piece was asked for, at one revision; the cluster goes on meanwhile. Keep the file
-        as you keep the cluster's key: it is not encrypted. If an error is raised (``Unavailable``, ``Refused``), the file is incomplete.
+        The backup is of one revision, and includes every write that was acknowledged before the first chunk was
+        requested. The cluster keeps serving meanwhile. The file is not encrypted, so protect it as you protect the
+        cluster's key. If this raises ``Unavailable`` or ``Refused``, the file is incomplete.
         """
         told: dict[str, Any] = {}
         while "id" not in told:
@@ -165,35 +180,54 @@ class AsyncAdministration(AsyncPrimitives):
 
 
 class AsyncCluster(AsyncAdministration):
-    """This process's part in the cluster ``namespace``: it joins the cluster, or starts it.
+    """Makes this process a member of the cluster ``namespace``. It joins the cluster, or founds it if there is none.
 
-    async with tauraft.AsyncCluster("/raft/app") as cluster:
-        await cluster.kv.put("greeting", b"hello")
-        async with cluster.lock("nightly-report") as hold:
-            ...
+        async with tauraft.AsyncCluster("/raft/app") as cluster:
+            await cluster.kv.put("greeting", b"hello")
+            async with cluster.lock("nightly-report") as hold:
+                ...
 
-    On one machine no option is needed. On several, give each of them the same: ``listen=["0.0.0.0:4001"]``, ``peers=["host1:4001", ...]``,
-    ``key_file=`` (`tauraft key new` makes one) and ``expect=3``. What is not given is read from the environment (``TAURAFT_EXPECT``) and
-    ``tauraft.toml``.
+    On one machine, no options are needed. On several, pass the same to each: ``listen=["0.0.0.0:4001"]``,
+    ``peers=["host1:4001", ...]``, ``expect=3`` and ``key_file=`` (`tauraft key new` makes one). Options that are not
+    passed are read from the environment (``TAURAFT_EXPECT``) and from ``tauraft.toml``.
 
-    This process: ``label``: its name, shown to others. ``timeout``: seconds that a plain call waits for its answer (10). ``session_ttl``:
-    seconds after which others get what it held, if its host dies (10). ``on_session(session)``: called, on a thread of its own, when another
-    session has taken the place of a lost one. ``signals=True``: SIGTERM leaves the ``async with`` block, and so frees at once what the
-    program holds, and ends it.
+    Options of this process:
 
-    Its node: ``data_dir``: where the data is; processes that share it are one member. ``storage="memory"``: nothing is kept, and the node is
-    alone. ``snapshot_dir``: where snapshots are, if not there. ``history_bytes``, ``sql_memory_bytes``: how much SQL may take of the disk and
-    of the memory. ``plugins``: modules or state machines, besides those that are installed. ``on_close="leave"``: it is no member any more
-    when it closes.
+    - ``label`` is the name under which others see it.
+    - ``timeout`` is how many seconds a call waits for its answer, 10 by default. It does not limit waits for locks and
+      the like.
+    - ``session_ttl`` is how many seconds after the death of its host others get what it held, 10 by default.
+    - ``on_session(session)`` is called, on a thread of its own, when a new session has replaced a lost one.
+    - ``signals=True`` makes SIGTERM leave the ``async with`` block, which releases all holds at once, and end the
+      program.
 
-    Who finds whom: ``listen``: addresses of this host. ``peers``: addresses of others; dead ones do no harm. ``discovery``: ``local``, ``lan``,
-    ``dns:NAME:PORT``, ``rendezvous:HOST:PORT``. ``encryption_key``, ``key_file``: the key that all share; ``join_token``: in place of it, once.
-    ``allow``: the peer ids that may connect. ``insecure=True``: without any key.
+    Options of its node:
 
-    The cluster: ``expect``: how many nodes form it; then there is never a second one. ``max_voters``: more members than these (5) do not vote.
-    ``forget_after``: seconds after which a member is removed that nobody has heard. ``preset``: ``local``, ``regional`` or ``global``: how soon
-    a leader counts as lost. ``max_level``: keeps the way back to an older release open. ``bootstrap_timeout``, ``bootstrap_threshold``,
-    ``force_bootstrap``: how long a new node looks for others before it forms a cluster alone. ``lease_reads``: only False, for programs that pass it.
+    - ``data_dir`` is where the data is stored. Processes that share the directory are one member.
+    - ``storage="memory"`` stores nothing, and runs a single node.
+    - ``snapshot_dir`` is where snapshots are stored, if not in ``data_dir``.
+    - ``history_bytes`` and ``sql_memory_bytes`` limit the disk space and the memory that SQL uses.
+    - ``plugins`` lists modules or state machines to run in addition to the installed ones.
+    - ``on_close="leave"`` removes the member from the cluster when it closes.
+
+    Options for discovery and security:
+
+    - ``listen`` lists this host's addresses, and ``peers`` those of others. Unreachable peers do no harm.
+    - ``discovery`` lists methods to find peers: ``local``, ``lan``, ``dns:NAME:PORT``, ``rendezvous:HOST:PORT``.
+    - ``encryption_key`` or ``key_file`` is the shared key. A new node can use a ``join_token`` instead, once.
+    - ``allow`` lists the peer ids that may connect.
+    - ``insecure=True`` runs without a key.
+
+    Options of the cluster:
+
+    - ``expect`` is the number of nodes that form the cluster. Setting it rules out a second cluster.
+    - ``max_voters`` is the most members that vote, 5 by default.
+    - ``forget_after`` is the number of seconds after which an unreachable member is removed.
+    - ``preset`` is ``local``, ``regional`` or ``global``, and sets how soon a leader counts as lost.
+    - ``max_level`` limits the cluster's level, so that a downgrade to an older release stays possible.
+    - ``bootstrap_timeout``, ``bootstrap_threshold`` and ``force_bootstrap`` control how long a new node looks for
+      others before it forms a cluster alone.
+    - ``lease_reads`` accepts only False, and exists for programs that pass it.
     """
 
     def __init__(
@@ -246,7 +280,7 @@ class AsyncCluster(AsyncAdministration):
 
     @property
     def _host(self) -> ClusterHost | None:
-        """Raises ``ForkedProcess`` in a forked child, which has only a copy from the moment of the fork."""
+        """The host, once started. Raises ``ForkedProcess`` in a forked child, whose copy of it is out of date."""
         self._caller.must_be_own()
         return cast("ClusterHost | None", self._caller.host)
 
@@ -262,7 +296,7 @@ class AsyncCluster(AsyncAdministration):
 
     @property
     def state(self) -> ClusterState:
-        """The state of the replica that this process uses. ``standby``: another process of the data directory runs it."""
+        """The state of the replica that this process uses. ``standby`` means that another process runs that replica."""
         host = self._host
         if self._caller.has_ended:
             return "stopped"
@@ -277,7 +311,7 @@ class AsyncCluster(AsyncAdministration):
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Multiaddrs with ``/p2p/<peer id>``, to give to ``peers=`` and ``addresses=``."""
+        """The node's multiaddrs, ending in ``/p2p/<peer id>``. Others can pass them as ``peers=`` or ``addresses=``."""
         return self._started().addresses
 
     def _started(self) -> ClusterHost:
@@ -287,32 +321,34 @@ class AsyncCluster(AsyncAdministration):
         return host
 
     async def metrics(self) -> tuple[Sample, ...]:
-        """What this node measures: ``Sample(name, kind, value, labels)``, as `/metrics` has them. It answers as soon as it begins to start,
-        and without a leader.
+        """Return this node's metrics, as `/metrics` serves them. This works during the start, and without a leader.
 
-        Raises ``Unavailable`` if the thread that runs the node does not answer in time.
+        Raises ``Unavailable`` if the engine thread does not respond in time.
         """
         found = await self._caller.look(_measurements, None)
         return await super().metrics() if found is None else tuple(found)
 
     async def start(self, timeout: float | None = None, *, waits_for_plugins: bool = False) -> Self:
-        """Returns when it can serve. Raises ``NoLeader`` when time runs out, and ``PluginMissing`` if this process lacks a plugin of the
-        cluster.
+        """Start the node, and return once it can serve.
 
-        ``waits_for_plugins``: in that case the node votes, and the start waits until another member serves this process.
+        Raises ``NoLeader`` after ``timeout``, and ``PluginMissing`` if this process lacks one of the cluster's plugins.
+        With ``waits_for_plugins``, such a node votes instead, and the start waits until another member serves this
+        process.
         """
         self._caller.waits_for_plugins = waits_for_plugins
         return await super().start(timeout)
 
     async def wait_until_stopped(self) -> None:
-        """Wait until it is closed. If its node stops by itself, because of a failed disk for example, this raises the error."""
+        """Wait until this object is closed. If its node stops by itself, for example on a disk failure, raise that
+        error.
+        """
         self._started()
         await AsyncSignal(self._caller.has_stopped).wait()
         if self._caller.failure is not None:
             raise self._caller.failure
 
     async def _leave(self) -> None:
-        """With ``on_close="leave"`` the member is removed, unless it is the last one."""
+        """Remove this member if ``on_close="leave"`` is set, unless it is the last one."""
         is_ours = self.options.on_close == "leave" and not self._caller.is_forked
         if is_ours and self.state in ("leader", "follower", "learner", "candidate"):
             try:
@@ -321,7 +357,10 @@ class AsyncCluster(AsyncAdministration):
                 logger.warning("%s closes as a member after all: %s", self.namespace, error)
 
     async def apply(self, command: Command[R], *, timeout: float | None = None, forward: bool = True) -> R:
-        """As ``submit``, with ``timeout`` of 60 s at most. ``forward=False``: raises ``NotLeader`` unless this process leads."""
+        """Run a command like ``submit``, but with a ``timeout`` of at most 60 seconds.
+
+        With ``forward=False``, raise ``NotLeader`` unless this process is the leader.
+        """
         seconds = check_timeout(timeout)
         if not forward and not self.is_leader:
             leader = self.leader
@@ -331,10 +370,11 @@ class AsyncCluster(AsyncAdministration):
 
 
 class AsyncNode:
-    """One data directory, identity and port for many namespaces. Each ``cluster`` of it is started on its own.
+    """Runs several namespaces on one data directory, identity and port. Each ``cluster`` is started separately.
 
-    If another process runs the node of this directory, this one is its standby and uses that node. ``data_dir``, ``preset``, ``listen``,
-    ``peers``, ``discovery``, ``encryption_key``, ``key_file``, ``insecure`` and ``plugins`` are as for ``AsyncCluster``.
+    If another process already runs the node of this directory, this object is its standby and uses that node.
+    ``data_dir``, ``preset``, ``listen``, ``peers``, ``discovery``, ``encryption_key``, ``key_file``, ``insecure`` and
+    ``plugins`` are as for ``AsyncCluster``.
     """
 
     def __init__(
@@ -358,7 +398,7 @@ class AsyncNode:
         return import_module("tauraft.node.host").open_node(self.options, engine)
 
     async def start(self, timeout: float | None = None) -> Self:
-        """Returns when clusters can be started on it. Raises ``DataDirectoryError`` and the like."""
+        """Open the node, and return once clusters can be started on it. Raises, for example, ``DataDirectoryError``."""
         if self._keeper.is_forked:
             await self.close()  # this process's copy
         if self._keeper.may_follow:
@@ -367,7 +407,7 @@ class AsyncNode:
         return self
 
     async def close(self, timeout: float | None = None) -> None:
-        """Close its clusters, then the node. May be called twice."""
+        """Close the node's clusters, and then the node. This is idempotent."""
         for cluster in self._clusters:
             await cluster.close(timeout)
         await self._keeper.close(check_patience(timeout))
@@ -382,14 +422,16 @@ class AsyncNode:
 
     @property
     def peer_id(self) -> str:
-        """The identity of the data directory. Raises ``Shutdown`` before the start; a standby knows it once one of its clusters has
-        started."""
+        """The identity of the data directory.
+
+        Raises ``Shutdown`` before the start. A standby knows the identity once one of its clusters has started.
+        """
         peer_id: str = self._started().peer_id
         return peer_id
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Multiaddrs with ``/p2p/<peer id>``; all its namespaces share them."""
+        """The node's multiaddrs, ending in ``/p2p/<peer id>``. All its namespaces share them."""
         addresses: tuple[str, ...] = self._started().addresses
         return addresses
 
@@ -407,7 +449,7 @@ class AsyncNode:
         session_ttl: float = UNSET,
         timeout: float = UNSET,
     ) -> AsyncCluster:
-        """This process's part in the cluster ``namespace``, on this node. Start it with ``with`` or ``start()``.
+        """Return a member of the cluster ``namespace`` on this node. Start it with ``with`` or ``start()``.
 
         ``expect``, ``force_bootstrap``, ``session_ttl`` and ``timeout`` are as for ``AsyncCluster``.
         """
@@ -423,11 +465,16 @@ class AsyncNode:
 
 
 class AsyncClient(AsyncAdministration):
-    """The same primitives in a process without a replica.
+    """Uses a cluster's primitives from a process that is not a member.
 
-    ``addresses``: where nodes are; without any it uses the node of this machine, that of ``data_dir`` if it is given. ``stale``: it only
-    reads, has no session, and each node answers from its own state, also when the majority is lost. ``encryption_key``, ``key_file``,
-    ``insecure``, ``session_ttl``, ``timeout``, ``label``, ``on_session`` and ``signals`` are as for ``AsyncCluster``.
+    ``addresses`` lists nodes to connect to. Without any, the client uses the node on this machine, or the one of
+    ``data_dir`` if that is passed.
+
+    With ``stale=True``, the client is read-only and has no session. Each node then answers from its own state, even
+    when the cluster has lost its majority.
+
+    ``encryption_key``, ``key_file``, ``insecure``, ``session_ttl``, ``timeout``, ``label``, ``on_session`` and
+    ``signals`` are as for ``AsyncCluster``.
     """
 
     def __init__(

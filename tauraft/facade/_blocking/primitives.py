@@ -1,11 +1,11 @@
 # Generated from tauraft.facade.primitives by `python -m tauraft.twin`; change that file, not this one.
-"""What every facade offers: ``Primitives``, the base of ``Cluster`` and ``Client``.
+"""``Primitives``, the base class of ``Cluster`` and ``Client``, with everything that both offer.
 
-A facade is an ``Holder`` (``tauraft.handle``): it submits commands, asks queries and watches over holds. Methods such as
-``cluster.lock("x")`` only make a handle, ``Lock(cluster, "x")``; so anybody's own handles work as ours do. All I/O goes
-through the facade's ``Caller``.
+Such an object is an ``Holder`` (``tauraft.handle``): it submits commands, runs queries, tracks holds and runs
+background work. All its I/O goes through its ``Caller``. An accessor such as ``cluster.lock("x")`` only constructs
+a handle, ``Lock(cluster, "x")``, so a third party's handles work in the same way as the bundled ones.
 
-Handles are imported when the first one is made (``tauraft.__getattr__``): a program that uses one of them starts in two thirds of the time.
+A handle's module is imported when it is first used (``tauraft.__getattr__``), which shortens the start of a program.
 
 The sync version, ``tauraft/facade/_blocking/primitives.py``, is generated from this file.
 """
@@ -57,11 +57,15 @@ C = TypeVar("C")
 W = TypeVar("W", bound=BackgroundWork)
 
 MAX_BARRIER_S = 30.0
-CUT_OFF_S: Final = 2.0  # at the end, for work that had no time left and was told to stop
+CUT_OFF_S: Final = 2.0  # how long a close waits for work that ran out of time and was told to stop
 
 
 class Session:
-    """The present session of a facade. ``lost`` is set when it is lost, before the cluster gives what it held to others; another one follows."""
+    """The current session of a cluster object.
+
+    ``lost`` is set when the session is lost, before the cluster grants its holds to others. The cluster object then
+    opens a new session.
+    """
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -70,18 +74,18 @@ class Session:
 
     @property
     def id(self) -> int:
-        """Its public id; 0 until it is open."""
+        """The session's public id, or 0 until it is open."""
         self._caller.must_be_open()
         return 0 if self._life.session is None else self._life.session.id
 
     @property
     def ttl(self) -> float:
-        """After so many seconds without a message from this process, the cluster ends the session."""
+        """The seconds without a message from this process after which the cluster ends the session."""
         return self._caller.session_ttl
 
 
 class Past:
-    """The cluster at an earlier moment: ``cluster.as_of(...)``. May be used again and again."""
+    """The cluster at an earlier moment, as returned by ``cluster.as_of(...)``. It can be queried any number of times."""
 
     def __init__(self, cluster: Primitives, at: datetime | int) -> None:
         self._cluster = cluster
@@ -95,16 +99,17 @@ class Past:
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> Rows:
-        """As ``cluster.sql``, with its ``parameters`` and ``consistency``, on the state and history of that moment.
+        """Run an SQL query on the state and history of that moment. ``parameters`` and ``consistency`` are as for
+        ``cluster.sql``.
 
-        Raises ``Compacted`` if the history does not reach back that far, and ``Refused`` for a revision that does not exist yet. A moment in
-        the future counts as now.
+        Raises ``Compacted`` if the history does not reach back that far, and ``Refused`` for a revision that does not
+        exist yet. A time in the future counts as now.
         """
         return self._cluster._ask_sql(query, parameters, self._at, consistency, timeout)
 
 
 class Primitives(With):
-    """Commands, queries and all primitives. Start it with ``with`` or ``start()``."""
+    """The commands, queries and primitives of a cluster. Start it with ``with`` or ``start()``."""
 
     def __init__(
         self,
@@ -128,13 +133,13 @@ class Primitives(With):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.namespace}>"
 
-    # ---- life ----
+    # ---- start and close ----
 
     def start(self, timeout: float | None = None) -> Self:
-        """Returns when it can serve: a leader is known and the session is open. Raises ``NoLeader`` when time runs out.
+        """Connect, and return once a leader is known and the session is open. Raises ``NoLeader`` after ``timeout``.
 
-        What was closed, or failed to start, may be started again. It then has another session. So may what the parent of a forked process had
-        started, and there it goes on.
+        An object that was closed or failed to start can be started again, and then has a new session. A forked child
+        can also start an object that its parent had started, without affecting the parent.
         """
         if self._caller.is_forked:
             self.close()  # this process's copy
@@ -148,7 +153,7 @@ class Primitives(With):
         return self
 
     def _begin_anew(self) -> bool:
-        """If this has been started and closed before, get it ready for the next time."""
+        """Prepare for another start if this object has run and ended before. Return whether it had."""
         if not self._caller.may_follow:
             return False
         self._background.reset()
@@ -156,11 +161,11 @@ class Primitives(With):
         return True
 
     def close(self, timeout: float | None = None) -> None:
-        """End the session, which frees at once all that it holds, and leave. May be called twice.
+        """End the session, which releases everything that it holds, and disconnect. This is idempotent.
 
-        First it takes no more work, and what runs in other tasks and threads may end and be reported: cron functions, claims, and blocks under a
-        leadership, a partition or a lock. They have ``timeout`` for it, by default 5 s. What has not ended then is told by ``lost``, and others
-        get it.
+        The object first stops accepting work. Cron functions, claims, and blocks under a lock, leadership or partition
+        in other tasks and threads get ``timeout`` seconds to finish, by default 5. After that their ``lost`` signals
+        are set, and others are granted what they held.
         """
         wait_timeout = check_patience(timeout)
         has_ended = False
@@ -176,7 +181,7 @@ class Primitives(With):
         self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
     def _leave(self) -> None:
-        """Called before the session ends, when no work is left."""
+        """Let a subclass act after running work has finished, and before the session ends."""
 
     def __enter__(self) -> Self:
         if not self._heeds_signals:
@@ -205,16 +210,20 @@ class Primitives(With):
     def submit(self, command: Command[R], *, timeout: float | None = None, reminder: Reminder | None = None) -> R:
         """Run ``command`` exactly once and return its answer.
 
-        ``timeout``: a command that waits (for a lock, say) raises ``WaitTimeout`` then, and holds nothing; by default it waits for ever.
-        Any other raises ``Unavailable``, whose ``outcome`` says whether it may have taken effect; by default after the facade's
-        ``timeout``. ``reminder``: what to log if the wait takes long.
+        A command that waits, for example for a lock, waits forever by default. After ``timeout`` it raises
+        ``WaitTimeout`` and holds nothing. ``reminder`` says what to log if the wait takes long.
+
+        Any other command raises ``Unavailable`` after ``timeout``, by default this object's. The error's ``outcome``
+        says whether the command may have taken effect.
         """
         return self._caller.submit(command, check_patience(timeout), reminder)
 
     def query(
         self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None
     ) -> R:
-        """Ask without changing anything. ``consistency="stale"``: the replica in use answers from its own state, which may be old."""
+        """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
+        old, state.
+        """
         return self._caller.query(query, consistency, check_timeout(timeout))
 
     @overload
@@ -229,8 +238,10 @@ class Primitives(With):
     def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]: ...
 
     def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]:
-        """Run all commands or none, also of several plugins. Returns their answers in order. Commands that wait are refused
-        (``InvalidCommand``)."""
+        """Run all of the commands or none, and return their answers in order.
+
+        The commands may belong to different plugins. Commands that can wait are refused with ``InvalidCommand``.
+        """
         return self._caller.transaction(commands, check_timeout(timeout))
 
     def watch(
@@ -243,9 +254,12 @@ class Primitives(With):
         since_revision: int | None = None,
         with_state: bool = False,
     ) -> Watch[Frame[K, V] | State[K, V]]:
-        """Follow the rows of a plugin's table: of one ``key``, or with ``low`` <= key < ``high`` (``tauraft.handle``).
+        """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``. None means no
+        bound.
 
-        ``since_revision``: what came after it, too. ``with_state``: first the present rows, as a ``State``.
+        The watch yields the changes from the moment it is entered, or all changes after ``since_revision``. With
+        ``with_state``, it first yields the current rows as a ``State``. No frame is skipped or repeated, even after a
+        reconnection. If some frames are no longer kept, it yields a ``State`` instead.
         """
         request = watch_request(
             table, key=key, low=low, high=high, since_revision=since_revision, with_state=with_state
@@ -253,37 +267,44 @@ class Primitives(With):
         return Watch(self._caller, request, lambda frame: (frame,))
 
     def whoami(self) -> Owner:
-        """For handles: this process, and the replica in use."""
+        """Describe this process and the connected replica. This is for the authors of handles."""
         return self._caller.whoami()
 
     def now(self) -> float:
-        """For handles: CLOCK_BOOTTIME, in seconds."""
+        """Return CLOCK_BOOTTIME in seconds. This is for the authors of handles."""
         return self._caller.now()
 
     def place(self) -> tuple[str, bool]:
-        """For handles: whose data directory this process works on, and whether it runs that replica itself."""
+        """Return the peer id of the node whose data directory this process uses, and whether this process runs that
+        node.
+
+        This is for the authors of handles.
+        """
         return self._caller.place()
 
     def raft_standing(self) -> RaftStanding:
-        """For handles: whether the replica in use leads Raft, and when to ask again."""
+        """Return whether the connected replica leads Raft, and a signal for changes. This is for the authors of
+        handles.
+        """
         return self._caller.raft_standing()
 
     def tenure(
         self, *, ttl: float | None, started: float, renewal: Command[Any] | None, recall: Recall | None = None
     ) -> EngineTenure:
-        """For handles: how long a hold may be relied on; renewed by ``renewal`` until it ends.
+        """Begin to track a hold that was just granted. This is for the authors of handles.
 
-        ``ttl``: None: as long as the session. ``started``: ``now()`` before the command that took it. ``recall``: how it can be wanted back.
+        With ``ttl=None`` the hold lasts as long as the session. Otherwise ``renewal`` keeps it alive. ``started`` is
+        ``now()`` from before the command that acquired it. Pass ``recall`` if others may take the hold away.
         """
         return self._caller.tenure(ttl=ttl, started=started, renewal=renewal, recall=recall)
 
     def begin_work(self) -> Work:
-        """For handles: the session lasts until this work has ended, also if this object is closed meanwhile."""
+        """Make a graceful close wait until ``ended()`` is called on the result. This is for the authors of handles."""
         self._caller.must_be_own()
         return self._caller.work.begin()
 
     def submit_soon(self, command: Command[Any]) -> None:
-        """For handles: ``submit`` without waiting for the answer."""
+        """Submit ``command`` without waiting for its answer. This is for the authors of handles."""
         self._caller.submit_soon(command)
 
     @overload
@@ -303,12 +324,12 @@ class Primitives(With):
 
     @property
     def session(self) -> Session:
-        """This process's session in the cluster. All that the process holds ends with it."""
+        """This object's session in the cluster. Everything that it holds is released when the session ends."""
         return Session(self._caller)
 
     @property
     def kv(self) -> tauraft.KV:
-        """Keys and values: ``put``, ``get``, ``delete``, ``items``, ``watch``, ``transaction``."""
+        """The key-value store, with ``put``, ``get``, ``delete``, ``items``, ``watch`` and ``transaction``."""
         if self._kv is None:
             self._kv = tauraft.KV(self)
         return self._kv
@@ -326,14 +347,17 @@ class Primitives(With):
         reason: str | None = None,
         on_loss: Literal["cancel", "signal"] = "cancel",
     ) -> tauraft.Lock:
-        """A lock by name, first come, first served: ``with cluster.lock("x") as hold``.
+        """Return the distributed lock with this name. Use it as ``with cluster.lock("x") as hold``.
 
-        ``timeout``: how long ``with`` waits, and ``acquire`` by default; None: for ever.
-        ``ttl``: None: it is held as long as this process's session lives. Seconds: a lease, renewed by itself; ``renew=False``: it runs out.
-        ``lock_delay``: if a hold is lost, nobody gets the lock for so many seconds.
-        ``reentrant``: who may take it again while holding it: the same ``task``, ``thread`` or ``session``. None: nobody.
-        ``priority``: the highest is served first. ``reason``: shown to those who wait, and in SQL.
-        ``on_loss`` (only): ``cancel`` ends the body when the hold is lost, ``signal`` only sets ``hold.lost``.
+        - ``timeout`` is how long ``with`` waits, and the default for ``acquire``. None waits forever.
+        - ``ttl`` makes the hold a lease of so many seconds. By default it lasts as long as the session.
+        - ``renew`` renews that lease automatically. With False, the lease expires.
+        - ``lock_delay`` keeps the lock unavailable for so many seconds after a hold was lost.
+        - ``reentrant`` lets the same ``task``, ``thread`` or ``session`` acquire the lock again without blocking.
+        - ``priority`` orders the waiters, highest first. Equal priorities are served in order of arrival.
+        - ``reason`` is shown to waiters and in SQL.
+        - ``on_loss`` says what happens to a block in an event loop when its hold is lost: ``cancel`` cancels the body,
+          and ``signal`` only sets ``hold.lost``.
         """
         return tauraft.Lock(
             self,
@@ -349,12 +373,12 @@ class Primitives(With):
         )
 
     def queue(self, name: str, *, max_attempts: int | None = None) -> tauraft.Queue:
-        """A queue by name. ``max_attempts``: how often an item may be claimed before it is dead."""
+        """Return the work queue with this name. An item is dead-lettered after ``max_attempts`` failed claims."""
         return tauraft.Queue(self, name, max_attempts=max_attempts)
 
     @property
     def schedules(self) -> tauraft.Schedules:
-        """The jobs of the cluster, and the ledger of their ticks."""
+        """The cluster's cron jobs, and the history of their ticks."""
         return tauraft.Schedules(self)
 
     def cron(
@@ -375,20 +399,28 @@ class Primitives(With):
         gap: tauraft.types.Gap = "run_after",
         repeat: tauraft.types.Repeat = "first",
     ) -> Callable[[F], F]:
-        """A function that runs once a tick, wherever in the cluster. As a decorator, before the start or after it.
+        """Return a decorator that runs a function on a schedule, once for each tick in the whole cluster.
 
-        @cluster.cron("*/5 * * * *", name="cleanup")
-        def cleanup(tick): ...
+            @cluster.cron("*/5 * * * *", name="cleanup")
+            def cleanup(tick): ...
 
-        ``spec``: a cron line of 5 fields, or 6 with seconds first, in the ``timezone``; ``@daily`` and the like; ``@every 30s``; a moment;
-        None: what ``schedules.put(name, ...)`` declared. Raises ``InvalidSpec``, whose ``field`` names the part.
-        The function takes one ``Tick``; it runs on a worker thread (async: a coroutine function as a task), and is returned unchanged.
+        It can be used before or after the start, and returns the function unchanged. The function takes one ``Tick``. A
+        plain function runs on a worker thread. In an event loop, a coroutine function runs as a task.
 
-        ``run_on``: ``leader`` (a process on the Raft leader's data directory; none there: any), ``any``, ``all``, or the ``label`` of those
-        that may.  ``delivery``: what becomes of a tick whose process is lost while it runs.  ``misfire``: which of the ticks that were
-        missed are made up for; ``grace``: how many seconds late is too late.  ``overlap``: what if the one before still runs. ``retries``
-        of a function that raised, after ``backoff`` seconds, doubled each time.  ``timeout``: seconds after which it has failed.
-        ``jitter``: up to so many seconds late, the same for each tick whoever runs it.  ``gap``, ``repeat``: daylight saving.
+        - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or ``@every
+          30s``, or a single moment. None uses the schedule that ``schedules.put(name, ...)`` declared. A wrong spec
+          raises ``InvalidSpec``, whose ``field`` names the wrong part.
+        - ``timezone`` is the zone of a cron line. ``gap`` and ``repeat`` say what happens to the times that daylight
+          saving skips or repeats.
+        - ``run_on`` selects the process: ``leader`` (one on the Raft leader's data directory, or any if there is none),
+          ``any``, ``all``, or a ``label``.
+        - ``delivery`` says whether a tick runs again if its process is lost while running it.
+        - ``misfire`` says which missed ticks are made up for, and ``grace`` how many seconds late a tick may be.
+        - ``overlap`` says what happens if the previous tick is still running.
+        - ``retries`` is how often a function that raised is run again. The delay begins at ``backoff`` seconds and
+          doubles each time.
+        - ``timeout`` is the number of seconds after which a run counts as failed.
+        - ``jitter`` delays each tick by up to so many seconds. The delay does not depend on who runs the tick.
         """
         from tauraft_primitives.cron._blocking import Cron
         from tauraft_primitives.cron.messages import Policy
@@ -399,50 +431,61 @@ class Primitives(With):
         return self.background(Cron).job(spec, name, timezone, policy)
 
     def counter(self, name: str) -> tauraft.Counter:
-        """A counter by name."""
+        """Return the counter with this name."""
         return tauraft.Counter(self, name)
 
     def ids(self, name: str, *, block: int = 100) -> tauraft.Ids:
-        """Unique ids by name. ``block``: how many are reserved at a time for ``next``."""
+        """Return the generator of unique ids with this name. Its ``next`` reserves ``block`` ids at a time."""
         return tauraft.Ids(self, name, block=block)
 
     def lock_all(
         self, names: Sequence[str], *, timeout: float | None = None, ttl: float | None = None
     ) -> tauraft.LockAll:
-        """Several locks, all or none. While it waits it holds none of them. ``timeout``, ``ttl``: as for ``lock``."""
+        """Return a handle that acquires several locks together, and holds none of them while it waits.
+
+        ``timeout`` and ``ttl`` are as for ``lock``.
+        """
         return tauraft.LockAll(self, names, timeout=timeout, ttl=ttl)
 
     def semaphore(self, name: str, permits: int, *, timeout: float | None = None) -> tauraft.Semaphore:
-        """``permits`` permits, shared by the whole cluster. ``timeout``: how long ``with`` waits, and ``acquire`` by default."""
+        """Return the semaphore with this name, which has ``permits`` permits for the whole cluster.
+
+        ``timeout`` is how long ``with`` waits, and the default for ``acquire``.
+        """
         return tauraft.Semaphore(self, name, permits, timeout=timeout)
 
     def rwlock(self, name: str, *, timeout: float | None = None) -> tauraft.RwLock:
-        """Many readers or one writer: ``with cluster.rwlock("x").read``. ``timeout``: how long ``with`` waits, and ``acquire`` by default."""
+        """Return a lock for many readers or one writer. Use it as ``with cluster.rwlock("x").read``.
+
+        ``timeout`` is how long ``with`` waits, and the default for ``acquire``.
+        """
         return tauraft.RwLock(self, name, timeout=timeout)
 
     def gate(self, name: str) -> tauraft.Gate:
-        """A gate by name; it is closed at first."""
+        """Return the gate with this name. A new gate is closed."""
         return tauraft.Gate(self, name)
 
     def latch(self, name: str, count: int) -> tauraft.Latch:
-        """Opens for good when it has been counted down ``count`` times."""
+        """Return a latch that opens, and stays open, once it has been counted down ``count`` times."""
         return tauraft.Latch(self, name, count)
 
     def double_barrier(
         self, name: str, parties: int, *, on_loss: tauraft.OnLoss = "break"
     ) -> tauraft.DoubleBarrier:
-        """``parties`` tasks or threads enter together and leave together.
+        """Return a barrier that ``parties`` tasks or threads enter together and leave together.
 
-        ``on_loss``: if one is lost, ``break`` tells the others, ``shrink`` goes on with one fewer, ``ignore`` leaves its place to another.
+        ``on_loss`` says what happens when a party's session is lost: ``break`` raises ``BrokenBarrier`` for the others,
+        ``shrink`` goes on with one party fewer, and ``ignore`` leaves the place to another.
         """
         return tauraft.DoubleBarrier(self, name, parties, on_loss=on_loss)
 
     def cyclic_barrier(
         self, name: str, parties: int, action: Callable[[], object] | None = None, *, on_loss: tauraft.OnLoss = "break"
     ) -> tauraft.CyclicBarrier:
-        """``parties`` tasks or threads wait for each other, round after round; ``action`` runs once in each round.
+        """Return a barrier at which ``parties`` tasks or threads meet repeatedly. ``action`` runs once in each round.
 
-        ``on_loss``: if one is lost, ``break`` tells the others, ``shrink`` goes on with one fewer, ``ignore`` leaves its place to another.
+        ``on_loss`` says what happens when a party's session is lost: ``break`` raises ``BrokenBarrier`` for the others,
+        ``shrink`` goes on with one party fewer, and ``ignore`` leaves the place to another.
         """
         return tauraft.CyclicBarrier(self, name, parties, action, on_loss=on_loss)
 
@@ -454,55 +497,65 @@ class Primitives(With):
         on_elected: Callable[[tauraft.Term], object] | None = None,
         on_lost: Callable[[tauraft.Term], object] | None = None,
     ) -> tauraft.Election:
-        """An election by name. ``min_tenure``: seconds from this process's election to the next one.
+        """Return the leader election with this name.
 
-        ``on_elected``, ``on_lost``: called with the term, before ``campaign`` returns, and on a thread of its own when the term is lost.
+        ``min_tenure`` is the least number of seconds between this process's election and the next one. ``on_elected``
+        is called with the term before ``campaign`` returns. ``on_lost`` is called with the term, on a thread of its
+        own, when the term is lost.
         """
         return tauraft.Election(self, name, min_tenure=min_tenure, on_elected=on_elected, on_lost=on_lost)
 
     def leadership(
         self, name: str, value: Bytes = b"", *, priority: int = 0, timeout: float | None = None
     ) -> tauraft.Leading:
-        """``with cluster.leadership("x") as term``: wait to be elected, lead, and resign at the end of the block.
+        """Return a block that waits to be elected, and resigns when it ends: ``with cluster.leadership("x") as
+        term``.
 
-        ``value``: what others see of the leader. ``priority``: the highest is elected first. ``timeout``: None: wait for ever.
+        ``value`` is published to observers. The candidate with the highest ``priority`` is elected first.
+        ``timeout=None`` waits forever.
         """
         return tauraft.Election(self, name).leadership(value, priority=priority, timeout=timeout)
 
     def raft_leadership(self) -> tauraft.RaftLeadership:
-        """Leadership that follows the Raft leader: ``with cluster.raft_leadership() as term``."""
+        """Return a leadership that follows the Raft leader: ``with cluster.raft_leadership() as term``."""
         return tauraft.RaftLeadership(self)
 
     def group(self, name: str) -> tauraft.Group:
-        """A group of members, each with metadata that the others see."""
+        """Return the group with this name. Each member has metadata that the others can see."""
         return tauraft.Group(self, name)
 
     def partitioner(self, group: str, partitions: int) -> tauraft.Partitioner:
-        """One worker of ``group``, with its share of ``partitions`` partitions."""
+        """Return a worker that shares ``partitions`` partitions with the other workers of ``group``."""
         return tauraft.Partitioner(self, group, partitions)
 
     def once(self, name: str) -> tauraft.Once:
-        """Something that is done once in the life of the cluster."""
+        """Return a handle for work that is done only once in the life of the cluster."""
         return tauraft.Once(self, name)
 
     def rate_limit(self, name: str, rate: float, burst: int) -> tauraft.RateLimit:
-        """``rate`` tokens a second for the whole cluster, and at most ``burst`` at once."""
+        """Return a rate limit of ``rate`` tokens a second for the whole cluster, with bursts of up to ``burst`` tokens."""
         return tauraft.RateLimit(self, name, rate, burst)
 
     def fenced(self, token: int) -> tauraft.KV:
-        """A key-value store whose writes are refused (``NotHolder``) unless the hold with this ``token`` is still in force."""
+        """Return a view of the key-value store whose writes raise ``NotHolder`` unless the hold with ``token`` is in
+        force.
+
+        The token may come from any plugin that issues tokens (``tauraft.fsm.holds.IssuesTokens``).
+        """
         from tauraft_primitives.fencing._blocking import Fenced
 
         return tauraft.KV(Fenced(self, token))
 
     def lease(self, ttl: float, *, adopt: int | None = None) -> tauraft.Lease:
-        """A lease of this session, which renews itself. ``adopt``: the id of a lease that was transferred to this session."""
+        """Acquire a lease that is renewed automatically. Pass ``adopt`` to take over a lease transferred to this
+        session.
+        """
         return tauraft.Lease.grant(self, ttl, adopt)
 
     # ---- the cluster ----
 
     def barrier(self, timeout: float = 10) -> int:
-        """Commit an entry and return its revision. Everything committed before is then applied by the replica in use."""
+        """Commit an entry and return its revision. The connected replica has then applied everything committed before."""
         if isinstance(timeout, bool) or not isinstance(timeout, int | float):
             raise TypeError(f"timeout must be a number of seconds, not {type(timeout).__name__}")
         if not 0 < timeout <= MAX_BARRIER_S:
@@ -520,20 +573,25 @@ class Primitives(With):
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> Rows:
-        """Ask the state and its history in SQL (DuckDB's). Read-only, linearizable: it sees all acknowledged before the call.
-        ``consistency="stale"``: what the node in use has, also without a leader. ``parameters``: for ``?`` or ``$1``, by position.
+        """Run a read-only query in DuckDB's SQL on the cluster's state and history.
 
-        A view a table, ``<fsm>_<table>``, the bundled short names (``kv``, ``locks``, ...) and ``history(revision, at, view,
-        key, value)``. Raises ``Refused`` with DuckDB's message, ``TooLarge``, ``Unavailable`` when it takes longer than
-        ``timeout``. The first query loads DuckDB, and reads the whole state.
+        The query sees every write that was acknowledged before the call. With ``consistency="stale"``, the connected
+        node answers from its own state, even without a leader. ``parameters`` fill ``?`` or ``$1`` by position.
+
+        Each table has a view named ``<fsm>_<table>``. There are also short names such as ``kv`` and ``locks``, and
+        ``history(revision, at, view, key, value)``. The first query loads DuckDB and reads the whole state.
+
+        Raises ``Refused`` with DuckDB's message, ``TooLarge``, or ``Unavailable`` after ``timeout``.
         """
         return self._ask_sql(query, parameters, None, consistency, timeout)
 
     def as_of(self, time: datetime | None = None, *, revision: int | None = None) -> Past:
-        """The cluster as it was at a moment of its wall clock (``time``), or after a ``revision``. No I/O: its ``sql`` asks.
+        """Return the cluster as it was at a ``time`` on its wall clock, or after a ``revision``, for SQL queries.
 
-        with tauraft.Cluster("/raft/a") as cluster:
-            cluster.as_of(datetime(2026, 1, 27, 14, 3, tzinfo=UTC)).sql("SELECT * FROM locks")
+            past = cluster.as_of(datetime(2026, 1, 27, 14, 3, tzinfo=UTC))
+            past.sql("SELECT * FROM locks")
+
+        This call does no I/O.
         """
         return Past(self, _check_moment(time, revision))
 
@@ -547,7 +605,7 @@ class Primitives(With):
     ) -> Rows:
         if not isinstance(query, str):
             raise TypeError(f"query must be str, not {type(query).__name__}")
-        as_bytes(query, "query")  # refuses what no UTF-8 can say
+        as_bytes(query, "query")  # refuses text that cannot be encoded as UTF-8
         if isinstance(parameters, (str, bytes)) or not isinstance(parameters, Sequence):
             raise TypeError(f"parameters must be a list or tuple, not {type(parameters).__name__}")
         for place, value in enumerate(parameters, 1):
@@ -570,7 +628,7 @@ class Primitives(With):
         return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told.get("types", ())))
 
     def tables(self) -> tuple[TableInfo, ...]:
-        """The tables of all state machines, as the node in use has them."""
+        """List the tables of all state machines, as the connected node has them."""
         told = self._caller.call("tables", {}, None)
         return tuple(TableInfo(one["name"], one["fsm"], tuple(map(tuple, one["columns"])), one["rows"]) for one in told)
 
@@ -585,15 +643,20 @@ class Primitives(With):
         longest: int | None = None,
         cursor: str | None = None,
     ) -> Page[Mapping[str, Any]]:
-        """Some rows of a table in the order of its keys, each with the columns that it has in SQL: for looking around, however large it is.
+        """Return one page of a table's rows in key order, with the columns that they have in SQL. The table may be of
+        any size.
 
-        ``under``: the first parts of the keys wanted, such as a queue's name; ``prefix``: how the next part begins. ``longest``: where texts
-        and bytes are cut. A page has at most ``limit`` rows, fewer where they are large; ``cursor`` is that of the page before.
-        ``reverse``: the last rows first.
+        - ``under`` selects keys by their first parts, such as a queue's name, and ``prefix`` by the start of the next
+          part.
+        - ``limit`` is the most rows on a page. A page has fewer if its rows are large.
+        - ``reverse`` returns the last rows first.
+        - ``longest`` truncates text and bytes to this length.
+        - ``cursor`` continues after the page that returned it.
 
-        The node in use answers from its own state, also without a leader. Raises ``Refused`` if there is no such table.
+        The connected node answers from its own state, even without a leader. Raises ``Refused`` if there is no such
+        table.
         """
-        as_bytes(table, "table")  # refuses what no UTF-8 can say
+        as_bytes(table, "table")  # refuses text that cannot be encoded as UTF-8
         as_bytes(prefix, "prefix")
         arguments = {
             "table": table,
@@ -610,33 +673,33 @@ class Primitives(With):
         return Page(items, told["revision"], None if told["cursor"] is None else told["cursor"].hex())
 
     def status(self) -> Status:
-        """What the replica this facade is attached to knows of itself and its cluster."""
+        """Return what the connected replica knows about itself and its cluster."""
         return status_of(self._caller.call("status", {}, None))
 
     def members(self) -> tuple[Member, ...]:
-        """Who belongs to the cluster: voters and learners, and which of them leads."""
+        """List the cluster's voters and learners. ``is_leader`` marks the leader."""
         told = self._caller.call("members", {}, None)
         return tuple(member_of(member) for member in told)
 
     def metrics(self) -> tuple[Sample, ...]:
-        """What the node measures that this object uses: ``Sample(name, kind, value, labels)``, as `/metrics` has them. A node answers also
-        without a leader.
-        """
+        """Return the connected node's metrics, as `/metrics` serves them. The node answers even without a leader."""
         told = self._caller.call("metrics", {}, None)
         return tuple(Sample(name, kind, value, tuple(map(tuple, labels))) for name, kind, value, labels in told)
 
     def check_thread(self, timeout: float = 5) -> None:
-        """Return if the thread that does the work for this object turns. Raises ``Unavailable`` if it has not done so within ``timeout``: the
-        process hangs, or its host is far too busy. Nobody else is asked.
+        """Check that this process's engine thread responds, without contacting the cluster.
+
+        Raises ``Unavailable`` if it does not respond within ``timeout``: the process is blocked, or its host is
+        overloaded.
         """
         self._caller.look(lambda host: None, check_timeout(timeout))
 
     def wait_for_leader(self, timeout: float | None = None) -> Member:
-        """The leader, as soon as there is one. Raises ``NoLeader``."""
+        """Wait until the cluster has a leader, and return it. Raises ``NoLeader`` after ``timeout``."""
         seconds = check_patience(timeout)
         give_up = None if seconds is None else self.now() + seconds
         while True:
-            # A linearizable round proves that there is a leader now; which one, the status says.
+            # A committed barrier proves that there is a leader now, and the status names it.
             left = 60.0 if give_up is None else max(0.001, min(60.0, give_up - self.now()))
             try:
                 self._caller.submit(Barrier(), left)
@@ -648,23 +711,23 @@ class Primitives(With):
             if leader is not None:
                 return leader
 
-    # ---- the reference's thin four ----
+    # ---- shorthands for the key-value store ----
 
     def set(self, key: str, value: bytes | str, timeout: float | None = None) -> None:
-        """As ``kv.put``."""
+        """Store a value. This is a shorthand for ``kv.put``."""
         self.kv.put(key, value, timeout=timeout)
 
     def get(self, key: str, timeout: float | None = None) -> bytes | None:
-        """The value alone; None when there is no such key. ``kv.get`` gives its revision too."""
+        """Return a key's value, or None if there is no such key. ``kv.get`` also returns its revision."""
         entry = self.kv.get(key, timeout=timeout)
         return None if entry is None else entry.value
 
     def delete(self, key: str, timeout: float | None = None) -> bool:
-        """Whether it was there."""
+        """Delete a key, and return whether it existed."""
         return self.kv.delete(key, timeout=timeout) > 0
 
     def keys(self, prefix: str = "", timeout: float | None = None) -> list[str]:
-        """Those that start with ``prefix``, sorted."""
+        """Return the keys that start with ``prefix``, sorted."""
         return list(self.kv.keys(prefix, timeout=timeout))
 
 
