@@ -94,10 +94,11 @@ def test_work_starts_again_with_the_cluster_object() -> None:
 
 
 def test_work_is_stopped_before_a_cluster_object_that_ended_by_itself_starts_again() -> None:
-    with blocking(MachineHost([KeyValue])) as cluster:
+    host = MachineHost([KeyValue])
+    with blocking(host), blocking(host) as cluster:  # the first one keeps the replica running
         work = cluster.background(Recorder)
         cluster._caller.close()  # as when its node fails: nobody has called close()
-        cluster.start()
+        cluster.start(5)
         assert work.calls == ["start", "stop", "start"]
         work.threads[0].join(5)
         assert not work.threads[0].is_alive()
