@@ -240,7 +240,7 @@ class Price:
         datetime(2026, 1, 2, 3, tzinfo=UTC), datetime(2026, 1, 2), timedelta(-1, 2, 3), Colour.RED, Place(1, 2), (),
         ["decimal", "x"], ("a", (1, [2])), {1: {"a": None}}, {"a", "b"}, frozenset({Colour.RED}), Price(5, Colour.RED),
     ],
-    ids=ascii,
+    ids=lambda value: type(value).__name__,
 )  # fmt: skip
 def test_an_attribute_keeps_its_type(value: object) -> None:
     received = sent_and_received(Refused("no", value=value)).value

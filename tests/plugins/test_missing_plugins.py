@@ -101,29 +101,41 @@ def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
 
 @pytest.mark.middle
 @pytest.mark.parametrize(
-    ("changed", "with_snapshot", "said"),
+    ("changed", "with_snapshot", "level", "said"),
     [
         (
             lambda: seats(TakeFor, Seat),
             False,
+            2,
             "if fields of the command were renamed, removed or changed here, put them back",
         ),
         (
             lambda: seats(Take, RenamedSeat, Renamed.WINDOW),
             True,
+            2,
             "'window' is not a valid Renamed.*put the class back as it was, make the change a version 2",
         ),
-        (lambda: seats(Take, StrictSeat), True, "ValueError: too short.*put the class back as it was"),
+        (lambda: seats(Take, StrictSeat), True, 3, "ValueError: too short.*put the class back as it was"),
+        (lambda: seats(TakeFor, Seat), False, 3, "Take has the new field 'guest' without a default. Restore"),
+        (lambda: seats(Take, RenamedSeat, Renamed.WINDOW), True, 3, "WINDOW .* was 'window' and is now .* Restore"),
     ],
-    ids=["a field renamed", "an enum's value renamed", "a class that refuses more"],
+    ids=[
+        "a field renamed",
+        "an enum's value renamed",
+        "a class that refuses more",
+        "stored schema of a command",
+        "stored schema of a row",
+    ],
 )
 def test_a_start_with_a_class_that_was_edited_in_place_says_what_to_put_back(
-    tmp_path: Path, changed: Callable[[], type[FSM]], with_snapshot: bool, said: str
+    tmp_path: Path, changed: Callable[[], type[FSM]], with_snapshot: bool, level: int, said: str
 ) -> None:
     """Not that the snapshot is corrupt, or that the other members have a newer release: whoever believes that moves good data away."""
 
     def cluster(plugin: type[FSM]) -> Cluster:
-        return Cluster("/raft/a", data_dir=tmp_path / "a", force_bootstrap=True, preset="local", plugins=[plugin])
+        return Cluster(
+            "/raft/a", data_dir=tmp_path / "a", force_bootstrap=True, preset="local", plugins=[plugin], max_level=level
+        )
 
     with cluster(seats(Take, Seat)) as first:
         first.submit(Take(1, "ann"))
