@@ -161,7 +161,7 @@ def test_a_lock_is_broken_by_keyboard_alone(browser: Browser, address: str, clus
     tab_to("reason")
     page.keyboard.type("it hangs")
     page.keyboard.press("Enter")
-    page.get_by_text("its holder is told").wait_for()
+    page.get_by_text("its holder is being notified").wait_for()
     page.context.close()
 
 
@@ -173,14 +173,14 @@ def test_after_a_change_the_page_goes_on_and_loading_it_again_changes_nothing(
     go(page, address, "locks?name=handed+on")
     page.get_by_label("Reason").fill("it hangs")
     page.get_by_role("button", name="Break this lock").click()
-    page.get_by_text("its holder is told").wait_for()
+    page.get_by_text("its holder is being notified").wait_for()
     with tauraft.Client("/raft/shop", data_dir=cluster.options.data_dir, label="the-next") as client:
         hold = client.lock("handed on").acquire()
         page.get_by_text("the-next").first.wait_for()
-        assert page.get_by_text("its holder is told").is_visible()
+        assert page.get_by_text("its holder is being notified").is_visible()
         page.reload()
         page.get_by_text("the-next").first.wait_for()
-        assert not page.get_by_text("its holder is told").count()
+        assert not page.get_by_text("its holder is being notified").count()
         hold.check()
     page.context.close()
 
@@ -261,7 +261,7 @@ def test_a_page_goes_on_when_the_leader_is_killed_and_says_when_its_node_is(brow
     here, other = (one for one in everyone if one != leader)
     page = opened(browser, here)
     go(page, here, "kv")
-    page.get_by_text("for those who have signed in").wait_for()
+    page.get_by_text("Sign in to see this page").wait_for()
     go(page, here, "locks")
     page.get_by_text("No lock is held").wait_for()
     nodes.kill(leader)
