@@ -76,7 +76,10 @@ if (document.body.dataset.live) {
   setInterval(() => { count(); if (isDue) refresh(); }, 1000);
   document.addEventListener("visibilitychange", () => { if (!document.hidden) refresh(); });
 }
-document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" }); // on a phone
+// On a phone, scroll the menu to the current page. scrollIntoView would also make the first Tab miss the skip link.
+for (const link of document.querySelectorAll("nav [aria-current]")) {
+  link.parentElement.scrollLeft = link.offsetLeft - (link.parentElement.clientWidth - link.offsetWidth) / 2;
+}
 document.querySelectorAll("[data-later]").forEach(fill);
 const slider = document.querySelector("input[type=range]");
 slider?.addEventListener("input", () => {
