@@ -46,7 +46,7 @@ Node: TypeAlias = list[Any]
 
 
 class Incompatible(Exception):
-    """Stored data would be misread. The message names the field and the difference."""
+    """Raised when a changed type would misread stored data. The message names the field and the difference."""
 
 
 @lru_cache(maxsize=8_192)

@@ -14,7 +14,7 @@ INT_MAX: Final = (1 << 63) - 1
 
 
 class CodecError(ValueError):
-    """The bytes do not encode a value of the expected type."""
+    """Raised when bytes do not encode a value of the expected type."""
 
 
 _packers: Final[list[Callable[[Any], bytes]]] = []  # idle packers, for any thread to take

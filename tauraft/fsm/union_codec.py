@@ -58,7 +58,10 @@ def member_finder(schema: Union, results: Sequence[T]) -> Callable[[Any], T]:
 
 
 def _packer(schema: Union, packers: Sequence[Function], *, has_history: bool) -> Function:
-    """``has_history`` is true if a cluster below level 3 must go on refusing the values that its release refused."""
+    """Return the function that packs a value of a union.
+
+    ``has_history`` is true if a cluster below level 3 must keep refusing the values that its release refused.
+    """
     find = member_finder(schema, packers)
     by_class = {
         cls: packer
