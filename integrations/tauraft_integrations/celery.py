@@ -69,14 +69,16 @@ class TauraftScheduler(Scheduler):
                 seconds: float = super().tick(*arguments, **options)
                 return seconds
             except OperationalError as error:
-                logger.warning("beat: the broker cannot be reached from here, so another beat may lead: %s", error)
+                logger.warning(
+                    "beat: the broker cannot be reached from here, so this beat resigns as leader: %s", error
+                )
                 self._disconnect()
                 self._resign()
         except (tauraft.NotHolder, tauraft.LockLost, tauraft.SessionLost) as error:
-            logger.warning("beat: another one leads now, and goes on: %s", error)
+            logger.warning("beat: lost the leadership, so another beat takes over: %s", error)
             self._term = None
         except tauraft.Unavailable as error:
-            logger.warning("beat: the cluster does not serve, so nothing is sent: %s", error)
+            logger.warning("beat: the cluster is unavailable, so no tasks are sent: %s", error)
         return RETRY_S
 
     def reserve(self, entry: ScheduleEntry) -> ScheduleEntry:
@@ -98,7 +100,7 @@ class TauraftScheduler(Scheduler):
         self._term.check()  # this process may have been paused since it recorded the entry
         super().apply_entry(entry, producer=producer)
         if self._sent.get(entry.name) != task_id:
-            raise OperationalError(f"{entry.name} was not sent")
+            raise OperationalError(f"the task of the schedule entry {entry.name} was not sent to the broker")
         self._write(self._term, self.schedule[entry.name])
         del self._to_send[entry.name]
 
@@ -163,7 +165,11 @@ class TauraftScheduler(Scheduler):
                     kv = self._cluster.fenced(self._term.token)
                     kv.put(self._key(name), _record(self.schedule[name]), timeout=CLOSE_S)
                 except tauraft.TauraftError as error:
-                    logger.warning("beat: the next one will send %s again, as it cannot know of it: %s", name, error)
+                    logger.warning(
+                        "beat: could not record that %s was sent, so the next leader will send it again: %s",
+                        name,
+                        error,
+                    )
 
     def _disconnect(self) -> None:
         """Drop the broker connection, so that the next use of ``producer`` reconnects."""
@@ -184,7 +190,7 @@ class TauraftScheduler(Scheduler):
             was = None if last is None else last.get("schedule")
             if was is not None and was != str(entry.schedule):
                 logger.warning(
-                    "beat: %s is due %s, as this beat declares it, and no more %s, as the last one did",
+                    "beat: the schedule of %s is now %s; the previous leader used %s",
                     name,
                     entry.schedule,
                     was,
@@ -206,7 +212,7 @@ class TauraftScheduler(Scheduler):
                 self._to_send[name] = to_send
         for key in sorted(known.keys() - {self._key(name) for name in self.schedule}):
             logger.warning(
-                "beat: %s is not sent any more: the last beat had it, and this one has not",
+                "beat: %s is not sent any more, because it is missing from this beat's schedule",
                 key.removeprefix(f"{self._name}/"),
             )
             self._cluster.fenced(term.token).delete(
@@ -228,7 +234,7 @@ class TauraftScheduler(Scheduler):
                 raise
             except tauraft.Unavailable as error:
                 # The write may or may not have happened. It is idempotent, so retry until it is confirmed.
-                logger.warning("beat: %s has to wait: %s", entry.name, error)
+                logger.warning("beat: %s is delayed until the cluster is available: %s", entry.name, error)
 
 
 def _record(entry: ScheduleEntry, to_send: str | None = None) -> str:

@@ -90,7 +90,7 @@ class Address:
             read = others.get(name) or known.get(name)
             if read is None:
                 raise tauraft.InvalidOption(
-                    f"{uri}: there is no option {name!r} here; there are {', '.join(sorted({*known, *others}))}",
+                    f"{uri}: there is no option {name!r} here; use one of {', '.join(sorted({*known, *others}))}",
                     option=name,
                 )
             try:

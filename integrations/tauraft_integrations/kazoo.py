@@ -67,7 +67,7 @@ class KazooClient(ZooKeeperClient):
     def set_hosts(self, hosts: str, randomize_hosts: bool | None = None) -> None:
         """Set the ``tauraft://`` address to use for the next connection. The chroot must stay the same."""
         if not hosts.startswith("tauraft:"):
-            raise exceptions.ConfigurationError(f"hosts is an address like tauraft:///app, not {hosts!r}")
+            raise exceptions.ConfigurationError(f"hosts must be an address like tauraft:///app, got {hosts!r}")
         try:
             address, own = Address.parse(hosts, chroot=str)
         except tauraft.TauraftError as error:
@@ -107,7 +107,9 @@ class KazooClient(ZooKeeperClient):
             raise exceptions.ConnectionLoss("not connected")
         answers = {b"ruok": "imok", b"envi": "Environment:\nzookeeper.version=3.8.0-tauraft\n"}
         if cmd not in answers:
-            raise exceptions.UnimplementedError(f"{cmd!r}: ask `tauraft status`, or cluster.status()")
+            raise exceptions.UnimplementedError(
+                f"the command {cmd!r} is not supported; use `tauraft status` or cluster.status() instead"
+            )
         return answers[cmd]
 
     def _reset_watchers(self) -> None:
@@ -225,13 +227,13 @@ class _Connection(ConnectionHandler):
             self._end_session()
             client._session_callback(KeeperState.EXPIRED_SESSION)
         except (exceptions.ConnectionDropped, tauraft.Unavailable) as error:
-            self.logger.warning("The cluster does not serve: %s", error)
+            self.logger.warning("The cluster is unavailable: %s", error)
             client._session_callback(KeeperState.CONNECTING)
             if client._stopped.is_set():
                 self._end_session()
                 return STOP_CONNECTING
         except tauraft.TauraftError as error:
-            self.logger.error("Connecting is of no use: %s", error)
+            self.logger.error("Giving up connecting after a permanent error: %s", error)
             self._end_session()
             client._session_callback(KeeperState.CLOSED)
             return STOP_CONNECTING
@@ -281,7 +283,9 @@ class _Connection(ConnectionHandler):
             for told in watch:
                 self.watches.tell(told)
         except tauraft.TauraftError as error:
-            self.logger.info("Watches end: %s", error)  # the session has ended, which the connection will notice
+            self.logger.info(
+                "Watches have stopped: %s", error
+            )  # the session has ended, which the connection will notice
 
     def _serve(self, cluster: AnyCluster) -> None:
         """Run the client's requests until it closes.
@@ -295,7 +299,7 @@ class _Connection(ConnectionHandler):
         while True:
             readable = self.handler.select([self._read_sock], [], [], POLL_S)[0]
             if session.lost.is_set():  # tauraft opens a new session, but kazoo expects the connection to end
-                raise exceptions.SessionExpiredError("the cluster has ended it")
+                raise exceptions.SessionExpiredError("the cluster has expired this client's session")
             if not readable:
                 if time.monotonic() - heard_s > timeout_s:
                     cluster.query(Look("/"), timeout=timeout_s)
@@ -307,9 +311,9 @@ class _Connection(ConnectionHandler):
                 continue  # it was answered when the connection broke
             request, result = queue.popleft()
             if request is _SESSION_EXPIRED:
-                raise exceptions.SessionExpiredError("as asked, by a test")
+                raise exceptions.SessionExpiredError("session expiry simulated by kazoo's test harness")
             if request is _CONNECTION_DROP:
-                raise exceptions.ConnectionDropped("as asked, by a test")
+                raise exceptions.ConnectionDropped("connection loss simulated by kazoo's test harness")
             if isinstance(request, requests.Close):
                 return
             self._answer(cluster, request, result)
@@ -365,7 +369,8 @@ class _Connection(ConnectionHandler):
                 cluster.barrier()
                 return request.path
         raise exceptions.UnimplementedError(
-            f"{type(request).__name__}: who may use a cluster is said by its keys, and `tauraft` administers it"
+            f"{type(request).__name__} requests are not supported; tauraft controls access with cluster keys, and is "
+            "administered with the `tauraft` command"
         )
 
     def _write(self, cluster: AnyCluster, *changes: Any) -> tuple[Changed, ...]:
@@ -395,7 +400,7 @@ def _change(request: Any) -> Change:
         case requests.Create() | requests.Create2():
             if list(request.acl) != OPEN_ACL_UNSAFE:
                 raise exceptions.InvalidACLError(
-                    "nodes have no access lists here: the cluster's keys say who may use it"
+                    "custom ACLs are not supported; use OPEN_ACL_UNSAFE, and control access with the cluster's keys"
                 )
             if any(unicodedata.category(character) == "Cc" for character in request.path):
                 raise exceptions.BadArgumentsError(f"{request.path!r} has a control character")

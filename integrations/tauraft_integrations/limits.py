@@ -32,7 +32,9 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         if (uri is None) == (cluster is None):
-            raise tauraft.InvalidArgument("a storage takes an address like tauraft:///app, or cluster=", option="uri")
+            raise tauraft.InvalidArgument(
+                "pass either an address like tauraft:///app or cluster=, but not both", option="uri"
+            )
         self._uri, self._given = uri, cluster
         if uri is not None:
             check_address(uri)  # report a bad address now, although only the first request connects

@@ -56,7 +56,7 @@ async def get_cluster(connection: HTTPConnection) -> tauraft.AsyncCluster:
     cluster: tauraft.AsyncCluster | None = getattr(connection.state, STATE, None)
     if cluster is None:
         raise tauraft.Shutdown(
-            'this application has no cluster: make it with lifespan=lifespan("tauraft:///name"); '
-            "a test client must be entered (`with TestClient(app)`)"
+            'this application has no cluster: create the app with lifespan=lifespan("tauraft:///name"), '
+            "and in tests use `with TestClient(app)` so that the lifespan runs"
         )
     return cluster

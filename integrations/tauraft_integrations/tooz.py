@@ -85,7 +85,7 @@ class TauraftLock(locking.Lock):
         blocking, timeout = utils.convert_blocking(blocking, timeout)
         lock = self._shared if shared else self._exclusive
         if lock is None:
-            raise tooz.NotImplemented("locks of an address with breakable=1 cannot be shared")
+            raise tooz.NotImplemented("shared locks are not available when the address has breakable=1")
         try:
             self._holds.append(lock.acquire(timeout if blocking else 0))
         except (tauraft.WaitTimeout, tauraft.UpgradeRefused):
@@ -103,7 +103,9 @@ class TauraftLock(locking.Lock):
     @_translated
     def break_(self) -> bool:
         if not isinstance(self._exclusive, tauraft.Lock):
-            raise tooz.NotImplemented("add breakable=1 to the address: locks that can be shared cannot be broken")
+            raise tooz.NotImplemented(
+                "this lock cannot be broken; add breakable=1 to the address, which disables shared locks"
+            )
         return self._exclusive.break_("by tooz")
 
     @property

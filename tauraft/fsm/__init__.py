@@ -403,12 +403,13 @@ class FSM:
         name = cls.fsm_name if name is None else name
         if "." not in name or not all(part.isidentifier() for part in name.split(".")):
             raise TypeError(
-                f"{cls.__name__}: name={name!r} must be identifiers joined by dots, the owner's first, like 'acme.counter'"
+                f"{cls.__name__}: name={name!r} must be identifiers joined by dots, starting with the owner, "
+                "like 'acme.counter'"
             )
         if type(version) is not int or version < 1:
-            raise TypeError(f"{cls.__name__}: version={version!r} must be a number from 1")
+            raise TypeError(f"{cls.__name__}: version={version!r} must be an int of at least 1")
         if not isinstance(drops, tuple) or not all(type(table) is str for table in drops):
-            raise TypeError(f"{cls.__name__}: drops={drops!r} must be a tuple of tables' names, like ('seen',)")
+            raise TypeError(f"{cls.__name__}: drops={drops!r} must be a tuple of table names, like ('seen',)")
         _check_ancestors(cls, name, version)
         _check_names(cls)
         cls._lost_methods = tuple([one for one in _OVERWRITTEN if inspect.isfunction(vars(cls).get(one))])
@@ -421,10 +422,12 @@ class FSM:
         cls._handlers, cls._session_ended = _handlers_of(cls)
         cls.tags = frozenset(kind.tag for kind in cls.messages())
         if type(cls.teardown) is not int:
-            raise TypeError(f"{cls.__name__}: teardown={cls.teardown!r} must be a number")
+            raise TypeError(f"{cls.__name__}: teardown={cls.teardown!r} must be an int")
         for view, select in cls.sql_views.items():
             if type(view) is not str or not view.isidentifier() or type(select) is not str:
-                raise TypeError(f"{cls.__name__}: sql_views names a SELECT by an identifier, not {view!r}: {select!r}")
+                raise TypeError(
+                    f"{cls.__name__}: sql_views must map identifiers to SELECT strings, got {view!r}: {select!r}"
+                )
 
     def __new__(cls, *arguments: Any, **named: Any) -> Self:
         # The tables are created here, so that they exist even if a subclass's __init__ does not call this class's.
@@ -494,7 +497,9 @@ def _check_names(cls: type[FSM]) -> None:
     """Raise ``TypeError`` if the class defines a method whose name ``FSM`` reserves for itself."""
     for name in _RESERVED:
         if inspect.isfunction(vars(cls).get(name)):
-            raise TypeError(f"{cls.__name__}.{name}: each FSM has its own {name!r}; give the method another name")
+            raise TypeError(
+                f"{cls.__name__}.{name}: the FSM base class reserves {name!r}; give the method another name"
+            )
 
 
 def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
@@ -509,13 +514,15 @@ def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
             continue
         if ancestor.fsm_name != name:
             raise TypeError(
-                f"{cls.__name__}: it inherits from {ancestor.__name__}, which is {ancestor.fsm_name!r} and not {name!r}: commands belong to "
-                "one name. Put what they share into a class that is no FSM, or keep the name"
+                f"{cls.__name__}: it inherits from {ancestor.__name__}, which is {ancestor.fsm_name!r} and not "
+                f"{name!r}, but a command belongs to only one state machine. Move the shared code into a mixin that "
+                "is not an FSM, or keep the name"
             )
         if "upgrade" in vars(ancestor) and "upgrade" not in vars(cls) and ancestor.version != version:
             raise TypeError(
-                f"{cls.__name__}: it would inherit upgrade() from {ancestor.__name__}, which makes the rows of version {ancestor.version}. "
-                f"Define upgrade() here, for each version that a cluster may come from; it may do nothing"
+                f"{cls.__name__}: it would inherit upgrade() from {ancestor.__name__}, which migrates rows to version "
+                f"{ancestor.version}. Define upgrade() in this class and handle each version that a cluster may "
+                "upgrade from; the method may be empty"
             )
 
 
@@ -535,11 +542,11 @@ def _tables_of(cls: type[FSM]) -> dict[str, tuple[Any, Any]]:
         if typing.get_origin(hint) is ClassVar:
             continue
         if typing.get_origin(hint) is not Table:
-            raise TypeError(f"{cls.__name__}.{name}: an FSM's state is tables; annotate it as Table[key, row]")
+            raise TypeError(f"{cls.__name__}.{name}: an FSM keeps all state in tables; annotate it as Table[key, row]")
         if hasattr(FSM, name):
-            raise TypeError(f"{cls.__name__}.{name}: each FSM has its own {name!r}; give the table another name")
+            raise TypeError(f"{cls.__name__}.{name}: the FSM base class reserves {name!r}; give the table another name")
         if len(typing.get_args(hint)) != 2:
-            raise TypeError(f"{cls.__name__}.{name}: a table has a key and a row: Table[key, row]")
+            raise TypeError(f"{cls.__name__}.{name}: a table needs a key type and a row type: Table[key, row]")
         found[name] = typing.get_args(hint)
     return found
 
@@ -582,7 +589,7 @@ def _handlers_of(
         for role, kind in marks:
             where = f"{cls.__name__}.{name}"
             if inspect.iscoroutinefunction(function):
-                raise TypeError(f"{where}: a handler cannot be async: it runs inside the log, and answers at once")
+                raise TypeError(f"{where}: a handler cannot be async, because log entries are applied synchronously")
             arguments = len(parameters_of(function))
             if arguments not in _ARGUMENTS[role]:
                 counts = " or ".join(map(str, _ARGUMENTS[role]))
@@ -597,7 +604,10 @@ def _handlers_of(
                     f"{where}: {kind.__name__} belongs to {getattr(kind, 'fsm', None)!r}, not {cls.fsm_name!r}"
                 )
             if not issubclass(kind, Query if role == "answers" else Command):
-                raise TypeError(f"{where}: @{role} does not take {kind.__name__}")
+                raise TypeError(
+                    f"{where}: @{role} does not take {kind.__name__}; use @answers for a Query, and @applies or "
+                    "@withdraws for a Command"
+                )
             other = made_by.get((role, kind))
             if other is owner:
                 raise TypeError(f"{where}: {kind.__name__} has a handler already")
@@ -613,7 +623,7 @@ def _handlers_of(
     by_tag: dict[str, type[Message[Any]]] = {}
     for role, kind in found:
         if role == "withdraws" and ("applies", kind) not in found:
-            raise TypeError(f"{cls.__name__}: {kind.__name__} is withdrawn but never applied")
+            raise TypeError(f"{cls.__name__}: {kind.__name__} has a @withdraws handler but no @applies handler")
         other = by_tag.setdefault(kind.tag, kind)
         if other is not kind:
             raise TypeError(f"{cls.__name__}: {why_not_both(other, kind)}")
@@ -681,5 +691,5 @@ def answer_hint(kind: type[Message[Any]]) -> Any:
                 if not isinstance(hint, TypeVar):
                     return hint
     raise TypeError(
-        f"{kind.__name__} does not say what it is answered with: subclass Command[int], Query[str | None], ..."
+        f"{kind.__name__} does not declare its answer type; subclass, for example, Command[int] or Query[str | None]"
     )

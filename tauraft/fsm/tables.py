@@ -387,7 +387,7 @@ class TableSet:
     def freeze(self, tables: Sequence[Table[Any, Any]] | None = None) -> FrozenView:
         """Return a copy-on-write view of the current rows of ``tables`` (by default, of all tables)."""
         if self.marks:
-            raise RuntimeError("a view is taken between entries, not inside a command")
+            raise RuntimeError("cannot create a view of the tables while a command is being applied")
         view = FrozenView(list(self) if tables is None else tables, self.views.remove)
         self.views.append(view)
         return view
@@ -406,7 +406,7 @@ class TableSet:
         The maps are swapped rather than copied, so the time does not depend on the number of rows.
         """
         if self.marks:
-            raise RuntimeError("rows are replaced between entries, not inside a command")
+            raise RuntimeError("cannot replace the rows of the tables while a command is being applied")
         kept = {id(table) for table in tables}
         before = []
         for table in self._tables.values():

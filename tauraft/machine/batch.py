@@ -69,16 +69,16 @@ def decode_batch(data: bytes) -> Batch:
     try:
         form, now_ns, wall_ns, proposer, items = msgpack.unpackb(data, strict_map_key=True, max_ext_len=0)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise BatchError(f"undecodable entry: {error}") from error
+        raise BatchError(f"a log entry cannot be decoded: {error}") from error
     if form != FORMAT:
-        raise BatchError(f"an entry of format {form!r}; this version reads format {FORMAT}: update tauraft")
+        raise BatchError(f"a log entry has format {form!r}, but this version reads format {FORMAT}: update tauraft")
     return Batch(now_ns, wall_ns, proposer, items)
 
 
 def unpack_items(value: Any) -> list[Item]:
     """Validate and decode a list of commands that a peer forwarded. Raises ``BatchError`` if it is malformed."""
     if type(value) is not list:
-        raise BatchError("not a list of items")
+        raise BatchError(f"forwarded commands must be a list, got {type(value).__name__}")
     return [unpack_item(item) for item in value]
 
 
@@ -87,8 +87,8 @@ def unpack_item(value: Any) -> Item:
     try:
         session, sequence, acked_below, wait_ns, payload, *kept = value
     except (ValueError, TypeError) as error:
-        raise BatchError("not an item") from error
+        raise BatchError("a forwarded command must be a list of at least 5 fields") from error
     numbers = (session, sequence, acked_below, wait_ns, *kept)
     if any(type(number) is not int or number < 0 for number in numbers) or type(payload) is not bytes:
-        raise BatchError("not an item")
+        raise BatchError("a forwarded command must consist of non-negative integers and a bytes payload")
     return Item(session, sequence, acked_below, wait_ns, payload, kept=kept)

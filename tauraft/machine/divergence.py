@@ -123,7 +123,7 @@ def unpack_parts(packed: bytes) -> Parts:
     """Decode the per-plugin digests of a checkpoint. Raises ``ValueError`` if they are malformed."""
     parts = msgpack.unpackb(packed, max_ext_len=0)
     if type(parts) is not dict or {type(name) for name in parts} | {type(one) for one in parts.values()} > {str, bytes}:
-        raise ValueError("not the parts of a checkpoint")
+        raise ValueError("a checkpoint must be a map from plugin names to digests")
     return parts
 
 

@@ -50,7 +50,7 @@ def read_header(extra: bytes) -> Header:
     try:
         form, *fields = msgpack.unpackb(extra)
         if form != SNAPSHOT_FORMAT:
-            raise ValueError(f"a state of format {form}; this version reads {SNAPSHOT_FORMAT}")
+            raise ValueError(f"the state has format {form}, but this version reads format {SNAPSHOT_FORMAT}")
         return Header(*fields)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise SnapshotCorrupt(f"the snapshot's header does not decode: {error}") from error
@@ -157,7 +157,7 @@ def read_image(
                 undecoded.append((fsm, table, key, row))
                 continue
             if table not in owners:
-                raise SnapshotCorrupt(f"the snapshot has rows of {table}, which there is not")
+                raise SnapshotCorrupt(f"the snapshot has rows of an unknown table, {table}")
             if table == schemas.name:
                 # The system's tables come first, so this is checked before any row of the plugin is decoded.
                 name, stored = schemas.key_codec.decode(key), schemas.row_codec.decode(row)
@@ -172,17 +172,17 @@ def read_image(
         raise
     except BaseException as error:  # decoding runs plugin code, and an edited row class may reject old rows
         if owners.get(last, SYSTEM) == SYSTEM:
-            raise SnapshotCorrupt(f"a row of the snapshot does not fit: {error}") from error
+            raise SnapshotCorrupt(f"a row of a system table in the snapshot cannot be decoded: {error}") from error
         fsm = fsms[owners[last]]
         raise PluginMissing(
-            f"a row of {last} that the cluster has is refused by its class in this process ({type(error).__name__}: {error}); put the "
-            f"class back as it was, make the change a version {fsm.version + 1}, and start again",
+            f"a stored row of {last} is refused by its class in this process ({type(error).__name__}: {error}); "
+            f"put the class back as it was, make the change a version {fsm.version + 1}, and start again",
             package=machine.registry.package_of(fsm.fsm_name, fsm.version),
         ) from error
     for owner, table, key, row in undecoded:
         owner.add(loaded, table, key, row)
     if (loaded.digest + hashes_left_out) % MODULUS != int.from_bytes(digest, "big"):
-        raise SnapshotCorrupt("the rows of the snapshot are not those its digest was taken of")
+        raise SnapshotCorrupt("the rows of the snapshot do not match its digest")
     tables = [table for fsm in fsms.values() for table in fsm.tables()]
     return PreparedState(
         meta, fsms, tables, loaded, sessions, revision, now_ns, wall_ns, order, user_commands

@@ -48,7 +48,7 @@ def must_run(level: int, newest: int) -> None:
     """
     if level > newest:
         raise PluginMissing(
-            f"this cluster is at level {level}, and this release of tauraft runs levels up to {newest}: its members were updated since; "
-            "nothing is lost: install the release that they run, and start again",
+            f"this cluster is at level {level}, but this release of tauraft only supports levels up to {newest}; "
+            "no data is lost: install the release that the other members run, and start again",
             package="tauraft",
         )

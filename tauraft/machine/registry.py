@@ -70,7 +70,8 @@ class Registry:
         known = self._fsms.setdefault(place, fsm)
         if known is not fsm:
             raise InvalidOption(
-                f"{known.__module__} and {fsm.__module__} both bring {fsm.fsm_name} version {fsm.version}",
+                f"{known.__module__} and {fsm.__module__} both define {fsm.fsm_name} version {fsm.version}; "
+                "load only one of them",
                 option="plugins",
             )
         for table in fsm.table_hints:
@@ -160,15 +161,15 @@ class Registry:
             return
         if self.has(name, version):
             raise PluginMissing(
-                f"this cluster runs {name} version {version}, which this process has in another form: its tables or commands "
-                f"were changed since; put them back as they were, make the change a version {version + 1}, and start again",
+                f"this cluster runs {name} version {version}, but in this process that version's tables or commands "
+                f"were changed; put them back as they were, make the change a version {version + 1}, and start again",
                 package=package,
             )
         others = [str(brought) for fsm, brought, _ in self.supported() if fsm == name]
         if others:
             raise PluginMissing(
                 f"this cluster runs {name} version {version}, and this process has only version {', '.join(others)}; "
-                f"bring version {version} too until the cluster runs a newer one, and start again",
+                f"provide version {version} too until the cluster runs a newer one, and start again",
                 package=package,
             )
         # A plugin that a script gave by ``plugins=`` belongs to no package.

@@ -432,7 +432,7 @@ def _measure(fsm: FSM, context: AnswerContext) -> list[Sample]:
     found = []
     for sample in islice(fsm.measurements(context), MAX_MEASUREMENTS + 1):
         if not isinstance(sample, Sample):
-            raise TypeError(f"{fsm.fsm_name} measures {sample!r:.50}, which is no Sample")
+            raise TypeError(f"measurements() of {fsm.fsm_name} must return Sample objects, got {sample!r:.50}")
         labels = tuple((name, str(value).encode(errors="replace").decode()) for name, value in sample.labels)
         found.append(Sample(sample.name, sample.kind, float(sample.value), labels))
     return found

@@ -77,8 +77,8 @@ def open_replica(
         machine.membership = snapshot.membership
     if snapshot.index < recovered.first_index - 1:
         raise DataDirectoryError(
-            f"the log starts at entry {recovered.first_index}, and no snapshot that reaches it is intact; nothing was "
-            "touched: move the namespace's folder away, and start again to rejoin as a new member"
+            f"the log starts at entry {recovered.first_index}, and no intact snapshot covers the earlier entries; "
+            "nothing was touched: move the namespace's folder away, and start again to rejoin as a new member"
         )
     hard_state: HardState = recovered.hard_state
     if snapshot.index > recovered.last_index or store.term(snapshot.index) != snapshot.term:
@@ -91,7 +91,7 @@ def open_replica(
     if recovered.is_tail_suspect and snapshot.membership.voters == {record.me} and not _has_changes(store):
         raise DataDirectoryError(
             "the last record of the log is damaged, may have been acknowledged, and no other voter has it; nothing was "
-            "touched: keep this data_dir, whose snapshots are Parquet files that can be read, and begin anew with another one"
+            "touched: keep this data_dir, whose snapshots are readable Parquet files, and start with a new data_dir"
         )
     log = StoredLog(store, snapshot)
     config = RaftConfig(
@@ -104,8 +104,8 @@ def open_replica(
         raft = Raft(config, hard_state, snapshot.membership, log, parts.random, applied=snapshot.index)
     except HardStateLost as lost:
         raise DataDirectoryError(
-            f"{lost}: whom this member voted for is lost, so it must not vote again; nothing was touched: move the "
-            "namespace's folder away, and start again to rejoin as a new member"
+            f"{lost}: the record of this member's vote is lost, so it must not vote again; nothing was touched: move "
+            "the namespace's folder away, and start again to rejoin as a new member"
         ) from lost
     cluster_clock = ClusterClock(parts.clock, int(parts.timing.election_s * 1e9))
     cluster_clock.saw_in_log(machine.now_ns, machine.wall_ns)

@@ -346,14 +346,14 @@ class Upkeep:
     def has_begun(self, due: DueChange, now_ns: int) -> None:
         if due.gone is not None:
             _log.warning(
-                "%s was not heard for %.0f hours, and is no member any more; if it is started again, it joins again",
+                "removed member %s, which was unreachable for %.0f hours; it will rejoin if it is restarted",
                 due.gone.peer_id,
                 self._forget_after_ns / SECOND_NS / 3600,
             )
         found = due.replacement
         if found is not None and self._dead_voters is not None:
             self._dead_voters.replaced(now_ns)
-            _log.warning("%s was not heard for a while: %s votes in its place", found.dead.peer_id, found.by.peer_id)
+            _log.warning("voter %s is unreachable: %s votes in its place", found.dead.peer_id, found.by.peer_id)
 
     def _domain_of(self, member: Member) -> Domain:
         row = self._machine.system.replicas.get(member.peer_id)

@@ -233,7 +233,7 @@ class Database:
         else:
             at = as_of
             if at > revision:
-                raise Refused("not-reached", f"revision {at} is not reached: the last one is {revision}")
+                raise Refused("not-reached", f"as_of revision {at} is in the future; the latest revision is {revision}")
         if at < oldest:
             raise _compacted(oldest)
         cursor.execute(
@@ -289,7 +289,9 @@ class Cursor:
                 with suppress(duckdb.Error):
                     cursor.execute("ROLLBACK")
         except duckdb.InterruptException as error:
-            raise Unavailable("the query took longer than its time-out; it was stopped: ask for less") from error
+            raise Unavailable(
+                "the query exceeded its timeout and was stopped; simplify it or raise the timeout"
+            ) from error
         except duckdb.OutOfMemoryException as error:
             raise out_of_memory() from error
         except duckdb.Error as error:
@@ -307,8 +309,8 @@ class Cursor:
 def out_of_memory() -> Refused:
     return Refused(
         "sql",
-        "the query needs more memory than SQL may take on this node (sql_memory_bytes), with the state and the queries beside it; "
-        "it was stopped: ask for less at once",
+        "the query was stopped because it needs more memory than this node allows for SQL (sql_memory_bytes, shared "
+        "with the copy of the state and other queries); query less data at once, or raise the limit",
     )
 
 
@@ -324,12 +326,10 @@ def only_reads(query: str) -> None:
     except duckdb.Error as error:
         raise Refused("sql", _in_a_line(error)) from error
     if len(statements) != 1:
-        raise Refused("sql", f"one statement at a time, not {len(statements)}; nothing was run")
+        raise Refused("sql", f"a query must be exactly one statement, got {len(statements)}; nothing was run")
     kind = statements[0].type
     if kind != duckdb.StatementType.SELECT:
-        raise Refused(
-            "sql", f"only SELECT: {kind.name} would change something, and SQL is for looking; nothing was run"
-        )
+        raise Refused("sql", f"SQL is read-only and accepts only SELECT, got {kind.name}; nothing was run")
 
 
 def _explained(query: str) -> str:
@@ -395,7 +395,7 @@ def _fetch(cursor: duckdb.DuckDBPyConnection, question: Question) -> Result:
         if rows > MAX_ROWS or size > MAX_RESULT_BYTES:
             raise TooLarge(
                 f"the result has more than {MAX_ROWS} rows or {MAX_RESULT_BYTES >> 20} MiB; nothing is returned: "
-                "add LIMIT, or let SQL do the counting",
+                "add LIMIT, or aggregate in SQL",
                 option="query",
             )
     return Result(columns, types, tuple(chunks), index)
@@ -439,7 +439,7 @@ def _unreadable(plugin: str, revision: int) -> str:
 
 
 def _compacted(oldest: int) -> Compacted:
-    return Compacted(f"history reaches back to revision {oldest} without a gap, not further", oldest=oldest)
+    return Compacted(f"as_of is too old: complete history only reaches back to revision {oldest}", oldest=oldest)
 
 
 def _in_a_line(error: Exception) -> str:

@@ -131,7 +131,8 @@ def interpreter() -> str:
     if getattr(sys, "frozen", False):
         raise errors.Refused(
             "sql",
-            "SQL runs in a process of its own, and a frozen program has no Python to start one: ask where a member runs by Python itself",
+            "SQL runs in a child process, which a frozen program has no Python interpreter to start; send the query to "
+            "a member that runs on a regular Python installation",
         )
     if os.path.basename(named).lower().startswith(("python", "pypy")):
         return named
@@ -159,9 +160,7 @@ class DatabaseProcess:
             )  # fmt: skip
         except OSError as error:
             self._control.close()
-            raise errors.Refused(
-                "sql", f"SQL runs in a process of its own, which could not be started: {error}"
-            ) from error
+            raise errors.Refused("sql", f"the child process that runs SQL could not be started: {error}") from error
         finally:
             theirs.close()
         try:
@@ -255,8 +254,8 @@ class _RemoteCursor:
                 if has_had_grace:
                     self._database.close()
                     raise errors.Unavailable(
-                        "the query took longer than its time-out, and did not stop when it was told to: the process that "
-                        "answers SQL was ended, and the next query starts another: ask for less"
+                        "the query exceeded its timeout and did not stop when interrupted, so the SQL process was "
+                        "killed; the next query starts a new one. Simplify the query or raise the timeout"
                     ) from None
                 has_had_grace = self._is_interrupted
             except DatabaseGone:

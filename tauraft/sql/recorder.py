@@ -254,8 +254,8 @@ class Recorder:
             return await self._ask(question, timeout_s)
         except DatabaseGone:
             raise Unavailable(
-                "the process that answers SQL on this node ended, by this query or one beside it; nothing was changed, and "
-                "the next query starts another: ask for less, or once more",
+                "the SQL process on this node exited, possibly because of this query or a concurrent one; nothing was "
+                "changed, and the next query starts a new process. Retry, or query less data",
                 outcome="not-applied",
             ) from None
 
@@ -307,7 +307,9 @@ class Recorder:
                 else:
                     await trio.lowlevel.checkpoint()
                 if self._machine.generation != generation:
-                    raise Unavailable("the state was replaced while SQL was made ready: ask again")
+                    raise Unavailable(
+                        "the replica's state was replaced while it was being loaded for SQL; retry the query"
+                    )
             await self._run(lambda: made.load_rows(_state_lines(gathered, batch.shapes)))
             await self._run(lambda: self._finish(made, batch))
             self._database, database = made, None
@@ -430,7 +432,9 @@ class Recorder:
         try:
             yield
         except OSError as error:
-            _log.warning("history is not kept on disk any more, until the next start: %s", error)
+            _log.warning(
+                "history is not kept on disk until the next restart, because a file operation failed: %s", error
+            )
             self.gaps += 1
             if self._files is not None:
                 self._files.close()
@@ -446,7 +450,7 @@ class Recorder:
         try:
             yield
         except (DatabaseGone, Refused) as error:
-            _log.warning("SQL starts anew with the next query: %s", error or "its process ended")
+            _log.warning("the SQL database will be reloaded for the next query: %s", error or "its process ended")
             self._drop_database()
 
 

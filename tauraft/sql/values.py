@@ -39,7 +39,7 @@ def to_wire(value: Any) -> Any:
     for name, (type_, _) in _as_text().items():
         if isinstance(value, type_):
             return {name: str(value)}
-    raise TypeError(f"{kind.__name__} is no value that SQL knows")
+    raise TypeError(f"values of type {kind.__name__} are not supported in SQL parameters or results")
 
 
 def from_wire(value: Any) -> Any:

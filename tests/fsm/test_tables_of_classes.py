@@ -52,5 +52,5 @@ def test_keys_with_an_order_are_taken(hint: Any) -> None:
 @pytest.mark.parametrize("name", ["counter", "", ".counter", "acme.", "acme counter.x", "acme/counter"])
 def test_a_name_without_its_owners_is_refused(name: str) -> None:
     """Names of one part are tauraft's own, and two owners' plugins may meet in one cluster."""
-    with pytest.raises(TypeError, match=r"the owner's first, like 'acme\.counter'"):
+    with pytest.raises(TypeError, match=r"starting with the owner, like 'acme\.counter'"):
         type(FSM)("Counter", (FSM,), {}, name=name)

@@ -130,7 +130,7 @@ def test_a_type_that_contains_itself_is_refused_in_words() -> None:
 @pytest.mark.parametrize("name", ["tags", "tables", "version", "reads", "upgrade"])
 def test_a_table_that_would_hide_what_each_fsm_has_is_refused(name: str) -> None:
     """With a table ``tags``, all its commands were refused."""
-    with pytest.raises(TypeError, match=f"each FSM has its own '{name}'"):
+    with pytest.raises(TypeError, match=f"the FSM base class reserves '{name}'"):
         type(FSM)("Seats", (FSM,), {"__annotations__": {name: Table[str, int]}}, name=NAME)
 
 
@@ -170,7 +170,7 @@ def test_a_version_whose_command_is_answered_with_another_type_is_another_one() 
             return "1"
 
     (_, _, digest) = Registry([Seats]).supported()[0]
-    with pytest.raises(PluginMissing, match="its tables or commands were changed since"):
+    with pytest.raises(PluginMissing, match="that version's tables or commands were changed"):
         Registry([Edited]).must_run(NAME, 1, digest, "acme-seats")
 
 

@@ -262,12 +262,12 @@ def test_a_beat_that_declares_another_schedule_says_what_it_changes(
     first = make_beat()
     first.tick()
     first.close()
-    assert "no more" not in caplog.text
+    assert "the previous leader used" not in caplog.text
     first.app.conf.beat_schedule = {"report": {**HOURLY["report"], "schedule": 60.0}}
     second = make_beat()
     second.tick()
     second.close()
-    assert "report is due <freq: 1.00 minute>, as this beat declares it, and no more <freq: 1.00 hour>" in caplog.text
+    assert "schedule of report is now <freq: 1.00 minute>; the previous leader used <freq: 1.00 hour>" in caplog.text
     first.app.conf.beat_schedule = {}
     make_beat().tick()
     assert "report is not sent any more" in caplog.text

@@ -274,9 +274,9 @@ def test_a_task_that_is_not_in_the_workers_code_is_left_to_others_and_fails_in_t
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ({"keep": 5}, "no option 'keep'; there are keep_results, max_attempts"),
-        ({"keep_results": "1 day"}, "keep_results is seconds"),
-        ({"max_attempts": 0}, "max_attempts is 1 or more"),
+        ({"keep": 5}, "no option 'keep'; valid options are keep_results, max_attempts"),
+        ({"keep_results": "1 day"}, "keep_results must be a positive number of seconds"),
+        ({"max_attempts": 0}, "max_attempts must be an int of at least 1"),
     ],
 )
 def test_wrong_options_are_told(options: dict[str, Any], told: str) -> None:
@@ -290,7 +290,7 @@ def test_what_is_missing_in_the_settings_is_told(backend: TauraftBackend) -> Non
     with override_settings(TAURAFT=None), pytest.raises(ImproperlyConfigured, match="needs the setting TAURAFT"):
         TauraftBackend("default", {})
     for arguments, told in (
-        (["--backend", "dummy"], "is DummyBackend, which has workers of its own or needs none"),
+        (["--backend", "dummy"], "is DummyBackend, but this worker only runs TauraftBackend"),
         (["--backend", "other"], "'other' doesn't exist"),
         (["reports"], "has no queue 'reports'; QUEUES are default, mail"),
     ):

@@ -511,7 +511,7 @@ def test_two_plugins_of_one_state_machine_and_version_are_told_apart_by_name() -
     class Other(FSM, name=Board.fsm_name, version=Board.version):
         pass
 
-    with pytest.raises(errors.InvalidOption, match=r"both bring acme\.board version 1"):
+    with pytest.raises(errors.InvalidOption, match=r"both define acme\.board version 1"):
         MemoryCluster(plugins=[Board, Other]).start()
 
 

@@ -74,7 +74,10 @@ def test_a_plugin_that_fails_to_measure_is_logged_and_the_others_are_there(caplo
     logged = [
         str(record.exc_info[1]) for record in caplog.records if record.exc_info and record.levelno == logging.ERROR
     ]
-    assert logged == ["nobody counted", "acme.strange measures ('acme_strange', 1), which is no Sample"]
+    assert logged == [
+        "nobody counted",
+        "measurements() of acme.strange must return Sample objects, got ('acme_strange', 1)",
+    ]
 
 
 def test_of_a_plugin_that_measures_without_end_some_are_taken_and_that_is_told() -> None:

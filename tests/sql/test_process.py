@@ -225,7 +225,7 @@ def test_a_process_that_hangs_or_ends_costs_a_query_and_never_what_follows_histo
 
 def test_who_asks_is_told_when_the_process_ends(desk: Desk) -> None:
     async def ask() -> None:
-        with pytest.raises(Unavailable, match="ended"):
+        with pytest.raises(Unavailable, match="SQL process on this node exited"):
             await desk.ask(ENDLESS)
 
     async def story() -> None:

@@ -193,7 +193,7 @@ def test_the_past_is_the_present_undone(on_disk: Desk) -> None:
         assert on_disk.ask("SELECT key, value FROM kv ORDER BY key", as_of=revision) == state, revision
         assert on_disk.ask("SELECT max(revision) FROM history", as_of=revision) == [(revision,)]
     assert on_disk.ask("SELECT key, value FROM kv ORDER BY key") == [("b", b"2")]
-    with pytest.raises(Refused, match="not reached"):
+    with pytest.raises(Refused, match="is in the future"):
         on_disk.ask("SELECT 1", as_of=on_disk.replica.machine.revision + 1)
 
 
@@ -573,7 +573,7 @@ def test_a_long_query_is_stopped(desk: Desk) -> None:
             return await trio.to_thread.run_sync(work)
 
         desk.recorder._run = in_thread
-        with pytest.raises(Unavailable, match="time-out"):
+        with pytest.raises(Unavailable, match="exceeded its timeout"):
             question = Question("SELECT count(*) FROM range(10000000000) a, range(1000) b WHERE a.range + b.range = -1")
             await desk.recorder.ask(question, 0.2)
         assert rows(await desk.recorder.ask(Question("SELECT 1"), 10)) == [(1,)]

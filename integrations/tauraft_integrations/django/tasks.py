@@ -182,7 +182,7 @@ class TauraftBackend(BaseTaskBackend):
         options = {**DEFAULTS, **self.options}
         if unknown := sorted(options.keys() - DEFAULTS):
             raise ImproperlyConfigured(
-                f"TASKS[{alias!r}]: there is no option {unknown[0]!r}; there are {', '.join(DEFAULTS)}"
+                f"TASKS[{alias!r}]: there is no option {unknown[0]!r}; valid options are {', '.join(DEFAULTS)}"
             )
         self.keep_results, self.max_attempts = options["keep_results"], options["max_attempts"]
         if (
@@ -190,9 +190,13 @@ class TauraftBackend(BaseTaskBackend):
             or not isinstance(self.keep_results, int | float)
             or self.keep_results <= 0
         ):
-            raise ImproperlyConfigured(f"TASKS[{alias!r}]: keep_results is seconds, over 0, not {self.keep_results!r}")
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]: keep_results must be a positive number of seconds, got {self.keep_results!r}"
+            )
         if type(self.max_attempts) is not int or self.max_attempts < 1:
-            raise ImproperlyConfigured(f"TASKS[{alias!r}]: max_attempts is 1 or more, not {self.max_attempts!r}")
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]: max_attempts must be an int of at least 1, got {self.max_attempts!r}"
+            )
         address = getattr(settings, "TAURAFT", None)
         if address is None:
             raise ImproperlyConfigured(f'TASKS[{alias!r}] needs the setting TAURAFT = "tauraft:///name"')

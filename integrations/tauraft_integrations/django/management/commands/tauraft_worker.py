@@ -31,17 +31,17 @@ PAUSE_S = 1.0  # how long to wait before retrying when the cluster is unavailabl
 
 
 class Command(BaseCommand):
-    help = "Run the tasks of these queues, one at a time of each. Ctrl-C or SIGTERM lets the running ones end."
+    help = "Run tasks from the given queues, one at a time per queue. Ctrl-C or SIGTERM waits for running tasks."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
             "queues",
             nargs="*",
             default=["default"],
-            help='"default" without any; one that is named twice is worked on twice at once',
+            help='the queues to serve (default: "default"); name a queue twice to run two of its tasks at once',
         )
-        parser.add_argument("--backend", default="default", help="its name in TASKS")
-        parser.add_argument("--until-empty", action="store_true", help="end when there is nothing more to do")
+        parser.add_argument("--backend", default="default", help="the backend's alias in the TASKS setting")
+        parser.add_argument("--until-empty", action="store_true", help="exit when the queues are empty")
 
     def handle(self, *args: Any, queues: list[str], backend: str, until_empty: bool, **options: Any) -> None:
         worker = Worker(_backend(backend, queues))
@@ -59,7 +59,7 @@ def _backend(alias: str, queues: list[str]) -> TauraftBackend:
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
     if not isinstance(backend, TauraftBackend):
-        raise CommandError(f"TASKS[{alias!r}] is {type(backend).__name__}, which has workers of its own or needs none")
+        raise CommandError(f"TASKS[{alias!r}] is {type(backend).__name__}, but this worker only runs TauraftBackend")
     if unknown := [queue for queue in queues if backend.queues and queue not in backend.queues]:
         raise CommandError(
             f"TASKS[{alias!r}] has no queue {unknown[0]!r}; QUEUES are {', '.join(sorted(backend.queues))}"
