@@ -122,7 +122,7 @@ def pack_parts(parts: Parts) -> bytes:
 def unpack_parts(packed: bytes) -> Parts:
     """Decode the per-plugin digests of a checkpoint. Raises ``ValueError`` if they are malformed."""
     parts = msgpack.unpackb(packed, max_ext_len=0)
-    if type(parts) is not dict or {type(name) for name in parts} | {type(one) for one in parts.values()} > {str, bytes}:
+    if type(parts) is not dict or any(type(name) is not str or type(one) is not bytes for name, one in parts.items()):
         raise ValueError("a checkpoint must be a map from plugin names to digests")
     return parts
 

@@ -450,7 +450,7 @@ class Recorder:
         try:
             yield
         except (DatabaseGone, Refused) as error:
-            _log.warning("the SQL database will be reloaded for the next query: %s", error or "its process ended")
+            _log.warning("the SQL database will be reloaded for the next query: %s", str(error) or "its process ended")
             self._drop_database()
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import msgpack
 import pytest
 import trio
 
@@ -101,6 +102,12 @@ class Court:
         """None: nothing was decided. Empty: the system's part has no majority."""
         verdict = self.jury.verdict
         return None if verdict is None else unpack_parts(verdict.parts) if verdict.parts else {}
+
+
+@pytest.mark.parametrize("parts", [{"a": 1}, {b"a": b"digest"}, ["a"]])
+def test_a_checkpoint_that_is_not_a_map_from_names_to_digests_is_refused(parts: object) -> None:
+    with pytest.raises(ValueError, match="map from plugin names"):
+        unpack_parts(msgpack.packb(parts))
 
 
 def test_who_agrees_raises_no_question() -> None:
