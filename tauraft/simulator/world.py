@@ -31,7 +31,8 @@ from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.fsm import Command, Message, Query
 from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.machine import Registry, levels, load_plugins
+from tauraft.machine import Registry, levels
+from tauraft.plugin_finder import find_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
 from tauraft.replica import Replica, ReplicaConfig, SnapshotMover, Timing, Whereabouts, open_replica
 from tauraft.service.command_service import CommandService
@@ -244,7 +245,7 @@ class World:
         """Return the registry of a process with these plugins. It is cached, because loading one takes 20 ms."""
         chosen = tuple(self.plugins if plugins is None else plugins), newest_level
         if chosen not in self._registries:
-            self._registries[chosen] = load_plugins(chosen[0])
+            self._registries[chosen] = _load_release(chosen[0])
             self._registries[chosen].newest_level = newest_level
         return self._registries[chosen]
 
@@ -614,3 +615,16 @@ def _innermost(error: BaseException) -> BaseException:
 
 
 __all__ = ["SeedFailed", "SimulatedClient", "SimulatedNode", "TauraftError", "World", "run_world"]
+
+
+def _load_release(plugins: Sequence[object]) -> Registry:
+    """Load ``plugins`` and the installed ones, without installed versions that are newer than those in ``plugins``.
+
+    A plugin's author has the newest release installed, and must still be able to simulate a member that does not.
+    """
+    given = find_plugins(plugins, autoload=False).fsms
+    newest = dict(sorted((fsm.fsm_name, fsm.version) for fsm in given))
+    found = find_plugins(plugins)
+    registry = Registry(fsm for fsm in found.fsms if fsm.version <= newest.get(fsm.fsm_name, fsm.version))
+    registry.hooks, registry.packages = found.hooks, found.packages
+    return registry

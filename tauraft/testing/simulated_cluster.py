@@ -47,7 +47,8 @@ class SimulatedCluster:
         replicas: The number of replicas. All of them vote.
         seed: The seed for message delays and elections. The same seed gives the same run.
         namespace: The name of the cluster.
-        plugins: Plugins to load in addition to the installed ones.
+        plugins: Plugins to load in addition to the installed ones. If you pass a state machine, its newer installed
+            versions are left out, so that a test can start on an old version and ``upgrade``.
     """
 
     def __init__(

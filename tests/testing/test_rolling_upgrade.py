@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -57,6 +58,22 @@ def test_the_old_version_serves_between_the_steps_and_the_new_one_afterwards(clu
     assert [balance for _, balance in seen[:2]] == [2, 3]
     assert cluster.active_version(NAME) == 2
     assert [cluster.client(replica).submit(Deposit(0)) for replica in range(3)] == [400] * 3
+
+
+def test_an_installed_new_version_stays_hidden_until_the_upgrade(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    metadata = tmp_path / "acme_wallet-2.0.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: acme-wallet\nVersion: 2.0\n", encoding="utf-8")
+    (metadata / "entry_points.txt").write_text(f"[tauraft]\nwallet = {__name__}:Cents\n", encoding="utf-8")
+    monkeypatch.syspath_prepend(tmp_path)
+    with SimulatedCluster() as cluster:
+        assert cluster.client().submit(Deposit(1)) == 100
+    with SimulatedCluster(plugins=[Euros]) as cluster:
+        assert cluster.client().submit(Deposit(1)) == 1
+        cluster.upgrade([Euros, Cents])
+        assert cluster.client().submit(Deposit(0)) == 100
 
 
 def test_a_partial_upgrade_activates_nothing_until_it_is_finished(cluster: SimulatedCluster) -> None:
