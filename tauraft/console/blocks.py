@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import field
-from datetime import datetime
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from typing import Literal, TypeAlias
+from uuid import UUID
 
 from tauraft.records import dataclass
 
@@ -66,6 +68,11 @@ Cell: TypeAlias = (
     | Since
     | Form
     | datetime
+    | date
+    | time
+    | timedelta
+    | Decimal
+    | UUID
     | str
     | bytes
     | int

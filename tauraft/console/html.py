@@ -9,10 +9,12 @@ import json
 import math
 from codecs import getincrementaldecoder
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
 from functools import singledispatchmethod
 from typing import Any, Final
 from urllib.parse import urlencode
+from uuid import UUID
 
 from markupsafe import Markup
 
@@ -250,6 +252,8 @@ class Writer:
                 return _bytes(cell)
             case str():
                 return Markup("{}").format(cell[:LONGEST_CELL])
+            case Decimal() | UUID() | date() | time() | timedelta():
+                return Markup("{}").format(str(cell)[:LONGEST_CELL])
         text = json.dumps(cell, default=_as_text, ensure_ascii=False)
         return Markup('<code title="{}">{}</code>').format(text[:LONGEST_CELL], text[:LONGEST_CELL])
 
