@@ -27,7 +27,7 @@ PROGRAMS: Final = (
 )  # fmt: skip
 LEFT_OUT: Final = (
     "docs/_ext/", "docs/conf.py", "docs/decisions/", "docs/internals/", "docs/pictures/", "examples/deploy/",
-    "tests/examples/test_acme_counter.py", "tests/examples/test_deploy.py",
+    "tests/examples/test_acme_counter.py", "tests/examples/test_acme_tickets.py", "tests/examples/test_deploy.py",
 )  # fmt: skip
 SUFFIXES: Final = (".md", ".py", ".toml")
 PACKAGES: Final = ("", "plugins", "primitives", "integrations")
