@@ -2,7 +2,7 @@
 
 History and state hold keys and rows as JSON, with objects keyed by field name. Rows of an older plugin version can
 therefore be read with a newer one, in which a new field is NULL. ``describe_table`` returns the SELECT that turns the JSON
-into typed columns. docs/writing-a-plugin.md lists the SQL type of each Python type.
+into typed columns. docs/plugin-reference.md lists the SQL type of each Python type.
 
 Bytes are written as DuckDB writes a BLOB as text: printable ASCII as it is, and every other byte as ``\\xNN``. Casting that
 text to BLOB restores them, however deeply they are nested. A row's own field of more than ``LARGE_BYTES`` is written in

@@ -7,6 +7,7 @@
   equal, except for a number that follows the word "token" or "revision".
 - ``<!-- file: name.py -->`` marks a file of that name, which later fences may import.
 - ``<!-- typed -->`` marks code that needs several hosts or runs forever. It is only type-checked (tests/typing).
+- ``<!-- from: path -->`` marks an excerpt. It is not run, and must appear in that file, apart from its indentation.
 - ``sql`` fences are sent to the page's cluster, and must return at least one row.
 - In ``console`` fences, each ``$ tauraft ...`` must name commands and options that exist.
 - ``toml`` fences must be accepted as a configuration file.
@@ -54,6 +55,7 @@ def test_the_code_of_a_page_runs(
     monkeypatch.setenv("TAURAFT_STORAGE", "memory")
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.syspath_prepend(ROOT / "examples" / "acme_tickets" / "src")
     # A module like any other: what is declared in it is looked up by its name.
     module = ModuleType(f"page_{page.stem.replace('-', '_')}")
     monkeypatch.setitem(sys.modules, module.__name__, module)
@@ -66,7 +68,7 @@ def test_the_code_of_a_page_runs(
                 assert without_counters(printed) == without_counters(snippet.text), f"{snippet.where}:\n{printed}"
             continue
         printed = ""
-        if snippet.mark == "typed":
+        if snippet.mark in ("typed", "from"):
             continue
         if snippet.mark == "file":
             (tmp_path / snippet.note).write_text(snippet.text, encoding="utf-8")
@@ -129,6 +131,16 @@ def test_only_tokens_and_revisions_may_differ_from_the_output_shown() -> None:
     assert without_counters(printed) == without_counters("report 1, token 9\n")
     assert without_counters(printed) != without_counters("report 2, token 42\n")
     assert without_counters(printed) != without_counters("report 1, token None\n")
+
+
+@pytest.mark.parametrize(
+    "snippet",
+    [snippet for page in PAGES for snippet in snippets(page, "python", "text") if snippet.mark == "from"],
+    ids=lambda snippet: snippet.where,
+)
+def test_an_excerpt_appears_in_its_file(snippet: Snippet) -> None:
+    source = "\n" + (ROOT / snippet.note).read_text(encoding="utf-8")
+    assert any("\n" + textwrap.indent(snippet.text, indent) in source for indent in ("", "    "))
 
 
 COMMANDS = [

@@ -15,10 +15,11 @@ import pytest
 from tests.docs.pages import PAGES, ROOT, snippets
 
 MARKS = ("typed", "file")
-CHECKED_WHOLE = "writing-a-plugin.md"  # by tests/docs/test_plugin_page.py: its fences are one module
+CHECKED_WHOLE = ("writing-a-plugin.md", "plugin-reference.md")  # The fences of each page form one module.
 # Django comes without types, and so do the functions that its decorators return.
 OTHERS_DECORATORS = {"django.md": "# mypy: allow-untyped-decorators\n"}
 PLUGIN = ROOT / "examples" / "acme_counter" / "v2" / "src"
+TICKETS = ROOT / "examples" / "acme_tickets"
 
 
 @pytest.mark.middle
@@ -26,8 +27,12 @@ def test_a_users_code_passes_mypy_strict(tmp_path: Path) -> None:
     pages = tmp_path / "pages"
     pages.mkdir()
     for page in PAGES:
+        if page.name in CHECKED_WHOLE:
+            text = "\n".join(snippet.text for snippet in snippets(page, "python") if snippet.mark != "from")
+            (pages / page.name.replace("-", "_")).with_suffix(".py").write_text(text, encoding="utf-8")
+            continue
         for snippet in snippets(page, "python"):
-            if snippet.mark in MARKS and page.name != CHECKED_WHOLE:
+            if snippet.mark in MARKS:
                 name = f"{page.stem}_{snippet.line}".replace("-", "_").replace(".", "_")
                 text = OTHERS_DECORATORS.get(page.name, "") + snippet.text
                 (pages / f"{name}.py").write_text(text, encoding="utf-8")
@@ -43,9 +48,11 @@ def test_a_users_code_passes_mypy_strict(tmp_path: Path) -> None:
             str(Path(__file__).parent / "snippets"),
             *map(str, sorted((ROOT / "examples").glob("*.py"))),
             str(PLUGIN / "acme_counter"),
+            str(TICKETS / "src" / "acme_tickets"),
+            str(TICKETS / "tests"),
             str(pages),
         ],
-        env=os.environ | {"MYPYPATH": str(PLUGIN)},
+        env=os.environ | {"MYPYPATH": os.pathsep.join([str(PLUGIN), str(TICKETS / "src")])},
         capture_output=True,
         text=True,
         check=False,
