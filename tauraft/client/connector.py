@@ -78,7 +78,7 @@ class Dialer(Protocol):
 
     @property
     def has_choice(self) -> bool:
-        """Whether another dial may reach another replica. Only then is it useful to leave one or to follow the leader."""
+        """Whether another dial may reach another replica. Otherwise the client never moves."""
 
     async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
         """Return a link, to ``leader`` if possible, whose tasks run in ``nursery``. Raises ``LinkFailed``."""

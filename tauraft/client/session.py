@@ -246,8 +246,8 @@ class Session:
             )
         if len(self._outstanding) + self._unsent_count >= self._max_unanswered and not (is_unwatched or is_upkeep):
             raise errors.Overloaded(
-                f"{self._max_unanswered} commands of this session are unanswered, those that wait for a lock or an item among them; nothing was "
-                "sent: try again later, or have fewer under way at once",
+                f"{self._max_unanswered} commands of this session are unanswered, including those that wait for a lock "
+                "or an item; nothing was sent: try again later, or keep fewer commands in flight",
                 retry_after=0.1,
             )
         if timeout_ns == 0 and waits is not False:

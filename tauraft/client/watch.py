@@ -36,7 +36,7 @@ Opened: TypeAlias = Callable[[BaseException | None], object]
 
 @dataclass(frozen=True, slots=True)
 class RowChange(Generic[K, V]):
-    """A row before and after a change. ``old`` is None if the row was created, and ``new`` is None if it was deleted."""
+    """A row before and after a change. ``old`` is None for a new row, and ``new`` is None for a deleted one."""
 
     key: K
     old: V | None

@@ -128,11 +128,12 @@ class Session:
         The tickets of waiting commands stay until they are answered or withdrawn.
         """
         acknowledged, answers = self.acknowledged, self.answers
-        floor, had_kept = acknowledged.floor, bool(acknowledged.kept)
+        floor, kept_before, kept_count = acknowledged.floor, acknowledged.kept, len(acknowledged.kept)
         if not acknowledged.add(acked_below, kept):
             return
         gone: Sequence[int] = range(floor, acknowledged.floor)
-        if had_kept or acknowledged.kept or len(gone) > len(answers):
+        # ``add`` changes ``kept`` by replacing or shortening it. If it did neither, only the floor has moved.
+        if acknowledged.kept is not kept_before or len(kept_before) != kept_count or len(gone) > len(answers):
             gone = [sequence for sequence in answers if sequence in acknowledged]
         for sequence in gone:
             answer = answers.pop(sequence, None)

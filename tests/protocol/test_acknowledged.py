@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from hypothesis import given, strategies as st
 
+from tauraft.machine.sessions import Session, StoredAnswer
+from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
 
 MESSAGES = st.lists(st.tuples(st.integers(1, 30), st.frozensets(st.integers(1, 29), max_size=6)), max_size=8)
@@ -28,3 +30,17 @@ def test_the_order_of_messages_does_not_matter(messages: list[tuple[int, frozens
     for below, kept in reversed(messages):
         other.add(below, kept)
     assert (one.floor, one.kept) == (other.floor, other.kept)
+
+
+@given(MESSAGES)
+def test_a_session_stores_exactly_the_answers_that_are_not_acknowledged(
+    messages: list[tuple[int, frozenset[int]]],
+) -> None:
+    session = Session(1, b"", b"", 0, 0, "peer", "host", 1, None)
+    for sequence in range(1, 40):
+        session.answer(sequence, StoredAnswer(AnswerKind.VALUE, b"x", b"", sequence, None))
+    for below, kept in messages:
+        for step in range(2):  # The second message only moves the floor, as it does behind a long wait.
+            session.acknowledge(below + step, sorted(kept))
+            expected = {sequence for sequence in range(1, 40) if sequence not in session.acknowledged}
+            assert set(session.answers) == expected and session.kept_bytes == len(expected)
