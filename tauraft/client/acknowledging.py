@@ -7,15 +7,16 @@ taken it, and never before. ``session.py`` decides when to send a command that o
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
+from tauraft.client.waiters import Submission
 from tauraft.limits import ACKNOWLEDGE_BYTES
 from tauraft.protocol.acknowledged import Acknowledged
 
-# With at most this many unfinished commands, listing them in every command costs next to nothing.
+# With at most this many unfinished commands, every command lists those that wait.
 FEW_OUTSTANDING: Final = 8
-# With more, one command in this many lists them. The cluster stores at most ``MAX_OUTSTANDING`` answers for a session.
+# One command in this many lists all unfinished ones. The cluster stores at most ``MAX_OUTSTANDING`` answers for a session.
 ACKNOWLEDGE_EVERY: Final = 1_024
 
 
@@ -43,25 +44,30 @@ class Acknowledging:
         self._told.add(floor)
         return floor
 
-    def with_command(self, sequence: int, outstanding: Collection[int], end: int) -> tuple[int, tuple[int, ...]]:
+    def with_command(
+        self, sequence: int, outstanding: Mapping[int, Submission], end: int
+    ) -> tuple[int, tuple[int, ...]]:
         """Return ``acked_below`` and ``kept`` for the command with that ``sequence``.
 
         Commands usually finish in order, and then one number is enough. A command that waits would hold that number
-        back, so later commands list the unfinished sequences in ``kept``.
+        back, so later commands skip it and list it in ``kept``.
         """
         floor = self.below(outstanding, end)
         if floor == sequence:
             return floor, ()
-        count = len(outstanding)
-        has_gaps = end - floor > count
-        if (
-            (has_gaps and count <= FEW_OUTSTANDING)
-            or sequence - max(floor, self._listed_at) >= ACKNOWLEDGE_EVERY
-            or self._answered_bytes >= ACKNOWLEDGE_BYTES
-        ):
+        if sequence - max(floor, self._listed_at) >= ACKNOWLEDGE_EVERY or self._answered_bytes >= ACKNOWLEDGE_BYTES:
             self._listed_at, self._answered_bytes = sequence, 0
             return self.all_before(sequence, outstanding)
-        return floor, ()
+        if len(outstanding) > FEW_OUTSTANDING or not outstanding[floor].waits:
+            return floor, ()
+        # Skip only the waits. They rarely change, and replicas handle an unchanged list at no extra cost.
+        kept = []
+        for below in sorted(outstanding):
+            if below == sequence or not outstanding[below].waits:
+                break
+            kept.append(below)
+        self._told.add(below, kept)
+        return below, tuple(kept)
 
     def all_before(self, sequence: int, outstanding: Collection[int]) -> tuple[int, tuple[int, ...]]:
         """Return the ``acked_below`` and ``kept`` that acknowledge every finished command before ``sequence``."""
