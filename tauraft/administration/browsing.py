@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import date, time, timedelta
 from enum import Enum
 from typing import Any, Final
+from uuid import UUID
 
 from tauraft.errors import InvalidArgument
 from tauraft.fsm.codec import CodecError
@@ -17,9 +19,10 @@ from tauraft.fsm.resolve import registered
 from tauraft.fsm.tables import ABSENT, BEYOND, Table
 from tauraft.limits import MAX_BROWSED_ROWS
 from tauraft.sql.columns import TableShape
-from tauraft.sql.values import pack_rows
+from tauraft.sql.values import from_wire, pack_rows
 
 ENOUGH_BYTES: Final = 1 << 20  # the last row may exceed it
+_KEYS: Final = (str, int, bytes, UUID, date, time, timedelta)  # the types of keys that have a single part
 
 
 def described(tables: Iterable[Table[Any, Any]], shapes: Mapping[str, TableShape]) -> list[dict[str, Any]]:
@@ -49,6 +52,10 @@ def browse(
     """
     if not 1 <= limit <= MAX_BROWSED_ROWS:
         raise InvalidArgument(f"limit is {limit}: it must be from 1 to {MAX_BROWSED_ROWS}", option="limit")
+    try:
+        under = [from_wire(part) for part in under]
+    except (ArithmeticError, AttributeError, KeyError, TypeError, ValueError) as error:
+        raise InvalidArgument(f"under must list parts of a key, got {under!r:.200}", option="under") from error
     if under and not shape.has_key_parts:
         return _the_one(table, shape, under, longest), None
     low, high = _bounds(under, prefix, shape.has_key_parts)
@@ -77,7 +84,7 @@ def browse(
 
 def _the_one(table: Table[Any, Any], shape: TableShape, key: Sequence[Any], longest: int | None) -> list[bytes]:
     """Look up a single row. In a table whose keys have only one part, ``under`` is the whole key."""
-    row = table.get(key[0], ABSENT) if len(key) == 1 and isinstance(key[0], (str, int, bytes)) else ABSENT
+    row = table.get(key[0], ABSENT) if len(key) == 1 and isinstance(key[0], _KEYS) else ABSENT
     return [] if row is ABSENT else [_packed(shape, key[0], row, longest)]
 
 

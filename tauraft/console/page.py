@@ -102,7 +102,7 @@ class View:
         self,
         table: str,
         *,
-        under: Sequence[str | int] = (),
+        under: Sequence[Any] = (),
         prefix: str = "",
         limit: int = PAGE_ROWS,
         reverse: bool = False,
@@ -145,7 +145,7 @@ class View:
         found.more = str(offset + limit) if len(rows) > limit else None
         return found
 
-    async def row(self, table: str, *key: str | int) -> dict[str, Any] | None:
+    async def row(self, table: str, *key: Any) -> dict[str, Any] | None:
         """The row with that key, whole."""
         found = await self.rows(table, under=key, limit=1, longest=None, from_start=True)
         return found[0] if found else None
@@ -195,7 +195,7 @@ class ConsolePage:
     follows: bool = True
 
 
-def _query(table: TableInfo, under: Sequence[str | int], prefix: str, reverse: bool) -> tuple[str, list[str | int]]:
+def _query(table: TableInfo, under: Sequence[Any], prefix: str, reverse: bool) -> tuple[str, list[Any]]:
     """``browse`` in SQL."""
     keys = [name for name, _ in table.columns if _KEY.fullmatch(name)]
     conditions = [f"{key} = ?" for key, _ in zip(keys, under, strict=False)]

@@ -635,7 +635,7 @@ class AsyncPrimitives(AsyncWith):
         self,
         table: str,
         *,
-        under: Sequence[str | int] = (),
+        under: Sequence[Any] = (),
         prefix: str = "",
         limit: int = 100,
         reverse: bool = False,

@@ -636,7 +636,7 @@ class Primitives(With):
         self,
         table: str,
         *,
-        under: Sequence[str | int] = (),
+        under: Sequence[Any] = (),
         prefix: str = "",
         limit: int = 100,
         reverse: bool = False,

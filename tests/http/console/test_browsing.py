@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 
 import tauraft
 from tauraft.errors import InvalidArgument, Refused
+from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.testing import MemoryCluster
 
 
@@ -70,6 +74,29 @@ def test_it_finds_by_the_beginning_of_the_key(cluster: MemoryCluster) -> None:
     assert [row["key"] for row in cluster.browse("tauraft_kv_kv", under=["key 07"])] == ["key 07"]
     assert len(cluster.browse("tauraft_kv_kv", under=["key 0"])) == 0
     assert {len(row["value"]) for row in cluster.browse("tauraft_kv_kv", longest=10)} == {10}
+
+
+@dataclass(frozen=True, slots=True)
+class Log(Command[None], fsm="acme.visits"):
+    key: tuple[UUID, datetime, date, time, timedelta]
+
+
+class Visits(FSM, name="acme.visits"):
+    by_id: Table[UUID, int]
+    by_all: Table[tuple[UUID, datetime, date, time, timedelta], int]
+
+    @applies(Log)
+    def log(self, command: Log, context: Context) -> None:
+        self.by_id[command.key[0]] = self.by_all[command.key] = command.key[0].int
+
+
+def test_it_finds_keys_that_are_ids_dates_or_times() -> None:
+    rest = (datetime(2030, 1, 2, tzinfo=UTC), date(2030, 1, 2), time(12), timedelta(days=1))
+    with MemoryCluster(plugins=[Visits]) as cluster:
+        for number in (1, 2):
+            cluster.submit(Log((UUID(int=number), *rest)))
+        assert [row["value"] for row in cluster.browse("acme_visits_by_id", under=[UUID(int=2)])] == [2]
+        assert [row["value"] for row in cluster.browse("acme_visits_by_all", under=[UUID(int=1), *rest])] == [1]
 
 
 def test_large_rows_make_short_pages(cluster: MemoryCluster) -> None:
