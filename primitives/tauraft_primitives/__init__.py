@@ -1,3 +1,4 @@
-"""What a caller holds, and what it sends: a folder for each bundled primitive. ``tauraft_plugins`` has its state machine, and says how the two
-belong together.
+"""The client side of the bundled primitives: one package for each, with its handles and the messages that they send.
+
+The state machines are in ``tauraft_plugins``, whose docstring explains how the two packages fit together.
 """

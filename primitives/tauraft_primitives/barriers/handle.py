@@ -1,7 +1,7 @@
-"""The handles of meeting points: ``AsyncGate``, ``AsyncLatch``, ``AsyncDoubleBarrier``, ``AsyncCyclicBarrier``.
+"""The handles for barriers: ``AsyncGate``, ``AsyncLatch``, ``AsyncDoubleBarrier`` and ``AsyncCyclicBarrier``.
 
-Each wait is one command, which waits in the cluster; one commit wakes all who wait. If a wait ends early (by a timeout, a cancellation,
-Ctrl-C), it is withdrawn. Each class says what that means for the others.
+Each wait is a single command that blocks in the cluster, and one commit wakes all waiters. A wait that ends early, by a
+timeout, a cancellation or Ctrl-C, is withdrawn. Each class documents how that affects the other waiters.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -51,39 +51,46 @@ from tauraft_primitives.barriers.messages import (
 
 
 class AsyncGate:
-    """A gate by name, closed at first. It stays open when the process that opened it ends. Made without I/O; may be shared by tasks and
-    threads."""
+    """A named gate that blocks callers of ``wait`` until it is opened.
+
+    A gate starts closed. It stays open even after the process that opened it exits. Creating the handle does no I/O,
+    and tasks and threads may share it.
+    """
 
     def __init__(self, holder: AsyncHolder, name: str) -> None:
         self.name = check_name(name)
         self._holder = holder
 
     async def open(self) -> None:
-        """Let everybody pass, now and later, until it is closed. Does nothing if it is open."""
+        """Open the gate, so that current and future waiters pass until it is closed. Idempotent."""
         await self._holder.submit(OpenGate(self.name))
 
     async def close(self) -> None:
-        """From now on ``wait`` waits."""
+        """Close the gate, so that later calls to ``wait`` block."""
         await self._holder.submit(CloseGate(self.name))
 
     async def is_open(self) -> bool:
-        """Whether ``wait`` would return at once."""
+        """Return whether the gate is open."""
         return (await self.info()).is_open
 
     async def wait(self, timeout: float | None = None) -> None:
-        """Wait until it is open. Raises ``WaitTimeout``."""
+        """Wait until the gate is open.
+
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
+        """
         wait_timeout = check_patience(timeout)
         await wait_for(self._holder, PassGate(self.name, self._holder.whoami(), wait_timeout), wait_timeout)
 
     async def info(self) -> GateInfo:
-        """Whether it is open, and who waits."""
+        """Return whether the gate is open, and who is waiting at it."""
         return await self._holder.query(AskGate(self.name))
 
 
 class AsyncLatch:
-    """Opens for good when it has been counted down ``count`` times. Made without I/O; may be shared by tasks and threads.
+    """A countdown latch, which opens once it has been counted down ``count`` times.
 
-    Counts of a process stay when it ends. An open latch stays open until ``reset``.
+    A process's countdowns still count after it exits. An open latch stays open until ``reset``. Creating the handle
+    does no I/O, and tasks and threads may share it.
     """
 
     def __init__(self, holder: AsyncHolder, name: str, count: int) -> None:
@@ -92,30 +99,44 @@ class AsyncLatch:
         self._holder = holder
 
     async def count_down(self, n: int = 1) -> int:
-        """Count ``n`` down. Returns what is left, at least 0. Raises ``Mismatch`` if the latch was made with another count."""
+        """Decrease the count by ``n``, and return the remaining count, which is never below 0.
+
+        Raises ``Mismatch`` if the latch was created with a different count.
+        """
         return await self._holder.submit(CountDown(self.name, self._count, n))
 
     async def wait(self, timeout: float | None = None) -> None:
-        """Wait until nothing is left to count. Raises ``WaitTimeout``, ``Mismatch``, and ``BrokenBarrier`` when it is reset."""
+        """Wait until the count reaches zero.
+
+        Raises ``BrokenBarrier`` if the latch is reset during the wait, and ``Mismatch`` if it was created with a
+        different count.
+
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
+        """
         wait_timeout = check_patience(timeout)
         await wait_for(
             self._holder, AwaitLatch(self.name, self._count, self._holder.whoami(), wait_timeout), wait_timeout
         )
 
     async def reset(self) -> bool:
-        """Start anew. Those who wait get ``BrokenBarrier``. Returns False if nobody had counted or waited."""
+        """Reset the latch to its initial count. Current waiters get ``BrokenBarrier``.
+
+        Returns False if the latch was unused, with no countdowns and no waiters.
+        """
         return await self._holder.submit(ResetLatch(self.name))
 
     async def info(self) -> LatchInfo:
-        """What is left, and who waits."""
+        """Return the latch's remaining count and its waiters."""
         found = await self._holder.query(AskLatch(self.name))
         return LatchInfo(self.name, self._count, self._count, ()) if found is None else found
 
 
 class AsyncDoubleBarrier:
-    """All enter together and leave together. Made without I/O; may be shared by tasks and threads, each of which is a party.
+    """A barrier that a fixed number of parties enter together and leave together.
 
-    ``async with barrier:`` enters and leaves. A body that raises leaves without waiting for the others.
+    Each task or thread that enters is one party. ``async with barrier:`` enters and leaves. If the block raises an
+    exception, the party leaves without waiting for the others. Creating the handle does no I/O, and tasks and threads
+    may share it.
     """
 
     def __init__(self, holder: AsyncHolder, name: str, parties: int, *, on_loss: OnLoss = "break") -> None:
@@ -123,11 +144,17 @@ class AsyncDoubleBarrier:
         self._parties = check_count(parties, "parties", MAX_PARTIES)
         self._on_loss = check_on_loss(on_loss, "on_loss")
         self._holder = holder
-        self._places: list[tuple[object, int]] = []  # (task or thread, place)
-        self._blocks: dict[FrameType, int | None] = {}  # by the frame of the ``with``
+        self._places: list[tuple[object, int]] = []  # (task or thread, its place in the barrier)
+        self._blocks: dict[FrameType, int | None] = {}  # the place of each ``with`` block, by its stack frame
 
     async def enter(self, timeout: float | None = None) -> None:
-        """Wait until all parties have entered. Raises ``WaitTimeout``: not entered; ``BrokenBarrier``; ``Mismatch``."""
+        """Enter the barrier, and wait until all parties have entered.
+
+        After a timeout, this party has not entered. Raises ``BrokenBarrier`` if a waiting party is lost and ``on_loss``
+        is ``"break"``, and ``Mismatch`` if the barrier is in use with different options.
+
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
+        """
         wait_timeout = check_patience(timeout)
         attempt = next_attempt()
         scope = AsyncHere.scope()
@@ -139,9 +166,12 @@ class AsyncDoubleBarrier:
         await wait_for(self._holder, command, wait_timeout, GiveBackPlace(self.name, attempt), entered)
 
     async def leave(self, timeout: float | None = None) -> None:
-        """Wait until all who are in leave. Raises ``BrokenBarrier`` when one of them was lost, ``WaitTimeout``, ``NotHolder``.
+        """Leave the barrier, and wait until all parties inside are leaving too.
 
-        After it, this party has left in any case, and nobody waits for it.
+        Raises ``BrokenBarrier`` if one of them was lost, and ``NotHolder`` if this task or thread has not entered.
+        Whether the call returns or raises, this party has left and the others no longer wait for it.
+
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
         await self._leave(self._mine(), check_patience(timeout))
 
@@ -159,7 +189,7 @@ class AsyncDoubleBarrier:
         self._forget(place)
 
     async def info(self) -> BarrierInfo:
-        """How many parties there are, and how many wait to get in or are in."""
+        """Return the number of parties, and how many of them are inside or waiting to enter."""
         found = await self._holder.query(AskDouble(self.name))
         return BarrierInfo(self.name, self._parties, 0, 0, False) if found is None else found
 
@@ -186,12 +216,15 @@ class AsyncDoubleBarrier:
             self._blocks.pop(sys._getframe(1), None)
 
     def _left_here(self) -> int | None:
-        """The place of the block that is being left. It is found by its frame, as a generator may end in another task or thread than it
-        began in."""
+        """Return the place in the barrier that belongs to the ``with`` block being exited.
+
+        The place is looked up by stack frame, because a generator may finish in a different task or thread from the one
+        it started in.
+        """
         return self._blocks.get(sys._getframe(2), self._mine())
 
     def _depart(self, place: int | None) -> None:
-        """Leave without waiting."""
+        """Leave the barrier without waiting for the other parties."""
         if place is not None and any(place == entered for _, entered in self._places):
             self._holder.submit_soon(Depart(self.name, place))
             self._forget(place)
@@ -205,10 +238,11 @@ class AsyncDoubleBarrier:
 
 
 class AsyncCyclicBarrier:
-    """``parties`` wait for each other, again and again. Made without I/O; may be shared by tasks and threads.
+    """A reusable barrier at which ``parties`` tasks or threads wait for each other in each round.
 
-    ``action`` is called once in each round, when all have arrived and before anyone continues, by the last party that has one. If it
-    raises, the barrier breaks, and stays broken until ``reset``, like a ``threading.Barrier``.
+    ``action`` is called once per round, after all parties have arrived and before any continues. It runs in the last
+    party to arrive that has an action. If it raises, the barrier stays broken until ``reset``, like a
+    ``threading.Barrier``. Creating the handle does no I/O, and tasks and threads may share it.
     """
 
     def __init__(
@@ -229,10 +263,13 @@ class AsyncCyclicBarrier:
         self._holder = holder
 
     async def wait(self, timeout: float | None = None) -> int:
-        """Wait until all parties have arrived. Returns the order of arrival, from 0.
+        """Wait until all parties have arrived, and return this party's arrival index, starting at 0.
 
-        Raises ``BrokenBarrier``, whose ``who`` is the party that was lost or gave up, and ``Mismatch``. A timeout
-        (``WaitTimeout``) or a cancellation breaks the barrier for all. ``timeout=0`` does not: then this party has not arrived.
+        A timeout or a cancellation breaks the barrier for all parties. The exception is ``timeout=0``, which fails
+        without counting as an arrival. Raises ``BrokenBarrier``, whose ``who`` is the party that was lost or gave up,
+        and ``Mismatch`` if the barrier is in use with different options.
+
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
         wait_timeout = check_patience(timeout)
         attempt = next_attempt()
@@ -258,15 +295,15 @@ class AsyncCyclicBarrier:
             raise
 
     async def reset(self) -> None:
-        """Start anew, with the parties of this handle. Those who wait get ``BrokenBarrier``."""
+        """Reset the barrier to its initial state. Current waiters get ``BrokenBarrier``."""
         await self._holder.submit(Reset(self.name))
 
     async def abort(self) -> None:
-        """Break it: everybody who waits gets ``BrokenBarrier``, until ``reset``."""
+        """Break the barrier, so that current and future waiters get ``BrokenBarrier`` until ``reset``."""
         await self._holder.submit(Abort(self.name, self._parties, self._on_loss))
 
     async def info(self) -> BarrierInfo:
-        """How many parties there are, how many wait, and whether it is broken."""
+        """Return the number of parties, how many are waiting, and whether the barrier is broken."""
         found = await self._holder.query(AskCyclic(self.name))
         return BarrierInfo(self.name, self._parties, 0, 0, False) if found is None else found
 

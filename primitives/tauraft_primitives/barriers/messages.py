@@ -1,8 +1,11 @@
-"""The messages of gates, latches, double and cyclic barriers.
+"""The commands, queries and results of gates, latches, double barriers and cyclic barriers.
 
-``who``: the caller, for others to see; the state machine fills in the session. ``attempt``: the number of one wait, by which it is given
-back if the caller was interrupted. ``patience``: seconds that the caller will wait, None for ever; with 0 a command is refused
-(``WouldWait``) instead of waiting.
+Several messages share these fields:
+
+- ``who`` identifies the caller to other users. The state machine fills in the session.
+- ``attempt`` numbers one wait, so that the wait can be undone if the caller is interrupted.
+- ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
+  instead of waiting.
 """
 
 from __future__ import annotations
@@ -36,8 +39,10 @@ LossPolicy: TypeAlias = Annotated[OnLoss, check_on_loss]
 
 @dataclass(frozen=True, slots=True)
 class BarrierInfo:
-    """The state of a double or cyclic barrier. ``arrived``: how many wait for the others, or are inside. ``parties``: how many it needs
-    now; fewer than at first if it has shrunk. ``generation``: how many rounds it has completed.
+    """The state of a double or cyclic barrier.
+
+    ``arrived`` counts the parties that are waiting or inside. ``parties`` is the number needed now, which is less than
+    the original number if the barrier has shrunk. ``generation`` counts the completed rounds.
     """
 
     name: str
@@ -49,7 +54,7 @@ class BarrierInfo:
 
 @dataclass(frozen=True, slots=True)
 class GateInfo:
-    """The state of a gate, and who waits for it."""
+    """Whether a gate is open, and who is waiting at it."""
 
     name: str
     is_open: bool
@@ -58,7 +63,7 @@ class GateInfo:
 
 @dataclass(frozen=True, slots=True)
 class LatchInfo:
-    """The state of a latch. ``left``: how many counts are missing; 0 once it is open."""
+    """The state of a latch. ``left`` is the remaining count, which is 0 once the latch is open."""
 
     name: str
     count: int
@@ -78,7 +83,7 @@ class CloseGate(Checked, Command[None], fsm=GATES):
 
 @dataclass(frozen=True, slots=True)
 class PassGate(Checked, Command[None], fsm=GATES):
-    """Waits until the gate is open."""
+    """Wait until the gate is open."""
 
     name: Name
     who: Owner = NOBODY
@@ -95,7 +100,10 @@ class AskGate(Query[GateInfo], fsm=GATES):
 
 @dataclass(frozen=True, slots=True)
 class CountDown(Checked, Command[int], fsm=LATCHES):
-    """Answered with what is left. Refuses with ``Mismatch`` where the latch was made with another count."""
+    """Decrease a latch's count by ``n``, and return the remaining count.
+
+    Raises ``Mismatch`` if the latch was created with a different ``count``.
+    """
 
     name: Name
     count: Count
@@ -104,7 +112,7 @@ class CountDown(Checked, Command[int], fsm=LATCHES):
 
 @dataclass(frozen=True, slots=True)
 class AwaitLatch(Checked, Command[None], fsm=LATCHES):
-    """Waits until nothing is left to count."""
+    """Wait until the latch's count reaches zero."""
 
     name: Name
     count: Count
@@ -114,7 +122,7 @@ class AwaitLatch(Checked, Command[None], fsm=LATCHES):
 
 @dataclass(frozen=True, slots=True)
 class ResetLatch(Command[bool], fsm=LATCHES):
-    """Forgets the latch. Those who wait get ``BrokenBarrier``. The answer is False if there was none."""
+    """Delete a latch, and return whether it existed. Its waiters get ``BrokenBarrier``."""
 
     name: str
 
@@ -129,7 +137,7 @@ class AskLatch(Query[LatchInfo | None], fsm=LATCHES):
 
 @dataclass(frozen=True, slots=True)
 class Entered:
-    """``place``: needed for ``Leave``."""
+    """The result of entering a double barrier. ``place`` identifies the party in a later ``Leave``."""
 
     place: int
     generation: int
@@ -137,7 +145,7 @@ class Entered:
 
 @dataclass(frozen=True, slots=True)
 class Enter(Checked, Command[Entered], fsm=DOUBLES):
-    """Waits until ``parties`` have arrived and everybody of the last round has left."""
+    """Enter a double barrier. Waits until ``parties`` have arrived and the previous round's parties have left."""
 
     name: Name
     parties: Parties
@@ -149,7 +157,10 @@ class Enter(Checked, Command[Entered], fsm=DOUBLES):
 
 @dataclass(frozen=True, slots=True)
 class Leave(Command[None], fsm=DOUBLES):
-    """Waits until all who are inside leave. If it is withdrawn, the party has left. Refuses with ``NotHolder``."""
+    """Leave a double barrier, and wait until all parties inside are leaving too.
+
+    If the command is withdrawn, the party still leaves. Raises ``NotHolder`` if the party is not inside.
+    """
 
     name: str
     place: int
@@ -158,7 +169,7 @@ class Leave(Command[None], fsm=DOUBLES):
 
 @dataclass(frozen=True, slots=True)
 class Depart(Command[None], fsm=DOUBLES):
-    """Leaves without waiting for the others, if it is in."""
+    """Leave a double barrier without waiting for the others. Does nothing if the party is not inside."""
 
     name: str
     place: int
@@ -166,7 +177,7 @@ class Depart(Command[None], fsm=DOUBLES):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackPlace(Command[None], fsm=DOUBLES):
-    """Leaves the place of that attempt of the session, if it has one. Sent when the caller was interrupted."""
+    """Undo this session's ``Enter`` with this ``attempt``, if it succeeded. Sent when the caller was interrupted."""
 
     name: str
     attempt: int
@@ -182,7 +193,11 @@ class AskDouble(Query[BarrierInfo | None], fsm=DOUBLES):
 
 @dataclass(frozen=True, slots=True)
 class Arrived:
-    """``index``: the order of arrival, from 0. ``act``: if it is not 0, run the action, then send ``Acted`` with it."""
+    """The result of arriving at a cyclic barrier.
+
+    ``index`` is the order of arrival, starting at 0. If ``act`` is not 0, this party must run the barrier's action and
+    then send ``Acted`` with that value.
+    """
 
     index: int
     act: int = 0
@@ -190,7 +205,10 @@ class Arrived:
 
 @dataclass(frozen=True, slots=True)
 class Arrive(Checked, Command[Arrived], fsm=CYCLICS):
-    """Waits until ``parties`` have arrived and one of them has run the action. If it is withdrawn, the barrier breaks."""
+    """Wait at a cyclic barrier until ``parties`` have arrived and one of them has run the action.
+
+    Withdrawing this command breaks the barrier.
+    """
 
     name: Name
     parties: Parties
@@ -203,7 +221,10 @@ class Arrive(Checked, Command[Arrived], fsm=CYCLICS):
 
 @dataclass(frozen=True, slots=True)
 class Acted(Command[None], fsm=CYCLICS):
-    """The action is done: everybody continues. Refuses with ``BrokenBarrier`` if it was broken meanwhile."""
+    """Report that a cyclic barrier's action has finished, which releases all parties.
+
+    Raises ``BrokenBarrier`` if the barrier broke in the meantime.
+    """
 
     name: str
     act: int
@@ -211,8 +232,10 @@ class Acted(Command[None], fsm=CYCLICS):
 
 @dataclass(frozen=True, slots=True)
 class GiveUp(Command[None], fsm=CYCLICS):
-    """Breaks the barrier if that attempt of the session waits or runs the action. Sent when the caller was interrupted, or the action
-    failed."""
+    """Break a cyclic barrier if this session's ``attempt`` is still waiting or running the action.
+
+    Sent when the caller was interrupted or the action failed.
+    """
 
     name: str
     attempt: int
@@ -220,7 +243,7 @@ class GiveUp(Command[None], fsm=CYCLICS):
 
 @dataclass(frozen=True, slots=True)
 class Abort(Checked, Command[None], fsm=CYCLICS):
-    """Breaks the barrier until it is reset."""
+    """Break a cyclic barrier until it is reset."""
 
     name: Name
     parties: Parties
@@ -229,7 +252,7 @@ class Abort(Checked, Command[None], fsm=CYCLICS):
 
 @dataclass(frozen=True, slots=True)
 class Reset(Command[None], fsm=CYCLICS):
-    """Starts it anew. Those who wait get ``BrokenBarrier``."""
+    """Reset a cyclic barrier to its initial state. Its waiters get ``BrokenBarrier``."""
 
     name: str
 
@@ -239,13 +262,16 @@ class AskCyclic(Query[BarrierInfo | None], fsm=CYCLICS):
     name: str
 
 
-# ---- the rows that are watched ----
+# ---- table rows that clients can watch ----
 
 
 @dataclass(frozen=True, slots=True)
 class CyclicRow:
-    """``made_with``: its parties before it shrank. ``actor``: the party that runs the action, by the revision of its arrival; 0 for
-    none."""
+    """The stored state of a cyclic barrier.
+
+    ``made_with`` is the original number of parties, before any shrinking. ``actor`` is the arrival revision of the
+    party that is running the action, or 0 if none is.
+    """
 
     parties: int
     made_with: int
@@ -256,13 +282,16 @@ class CyclicRow:
     broken_by: Owner | None = None
     actor: int = 0
     act: int = 0
-    round_size: int = 0  # of the round whose action runs
+    round_size: int = 0  # the number of parties in the round whose action is running
 
 
 @dataclass(frozen=True, slots=True)
 class DoubleRow:
-    """``arrived`` parties wait to get in, ``inside`` are inside, ``leaving`` of those wait to get out. ``is_broken`` concerns those
-    inside."""
+    """The stored state of a double barrier.
+
+    ``arrived`` parties are waiting to enter, ``inside`` parties have entered, and ``leaving`` of those are waiting to
+    leave. ``is_broken`` applies only to the parties inside.
+    """
 
     parties: int
     made_with: int

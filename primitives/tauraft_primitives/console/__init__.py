@@ -1,1 +1,1 @@
-"""Who may look at the console: messages."""
+"""The messages for signing in to the web console."""

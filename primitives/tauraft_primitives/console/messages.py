@@ -1,7 +1,7 @@
-"""The messages by which people sign in to the console (docs/internals/console.md).
+"""The messages for signing in to the web console (docs/internals/console.md).
 
-A *code* opens the console once, soon after it was made. It is exchanged for a *visit*, which a browser keeps as its cookie. Both are random and
-secret; the cluster has only their hashes.
+A *code* is a short-lived, single-use sign-in secret. It is exchanged for a *visit*, the secret that a browser keeps in
+its cookie. Both are random, and the cluster stores only their hashes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _HASH: Final = re.compile("[0-9a-f]{64}")
 
 
 def hash_of(secret: str) -> str:
-    """As the cluster knows it: 64 hexadecimal digits."""
+    """Return the hash under which the cluster stores a secret: its SHA-256, as 64 hexadecimal digits."""
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
@@ -35,7 +35,10 @@ Hash: TypeAlias = Annotated[str, _check_hash]
 
 @dataclass(frozen=True, slots=True)
 class Visitor:
-    """Who has signed in, or may (``has_entered``). ``is_operator``: may change things. ``since_ns``: of the wall clock."""
+    """A console user who has signed in (``has_entered``) or has an unused sign-in code.
+
+    ``is_operator`` allows making changes. ``since_ns`` is wall-clock time.
+    """
 
     who: Owner
     is_operator: bool
@@ -46,7 +49,7 @@ class Visitor:
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """The console is at ``address`` (HOST:PORT) of ``host``, as that host knows it."""
+    """Where a console is served. ``address`` is the HOST:PORT that it listens on, as seen from ``host``."""
 
     host: str
     address: str
@@ -54,7 +57,10 @@ class Serving:
 
 @dataclass(frozen=True, slots=True)
 class Serve(Checked, Command[None], fsm=CONSOLE, by_operator=True):
-    """This process serves the console, as long as its session lasts. Operators take their codes there, so it is not for any client to say."""
+    """Announce that this process serves the console for as long as its session lasts.
+
+    This needs operator rights, because operators send their sign-in codes to the announced address.
+    """
 
     host: Name
     address: Name
@@ -62,7 +68,7 @@ class Serve(Checked, Command[None], fsm=CONSOLE, by_operator=True):
 
 @dataclass(frozen=True, slots=True)
 class Admit(Checked, Command[None], fsm=CONSOLE):
-    """A visitor with the code may look at everything."""
+    """Register the hash of a sign-in code that grants read-only access to the console."""
 
     code: Hash
     who: Owner = NOBODY
@@ -70,7 +76,7 @@ class Admit(Checked, Command[None], fsm=CONSOLE):
 
 @dataclass(frozen=True, slots=True)
 class AdmitOperator(Checked, Command[None], fsm=CONSOLE, by_operator=True):
-    """A visitor with the code may change things, too."""
+    """Register the hash of a sign-in code that grants read and write access to the console."""
 
     code: Hash
     who: Owner = NOBODY
@@ -78,9 +84,9 @@ class AdmitOperator(Checked, Command[None], fsm=CONSOLE, by_operator=True):
 
 @dataclass(frozen=True, slots=True)
 class Enter(Checked, Command[bool], fsm=CONSOLE):
-    """Exchange a code for a visit. False: nobody was admitted with it, or it was used already, or too late.
+    """Exchange a sign-in code for a browser session (a visit). Returns False if the code is unknown, used or expired.
 
-    ``code``: the secret itself, since every client can read its hash.
+    ``code`` is the secret itself, because every client can read its hash.
     """
 
     code: Name
@@ -89,32 +95,35 @@ class Enter(Checked, Command[bool], fsm=CONSOLE):
 
 @dataclass(frozen=True, slots=True)
 class Leave(Checked, Command[None], fsm=CONSOLE):
-    """End a visit, whose secret this is. Idempotent."""
+    """Sign out of the console. ``visit`` is the secret from the browser's cookie. Idempotent."""
 
     visit: Name
 
 
 @dataclass(frozen=True, slots=True)
 class Expire(Command[None], fsm=CONSOLE, by_timer=True):
-    """The time of that code or visit is over."""
+    """Delete the expired sign-in code or browser session that has this hash. Sent by a timer."""
 
     hash: str
 
 
 @dataclass(frozen=True, slots=True)
 class WhoVisits(Query[Visitor | None], fsm=CONSOLE):
-    """None: nobody, or not any more."""
+    """Return the user who is signed in with this cookie hash, or None if it is unknown or has expired."""
 
     visit: str
 
 
 @dataclass(frozen=True, slots=True)
 class IsAdmitted(Query[bool], fsm=CONSOLE):
-    """Whether ``Enter`` would let somebody in. Anybody may ask, so it must not cost an entry of the log."""
+    """Return whether the sign-in code with this hash is still valid.
+
+    This is a query because anybody can trigger it, so it must not append to the log.
+    """
 
     code: str
 
 
 @dataclass(frozen=True, slots=True)
 class WhereServed(Query[tuple[Serving, ...]], fsm=CONSOLE):
-    """Where the console is."""
+    """Return the addresses at which the console is served."""

@@ -1,8 +1,8 @@
 # Generated from tauraft_primitives.counters.handle by `python -m tauraft.twin`; change that file, not this one.
-"""The handles of counters and ids: ``Counter``, ``Ids``.
+"""The handles for counters and unique ids: ``Counter`` and ``Ids``.
 
-An id is given out only once, ever. ``next`` takes it from a block that this handle has reserved, so most ids need no commit. The rest of a
-block is lost when the process ends, so there may be gaps.
+An id is never issued twice. ``next`` takes ids from a block that the handle has reserved, so most calls need no commit.
+The unused rest of a block is lost when the process exits, so there may be gaps.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -20,27 +20,40 @@ MAX_BLOCK = 100_000
 
 
 class Counter:
-    """A number by name, 0 at first. Made without I/O; may be shared by tasks and threads."""
+    """A named 64-bit counter that starts at 0. Creating the handle does no I/O, and tasks and threads may share it."""
 
     def __init__(self, cluster: Submitter, name: str) -> None:
         self.name = check_name(name)
         self._cluster = cluster
 
     def add(self, n: int = 1, *, timeout: float | None = None) -> int:
-        """Add ``n``, which may be negative, and return the sum. Raises ``Refused`` (``overflow``), nothing changed."""
+        """Add to the counter, and return its new value.
+
+        If the result does not fit in 64 bits, this raises ``Refused`` (code ``overflow``) and changes nothing.
+
+        - ``n``: The amount to add, which may be negative.
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
+        """
         return self._cluster.submit(Add(self.name, n), timeout=check_timeout(timeout))
 
     def get(self, *, timeout: float | None = None) -> int:
-        """The sum; 0 when nobody has added to it."""
+        """Return the counter's value, which is 0 if it was never changed.
+
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
+        """
         return self._cluster.query(Count(self.name), timeout=check_timeout(timeout))
 
     def reset(self, value: int = 0) -> int:
-        """Set it to ``value``, and return what it was."""
+        """Set the counter to ``value``, and return its previous value."""
         return self._cluster.submit(Reset(self.name, value))
 
 
 class Ids:
-    """Unique ids by name, from 1. Made without I/O; may be shared by tasks and threads. ``block``: how many ``next`` fetches."""
+    """A named source of unique integer ids, starting at 1.
+
+    ``block`` is the number of ids that ``next`` reserves at a time. Creating the handle does no I/O, and tasks and
+    threads may share it.
+    """
 
     def __init__(self, holder: Holder, name: str, *, block: int = 100) -> None:
         self.name = check_name(name)
@@ -50,14 +63,23 @@ class Ids:
         self._process = os.getpid()  # a forked child must not use its parent's block
 
     def reserve(self, n: int, *, timeout: float | None = None) -> range:
-        """``n`` ids in a row that nobody else gets, right after the block reserved before. Raises ``Refused`` (``overflow``)."""
+        """Reserve the next ``n`` consecutive ids, and return them as a range.
+
+        Raises ``Refused`` (code ``overflow``) if the ids would not fit in 64 bits.
+
+        - ``n``: How many ids to reserve.
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
+        """
         first = self._holder.submit(Reserve(self.name, n), timeout=check_timeout(timeout))
         return range(first, first + n)
 
     def next(self, *, timeout: float | None = None) -> int:
-        """The next id of this handle's block; a new block is reserved when that is used up."""
+        """Return the next id from this handle's block, and reserve a new block first if it is used up.
+
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
+        """
         check_timeout(timeout)
-        self._holder.whoami()  # raises ``ForkedProcess`` in a forked child that has not started its own
+        self._holder.whoami()  # raises ``ForkedProcess`` in a forked child that has not started the cluster itself
         if self._process != os.getpid():
             self._own, self._process = deque(), os.getpid()
         while True:

@@ -20,7 +20,7 @@ Number: TypeAlias = Annotated[int, partial(check_count, most=MOST, least=LEAST)]
 
 @dataclass(frozen=True, slots=True)
 class Add(Checked, Command[int], fsm=COUNTERS):
-    """Answers the sum. One that does not fit 64 bits is refused (``overflow``)."""
+    """Add ``n`` to a counter, and return the new value. Refused with ``overflow`` if it exceeds 64 bits."""
 
     counter: Name
     n: Number = 1
@@ -28,7 +28,7 @@ class Add(Checked, Command[int], fsm=COUNTERS):
 
 @dataclass(frozen=True, slots=True)
 class Reset(Checked, Command[int], fsm=COUNTERS):
-    """Answers the former value."""
+    """Set a counter to ``value``, and return its previous value."""
 
     counter: Name
     value: Number = 0
@@ -36,14 +36,14 @@ class Reset(Checked, Command[int], fsm=COUNTERS):
 
 @dataclass(frozen=True, slots=True)
 class Count(Checked, Query[int], fsm=COUNTERS):
-    """0 if nobody has added to it."""
+    """Return a counter's value, which is 0 if it was never changed."""
 
     counter: Name
 
 
 @dataclass(frozen=True, slots=True)
 class Reserve(Checked, Command[int], fsm=IDS):
-    """Reserves ``n`` ids in a row, right after those reserved before, and answers the first."""
+    """Reserve the next ``n`` consecutive ids, and return the first of them."""
 
     name: Name
     n: Annotated[int, partial(check_count, most=MOST)]

@@ -1,1 +1,1 @@
-"""Jobs on a calendar: one run a tick in all the cluster, and a ledger of what became of each."""
+"""Scheduled jobs that run once per tick across the cluster, with a history of their runs: messages and handles."""

@@ -1,15 +1,19 @@
-"""The handles of cron: ``AsyncSchedules`` for the jobs of a cluster, and ``AsyncCron`` for the functions that this process runs.
+"""The handles for cron: ``AsyncSchedules`` manages the cluster's jobs, and ``AsyncCron`` runs this process's functions.
 
-Each facade has one ``AsyncCron``. When the facade starts, it declares its jobs and registers. Then one command after another waits for a
-tick. Functions run beside that: coroutine functions as tasks, others in worker threads, never in the engine. Before a function runs, the
-cluster must have answered ``Start``. If that is not certain, the function does not run, and the tick is given back (SAFETY 22). How a run
-ended is repeated until the cluster has accepted it, or the session has ended.
+A *tick* is one scheduled run of a job. Each cluster object has one ``AsyncCron``. At the start it declares its jobs and
+registers as a runner. It then asks for ticks, one blocking command at a time. Job functions run concurrently with that
+loop, coroutine functions as tasks and others in worker threads, and never on the engine's thread.
 
-Each run has a *tenure* (``tauraft.handle``). It is declared lost with the session, after its timeout, and with ``overlap="replace"`` before
-the cluster gives the tick to another. ``AsyncTick.lost`` is set then, and a coroutine is cancelled. Whether a function returned because it
-was told so cannot be known, so a run that ends after its loss is never reported as done.
+A function runs only after the cluster has confirmed ``Start``. Without that confirmation the tick is handed back
+(SAFETY 22). The outcome of a run is resent until the cluster accepts it or the session ends.
 
-When the facade closes, it takes no more ticks (``on_closing``), and lets what runs end and be reported while its session still lasts.
+Each run has a local deadline (``tauraft.handle.Tenure``). The run is marked as lost when the session is lost, when it
+times out, or when ``overlap="replace"`` replaces it, in each case before the cluster gives the tick to another process.
+``AsyncTick.lost`` is then set, and a coroutine is cancelled. A function may have returned early because of that signal,
+so a run that ends after it was lost is never reported as successful.
+
+When the cluster object closes, it stops accepting ticks (``on_closing``). Running functions may finish and report their
+outcome while the session lasts.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -73,14 +77,15 @@ R = TypeVar("R")
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 MAX_AT_ONCE: Final = 100  # ticks that this process runs at the same time
 RETRY_S: Final = 0.5
-PAUSE_S: Final = 0.05  # between looks whether one of them has ended
+PAUSE_S: Final = 0.05  # the polling interval while ``MAX_AT_ONCE`` ticks are running
 
 
 class AsyncTick:
-    """One tick, for the function that runs it. Give its fencing ``token`` to whatever the function writes to.
+    """One scheduled run of a job, which is passed to the job's function.
 
-    ``scheduled_at``: when it was due. ``attempt`` is 1 the first time. ``lost`` is set when this run no longer counts, because the session
-    was lost, its timeout is over, or another tick replaces it.
+    Pass the fencing ``token`` to any external system that the function writes to. ``scheduled_at`` is when the run was
+    due, and ``attempt`` starts at 1. ``lost`` is set when the run should stop because the session was lost, the run
+    timed out, or a newer run replaced it.
     """
 
     def __init__(self, assigned: Assigned, tenure: Tenure) -> None:
@@ -92,7 +97,10 @@ class AsyncTick:
         self._tenure = tenure
 
     def check(self) -> None:
-        """Local, no round trip. Raises ``LockLost`` when the run no longer counts; a long function looks now and then."""
+        """Raise ``LockLost`` if this run was lost, timed out or replaced.
+
+        The check is local and cheap, so a long-running function should call it regularly.
+        """
         if self._tenure.is_lost:
             raise errors.LockLost(
                 f"the run {self.token} of job {self.job!r} no longer counts: another may run by now; stop",
@@ -101,7 +109,10 @@ class AsyncTick:
 
 
 class AsyncSchedules:
-    """The jobs of a cluster, and what became of their ticks. Made without I/O; may be shared by tasks and threads."""
+    """Manages the cluster's cron jobs and reads their history.
+
+    Creating the handle does no I/O, and tasks and threads may share it.
+    """
 
     def __init__(self, holder: AsyncHolder) -> None:
         self._holder = holder
@@ -124,9 +135,25 @@ class AsyncSchedules:
         gap: Gap = "run_after",
         repeat: Repeat = "first",
     ) -> JobInfo:
-        """Declare a job, or change it; processes run it that have ``cluster.cron(None, name=...)``. Raises ``InvalidSpec``.
+        """Create or update a job, and return its state. Idempotent.
 
-        The options are those of ``cluster.cron``. Saying the same again changes nothing.
+        The job is run by processes that have a function decorated with ``cluster.cron(None, name=...)``.
+
+        - ``name``: The job's name.
+        - ``spec``: A cron expression, a shorthand such as ``@daily`` or ``@every 30s``, or a datetime for a single run.
+          An invalid one raises ``InvalidSpec``.
+        - ``timezone``: The time zone of a cron expression.
+        - ``run_on``: Which processes run the job: ``leader``, ``any``, ``all``, or a process label.
+        - ``delivery``: Whether a run is repeated if its process is lost while running it.
+        - ``misfire``: Which missed runs are made up for.
+        - ``grace``: How many seconds late a run may start.
+        - ``overlap``: What happens if the previous run has not finished.
+        - ``retries``: How many times a failed run is retried.
+        - ``backoff``: Seconds before the first retry. The delay doubles with each retry.
+        - ``timeout``: Seconds after which a run counts as failed.
+        - ``jitter``: The maximum number of seconds by which each run is delayed, to spread load.
+        - ``gap``: What happens to a local time that daylight saving skips.
+        - ``repeat``: What happens to a local time that daylight saving repeats.
         """
         policy = Policy(
             run_on, delivery, misfire, grace, overlap, retries, backoff, timeout, jitter, gap, repeat
@@ -134,36 +161,49 @@ class AsyncSchedules:
         return await self._do(Declare(name, read_spec(spec, timezone), policy))
 
     async def get(self, name: str) -> JobInfo | None:
-        """None: there is no such job."""
+        """Return the job called ``name``, or None if it does not exist."""
         return await self._ask(GetJob(name))
 
     async def list(self) -> Sequence[JobInfo]:
-        """All jobs, by name."""
+        """Return all jobs, sorted by name."""
         await self._after_declarations()
         return await _all_jobs(self._holder)
 
     async def pause(self, name: str) -> None:
-        """Nothing is due until ``resume``, and what would have been is not made up for. What runs goes on. Raises ``Refused``."""
+        """Pause the job called ``name`` until ``resume``.
+
+        A run in progress continues, and runs missed during the pause are not made up for. Raises ``Refused`` if the job
+        does not exist.
+        """
         await self._do(Pause(name, True))
 
     async def resume(self, name: str) -> None:
-        """Raises ``Refused`` where there is no such job."""
+        """Resume the paused job called ``name``. Raises ``Refused`` if the job does not exist."""
         await self._do(Pause(name, False))
 
     async def trigger(self, name: str) -> TickRow:
-        """One tick now, besides the schedule; ``overlap`` holds for it too. Raises ``Refused``."""
+        """Schedule one extra run of the job called ``name`` now, and return that run's record.
+
+        The job's ``overlap`` policy applies. Raises ``Refused`` if the job does not exist.
+        """
         return await self._do(Trigger(name))
 
     async def delete(self, name: str) -> bool:
-        """What runs goes on to its end, and the ledger keeps its rows. False: there was no such job."""
+        """Delete the job called ``name``, and return whether it existed.
+
+        A run in progress continues, and the job's history is kept.
+        """
         return await self._do(Delete(name))
 
     async def next(self, name: str, n: int = 1) -> Sequence[datetime]:
-        """The next ``n`` moments it is due at, before jitter; fewer where there are no more. Raises ``Refused``."""
+        """Return the next ``n`` times at which the job called ``name`` is due, without jitter.
+
+        There are fewer if the schedule ends sooner. Raises ``Refused`` if the job does not exist.
+        """
         return await self._ask(NextTicks(name, n))
 
     async def history(self, name: str, n: int = 100) -> Sequence[TickRow]:
-        """Its last ``n`` ticks, newest first; also of a job that was deleted."""
+        """Return the last ``n`` runs of the job called ``name``, newest first, even if the job was deleted."""
         check_count(n, "n", 1_000_000)
         found: list[TickRow] = []
         before: int | None = None
@@ -190,21 +230,21 @@ class AsyncSchedules:
 
 
 class AsyncCron(AsyncBackgroundWork):
-    """The cron functions of one facade, and what runs them."""
+    """Declares the jobs that were added with ``cluster.cron``, and runs their functions in this process."""
 
     def __init__(self, holder: AsyncHolder) -> None:
         super().__init__(holder)
         self._functions: dict[str, Callable[..., Any]] = {}
         self._declares: dict[str, Declare | None] = {}
         self._undeclared: dict[str, Declare | None] = {}
-        self._live: dict[Tenure, int] = {}  # and the task or thread that runs it
+        self._live: dict[Tenure, int] = {}  # each active run, and the task or thread that runs it
         self._runs = AsyncTasks()
         self._is_closing = False
-        self._has_begun = False  # the facade has started
+        self._has_begun = False  # whether the cluster object has started
         self._serves = False
 
     def job(self, spec: str | datetime | None, name: str, timezone: str, policy: Policy) -> Callable[[F], F]:
-        """See ``cluster.cron``. Reads and checks all of it here."""
+        """Validate a job's options, and return the decorator for its function. This implements ``cluster.cron``."""
         name = check_name(name)
         if spec is None and (policy != Policy() or timezone != "UTC"):
             raise errors.InvalidArgument(
@@ -238,7 +278,7 @@ class AsyncCron(AsyncBackgroundWork):
     async def on_start(self) -> None:
         """Declare the jobs and begin to ask for ticks. Raise the error with which a declaration is refused."""
         self._has_begun = True
-        if self._is_closing:  # it was closed before
+        if self._is_closing:  # the cluster object is restarting after a close
             self._runs, self._is_closing, self._serves = AsyncTasks(), False, False
             self._undeclared = dict(self._declares)
         if self._functions:
@@ -256,7 +296,7 @@ class AsyncCron(AsyncBackgroundWork):
         here = AsyncHere.scope()
         for tenure, where in list(self._live.items()):
             try:
-                if where != here:  # not the function that closes its own cluster: it must finish that
+                if where != here:  # a function that is closing its own cluster must not be interrupted
                     tenure.lose()
             except errors.Shutdown:
                 pass  # closed already, or in a forked child
@@ -267,9 +307,9 @@ class AsyncCron(AsyncBackgroundWork):
         await super().wait_stopped(timeout)
 
     async def _join(self) -> None:
-        """Declare what was not yet, and say what this process runs from now on."""
+        """Declare any new jobs, and register this process as a runner for all of its jobs."""
         if only_reloads():
-            return  # the process that serves has the functions as they are now
+            return  # only the reloader's child process has the current code, so it runs the jobs
         holder = self.holder
         undeclared, self._undeclared = self._undeclared, {}
         declares = [declare for declare in undeclared.values() if declare is not None]
@@ -283,7 +323,7 @@ class AsyncCron(AsyncBackgroundWork):
                     job.name, old.spec, old.timezone, job.spec, job.timezone, job.version,
                 )  # fmt: skip
         jobs: tuple[str, ...] = ()
-        while jobs != tuple(sorted(self._functions)):  # another may have joined meanwhile
+        while jobs != tuple(sorted(self._functions)):  # a job may have been added during the call
             jobs = tuple(sorted(self._functions))
             await holder.submit(Register(jobs, holder.whoami()))
         if not self._serves:
@@ -314,7 +354,8 @@ class AsyncCron(AsyncBackgroundWork):
             self._runs.start(self._run, assigned)
 
     async def _run(self, assigned: Assigned) -> None:
-        # Before it looks whether this closes, which is said before others look for work.
+        # Register the work before checking ``_is_closing``. Closing sets that flag and then waits for registered work,
+        # so one side always sees the other.
         work = self.holder.begin_work()
         try:
             if self._is_closing:
@@ -332,7 +373,7 @@ class AsyncCron(AsyncBackgroundWork):
         except errors.Refused:
             return  # another process has it by now
         except errors.TauraftError as error:
-            # The command may have taken effect: then the cluster believes that the function runs.
+            # ``Start`` may have been committed, in which case the cluster thinks that the function is running.
             logger.warning("a tick of job %r is given back, not run: %s", assigned.job, error)
             holder.submit_soon(GiveBack(token))
             return
@@ -352,11 +393,11 @@ class AsyncCron(AsyncBackgroundWork):
             del self._live[tenure]
             tenure.end()
         if self.tasks.is_closed:
-            return  # cut off by the end of the session, with which the cluster ends the run
+            return  # the session is ending, which also ends the run in the cluster
         await self._report(assigned, Finish(token, failure))
 
     async def _call(self, assigned: Assigned, tick: AsyncTick, tenure: Tenure) -> str | None:
-        """Run the function. Returns its error as text, or None if it ended well and in time."""
+        """Run the job's function. Return its error as text, or None if it succeeded in time."""
         error: Exception | None = None
         try:
             with AsyncLossGuard(tenure), tracing.running(assigned.job, tick.scheduled_at.isoformat(), assigned.attempt):

@@ -1,14 +1,14 @@
-"""What cron's handles send, and the rows that may be watched. Names: UTF-8, 1 to 512 bytes.
+"""The commands, queries and watchable rows of cron. Job names are 1 to 512 bytes of UTF-8.
 
-A ``Schedule`` is a spec that has been read already (``specs.py``): the sets of a cron line, an interval or one moment, and
-with a time zone the very rules of it.  So no replica parses a spec or looks up a zone, and replicas with other versions
-of a parser or of the zone database still decide alike (docs/internals/queues-and-cron.md).
+A ``Schedule`` is a spec that the client has already parsed (``specs.py``), and it includes the rules of its time zone.
+Replicas never parse a spec or look up a zone, so they agree even if they have different versions of the parser or of
+the time zone database (docs/internals/queues-and-cron.md).
 
-A process says what it can run (``Register``), waits for a tick (``Serve``), and for each says that it begins (``Start``, answered before
-the function runs) and how it ended (``Finish``).  A run is known by its token.  ``Due``, ``Again``, ``Overdue`` and ``GraceEnds`` are sent
-by timers alone.
+A process lists the jobs that it can run (``Register``) and waits for a *tick*, which is one scheduled run (``Serve``).
+It sends ``Start`` and waits for the answer before it calls the function, and then reports the outcome with ``Finish``.
+A run is identified by its token. Only timers send ``Due``, ``Again``, ``Overdue`` and ``GraceEnds``.
 
-Moments are microseconds of the cluster's wall clock since 1970.
+Times are microseconds since 1970 on the cluster's wall clock.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Repeat: TypeAlias = Literal["first", "both"]
 TickState: TypeAlias = Literal["FIRED", "RUNNING", "OK", "FAILED", "LOST", "SKIPPED"]
 
 CRON: Final = "tauraft.cron"
-MAX_JOBS: Final = 1_000  # of one process
+MAX_JOBS: Final = 1_000  # per process
 MAX_ZONE_BYTES: Final = 64 << 10
 MAX_ERROR_BYTES: Final = 4 << 10
 MAX_PAGE: Final = 1_000
@@ -43,9 +43,9 @@ MIN_EVERY_US: Final = SECOND_US
 LAST_MOMENT_US: Final = 253_370_764_800 * SECOND_US  # the year 9999
 FIRST_MOMENT: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LAST_MOMENT: Final = FIRST_MOMENT + timedelta(microseconds=LAST_MOMENT_US + SECOND_US)
-# A runner treats its run as expired 0.1 s before the cluster does, or 3 % of a long time-out.
+# A runner treats its run as expired before the cluster does, by 0.1 s or by 3 % of a long timeout.
 MIN_TIMEOUT_S: Final = 0.2
-LAST: Final = -1  # day of the month: the last; weekday: the last of the month
+LAST: Final = -1  # as a day, the last day of the month; for a weekday, its last occurrence in the month
 LAST_WEEKDAY: Final = -2
 
 
@@ -55,11 +55,11 @@ Page: TypeAlias = Annotated[int, partial(check_count, most=MAX_PAGE)]
 
 @dataclass(frozen=True, slots=True)
 class TickRow:
-    """One time at which a job was due, and what became of it. OK, FAILED, LOST and SKIPPED are final (``reason`` says
-    why).
+    """The record of one scheduled run of a job, and its outcome.
 
-    ``token`` fences the last run that was started; 0: there was none. ``until``: if a SKIPPED row stands for many
-    times, the last of them.
+    The states OK, FAILED, LOST and SKIPPED are final, and ``reason`` explains them. ``token`` is the fencing token of
+    the latest attempt, or 0 if there was none. One SKIPPED row can cover many consecutive runs, and ``until`` is then
+    the time of the last one.
     """
 
     job: str
@@ -77,8 +77,10 @@ class TickRow:
 
 @dataclass(frozen=True, slots=True)
 class JobInfo:
-    """A cron job. ``spec``: as it was written. ``next_at``: when it is due next, without jitter; None: paused, or never. ``version``: how
-    often its schedule was set.
+    """The state of a cron job.
+
+    ``spec`` is the schedule as it was written. ``next_at`` is the next due time without jitter, or None if the job is
+    paused or will not run again. ``version`` starts at 1 and increases whenever the schedule or the options change.
     """
 
     name: str
@@ -91,11 +93,14 @@ class JobInfo:
 
 @dataclass(frozen=True, slots=True)
 class Calendar:
-    """The sets of a cron line, each in ascending order.
+    """A parsed cron expression, with the matching values of each field in ascending order.
 
-    ``days`` of the month, ``LAST`` and ``LAST_WEEKDAY`` among them; ``weekdays``: (0 for Sunday to 6, which of the month: 0 for every, 1 to
-    5, ``LAST``).  ``needs_both``: the day must be one of each, else one of either.  ``is_fixed``: at certain times of day, since neither
-    the minute nor the hour begins with ``*``; only such a job is touched by ``gap`` and ``repeat``.
+    ``days`` are days of the month, and may include ``LAST`` and ``LAST_WEEKDAY``. ``weekdays`` are pairs of a weekday
+    (0 for Sunday to 6) and its occurrence in the month (0 for every one, 1 to 5, or ``LAST``). If ``needs_both`` is
+    set, a date must match both ``days`` and ``weekdays``, and otherwise either is enough.
+
+    ``is_fixed`` means that the job runs at fixed times of day, because neither the minute nor the hour field begins
+    with ``*``. The daylight saving options ``gap`` and ``repeat`` apply only to such jobs.
     """
 
     seconds: tuple[int, ...]
@@ -130,9 +135,11 @@ _FIELDS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """When a job is due: exactly one of ``calendar``, ``every_us`` (on multiples of it since 1970) and ``at_us`` (once).
+    """A job's parsed schedule.
 
-    ``text``: as its author wrote it.  ``zone``: the rules of ``timezone`` as in a TZif file, of release ``zone_version``; none: UTC.
+    Exactly one of three fields is set: ``calendar`` for a cron expression, ``every_us`` for an interval (aligned to
+    multiples since 1970), or ``at_us`` for a single run. ``text`` is the original spec. ``zone`` holds the rules of
+    ``timezone`` in TZif format, from tzdata release ``zone_version``, and is empty for UTC.
     """
 
     text: str
@@ -166,7 +173,7 @@ class Schedule:
 
 @dataclass(frozen=True, slots=True)
 class Policy(Checked):
-    """How the ticks of a job are run (``cluster.cron``)."""
+    """The options that control how a job runs. ``cluster.cron`` documents each of them."""
 
     run_on: Name = "leader"
     delivery: Annotated[Delivery, one_of(Delivery)] = "at_least_once"
@@ -191,10 +198,11 @@ class Policy(Checked):
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """A row of the ledger, by job and the moment it was scheduled at.
+    """The stored record of one scheduled run, keyed by job and scheduled time.
 
-    ``order``: the revision it was fired at.  ``until``: of a SKIPPED row that stands for many, the last of them. ``token``, ``runner``,
-    ``started``: of the run begun last.  ``failures``, ``losses``, ``open_runs``: how its runs ended so far, and how many have not.
+    ``order`` is the revision at which the tick was fired. ``until`` is the last time covered by a SKIPPED row that
+    stands for many ticks. ``token``, ``runner`` and ``started`` describe the latest attempt. ``failures``, ``losses``
+    and ``open_runs`` count the attempts that failed, were lost, and have not ended yet.
     """
 
     state: TickState
@@ -217,7 +225,7 @@ TICKS: Final[TableName[tuple[str, datetime], Tick]] = TableName(CRON, "ticks", t
 
 
 def ticks_of(job: str) -> dict[str, tuple[str, datetime]]:
-    """The bounds of a watch on ``TICKS`` that sees one job."""
+    """Return the ``low`` and ``high`` arguments that limit a watch on ``TICKS`` to one job."""
     return {"low": (job, FIRST_MOMENT), "high": (job, LAST_MOMENT)}
 
 
@@ -230,7 +238,11 @@ def as_row(job: str, at: datetime, tick: Tick) -> TickRow:
 
 @dataclass(frozen=True, slots=True)
 class Assigned:
-    """A tick to run. ``timeout``: seconds from ``Start`` on. ``may_be_stopped``: ``AwaitStop`` is worth waiting for."""
+    """A scheduled run that the cluster has assigned to this process.
+
+    ``timeout`` is in seconds, counted from ``Start``. ``may_be_stopped`` means that a newer run can replace this one,
+    so the runner should send ``AwaitStop``.
+    """
 
     job: str
     scheduled_at: datetime
@@ -242,7 +254,7 @@ class Assigned:
 
 @dataclass(frozen=True, slots=True)
 class Declare(Checked, Command[JobInfo], fsm=CRON, declares=True):
-    """The job is as said here from now on. Saying the same again changes nothing; another schedule is a new version."""
+    """Create or update a job. Idempotent: only a different schedule or policy creates a new version."""
 
     job: Job
     schedule: Schedule
@@ -251,7 +263,7 @@ class Declare(Checked, Command[JobInfo], fsm=CRON, declares=True):
 
 @dataclass(frozen=True, slots=True)
 class Register(Command[None], fsm=CRON, declares=True):
-    """This session's process can run these jobs, and no others."""
+    """Set the list of jobs that this session's process can run, replacing any earlier list."""
 
     jobs: tuple[str, ...]
     who: Owner = NOBODY
@@ -264,8 +276,11 @@ class Register(Command[None], fsm=CRON, declares=True):
 
 @dataclass(frozen=True, slots=True)
 class Serve(Command[Assigned], fsm=CRON, declares=True, takes_work=True):
-    """Waits for a tick of the jobs registered. ``replica``: whose data directory it works on, "" when on none; ``is_own``: it runs that
-    replica."""
+    """Wait until a run of one of this session's registered jobs is assigned to it.
+
+    ``replica`` is the node whose data directory the process uses, or "" if there is none. ``is_own`` says whether the
+    process runs that node itself.
+    """
 
     waits: ClassVar[bool] = True
     replica: str = ""
@@ -274,14 +289,20 @@ class Serve(Command[Assigned], fsm=CRON, declares=True, takes_work=True):
 
 @dataclass(frozen=True, slots=True)
 class Start(Command[None], fsm=CRON):
-    """The run begins. A runner that is not sure that this was done must not run (``NotHolder``: it is another's, or over)."""
+    """Report that a run is starting. The runner must not call the function unless this command succeeds.
+
+    Raises ``NotHolder`` if the run has ended or belongs to another session.
+    """
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class Finish(Checked, Command[None], fsm=CRON):
-    """The run has ended, in ``error`` if there is one. ``NotHolder``: it was not this session's any more."""
+    """Report that a run has ended, with its ``error`` if it failed.
+
+    Raises ``NotHolder`` if the run no longer belongs to this session.
+    """
 
     token: int
     error: Annotated[str, partial(check_text, most=MAX_ERROR_BYTES)] | None = None
@@ -289,21 +310,21 @@ class Finish(Checked, Command[None], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class GiveBack(Command[None], fsm=CRON):
-    """The function did not run and will not: as if the tick had not been given to this session."""
+    """Hand back an assigned run whose function was never called, so that it can be assigned again."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class AwaitStop(Command[None], fsm=CRON):
-    """Waits until that run is over, or is taken away."""
+    """Wait until the run with this token has ended or has been taken from its runner."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class Pause(Checked, Command[None], fsm=CRON):
-    """Nothing is due while ``paused``; what would have been is not made up for."""
+    """Pause or resume a job. Runs that are missed during a pause are not made up for."""
 
     job: Job
     paused: bool
@@ -311,14 +332,14 @@ class Pause(Checked, Command[None], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class Trigger(Checked, Command[TickRow], fsm=CRON):
-    """One tick now, besides the schedule."""
+    """Schedule one extra run of a job now."""
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
 class Delete(Checked, Command[bool], fsm=CRON):
-    """The job is no more; what runs goes on to its end, and the ledger keeps its rows. False: there was none."""
+    """Delete a job, and return whether it existed. A run in progress continues, and the history is kept."""
 
     job: Job
 
@@ -330,7 +351,7 @@ class GetJob(Checked, Query[JobInfo | None], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class ListJobs(Checked, Query[tuple[JobInfo, ...]], fsm=CRON):
-    """By name, those after ``after``."""
+    """Return up to ``limit`` jobs whose names sort after ``after``, in order."""
 
     after: str = ""
     limit: Page = 500
@@ -338,7 +359,7 @@ class ListJobs(Checked, Query[tuple[JobInfo, ...]], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class NextTicks(Checked, Query[tuple[datetime, ...]], fsm=CRON):
-    """The moments the job will be due at, as things are; without jitter."""
+    """Return the next ``n`` times at which a job is due under its current schedule, without jitter."""
 
     job: Job
     n: Page = 1
@@ -346,7 +367,10 @@ class NextTicks(Checked, Query[tuple[datetime, ...]], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class History(Checked, Query[tuple[TickRow, ...]], fsm=CRON):
-    """Rows of the ledger, newest first; of a job that was deleted, too. ``before``: those scheduled before it."""
+    """Return a job's last ``n`` runs, newest first, even if the job was deleted.
+
+    ``before_us`` limits the result to runs scheduled before that time.
+    """
 
     job: Job
     n: Page = 100
@@ -355,14 +379,14 @@ class History(Checked, Query[tuple[TickRow, ...]], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class Due(Command[None], fsm=CRON, by_timer=True):
-    """Look what is due of the job."""
+    """Fire the job's ticks that are due. Sent by a timer."""
 
     job: str
 
 
 @dataclass(frozen=True, slots=True)
 class Again(Command[None], fsm=CRON, by_timer=True):
-    """The back-off of a failed run is over. ``session``: who must run it, 0 for anybody."""
+    """Retry a failed run after its backoff. ``session`` is the session that must run it, or 0 for any."""
 
     job: str
     at_us: int
@@ -373,14 +397,14 @@ class Again(Command[None], fsm=CRON, by_timer=True):
 
 @dataclass(frozen=True, slots=True)
 class Overdue(Command[None], fsm=CRON, by_timer=True):
-    """The time-out of that run is over."""
+    """Fail the run with this token because it has timed out. Sent by a timer."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class GraceEnds(Command[None], fsm=CRON, by_timer=True):
-    """That tick is not to be begun any more."""
+    """Skip a tick that has not started within its grace period. Sent by a timer."""
 
     job: str
     at_us: int

@@ -1,4 +1,4 @@
-"""Whether this process only reloads an application."""
+"""Detects the parent process of Django's auto-reloader, which must not run cron jobs."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import sys
 
 
 def only_reloads() -> bool:
-    """True in the first process of Django's ``runserver``: it loads the application as it was at first, and only starts another process that
-    serves, anew after each change.
+    """Return whether this is the parent process of Django's ``runserver``.
+
+    That process keeps the code that it first loaded. It only restarts the serving child process after each change.
     """
     if "django" not in sys.modules or sys.argv[1:2] != ["runserver"] or "--noreload" in sys.argv:
         return False

@@ -1,7 +1,8 @@
-"""Reads what an author writes: a cron line of 5 or 6 fields, ``@daily`` and the like, ``@every 30s``, a moment.
+"""Parses schedule specs: cron expressions of 5 or 6 fields, aliases such as ``@daily``, ``@every 30s``, and datetimes.
 
-Done where it is written, so that a mistake is told there, by the name of the field, before anything is sent; and once, so that
-no replica ever parses a line.  The line is read by *cronsim*, the zone's rules come from the *tzdata* package: never from the machine.
+Parsing happens in the caller's process, so that an error names the wrong field before anything is sent and replicas
+never have to parse a spec. Cron expressions are parsed by *cronsim*. Time zone rules come from the *tzdata* package,
+never from the operating system.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
-    """Raises ``InvalidSpec``, whose ``field`` names the part; ``TypeError``."""
+    """Parse a spec and a time zone name into a ``Schedule``.
+
+    Raises ``InvalidSpec``, whose ``field`` names the invalid part, or ``TypeError``.
+    """
     rules, version = read_zone(timezone)
     assert isinstance(timezone, str)
     if isinstance(spec, datetime):
@@ -72,7 +76,10 @@ def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
 
 
 def read_zone(timezone: object) -> tuple[bytes, str]:
-    """(its rules, the release they are of); none for UTC. Raises ``InvalidSpec``, ``TypeError``."""
+    """Return a time zone's TZif data and the tzdata release that it comes from.
+
+    Both are empty for UTC. Raises ``InvalidSpec`` for an unknown zone, and ``TypeError`` if the name is not a str.
+    """
     if not isinstance(timezone, str):
         raise TypeError(f"timezone is the name of a zone, a str, not {type(timezone).__name__}")
     if timezone == "UTC":
@@ -141,7 +148,7 @@ def _calendar(line: str) -> Calendar:
 
 
 def _with_short_names(line: str) -> str:
-    """``Monday`` and ``january`` as cron lines have them: ``mon``, ``jan``."""
+    """Abbreviate month and weekday names as cron expects them, for example ``Monday`` to ``Mon``."""
     return re.sub("[A-Za-z]+", lambda word: word[0][:3] if word[0].lower() in LONG_NAMES else word[0], line)
 
 

@@ -1,13 +1,15 @@
 # Generated from tauraft_primitives.elections.handle by `python -m tauraft.twin`; change that file, not this one.
-"""The handles of elections: ``Election`` by name, ``Term`` for the time that it leads, and ``RaftLeadership``.
+"""The handles for leader elections: ``Election``, ``Term`` and ``RaftLeadership``.
 
-A campaign is one command, which waits in the cluster and is answered with the term's token. A term is a hold
-(``tauraft.holds``): it lasts as long as the session, and is declared lost here before the cluster elects another leader.
-``leadership`` is its ``with`` block. When the term is lost, the body is cancelled (only). The term is given back when the body has
-ended, so that the next leader does not start beside it. If another task or thread calls ``resign`` or ``transfer``, the body is cancelled
-first, and the cluster is told when it has ended.
+A campaign is a single command that blocks in the cluster and returns the term's fencing token. A term is a hold
+(``tauraft.holds``). It lasts as long as the session, and this process marks it as lost before the cluster elects
+another leader.
 
-``RaftLeadership`` is an election in which only processes stand that use the replica of the Raft leader (docs/internals/commands.md).
+``leadership`` wraps a term in a ``with`` block. In a coroutine, losing the term cancels the block. The term is released
+only after the block has exited, so that the next leader does not overlap with it. If another task or thread calls
+``resign`` or ``transfer``, the block is cancelled first, and the command is sent once it has exited.
+
+``RaftLeadership`` is an election among the processes that use the Raft leader's node (docs/internals/commands.md).
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -62,21 +64,25 @@ RAFT: Final = "tauraft.raft"
 
 
 class Term(Hold):
-    """A leadership, until it is resigned or lost, with a fencing ``token``. ``check`` and ``verify`` raise ``LeadershipLost``."""
+    """One period of leadership in an election, which lasts until the leader resigns or loses it.
+
+    It has a fencing ``token``. Once it is lost, ``check`` and ``verify`` raise ``LeadershipLost``.
+    """
 
     value: bytes
-    _body: object = None  # the task or thread whose ``with`` block it belongs to
+    _body: object = None  # the task or thread that runs this term's ``with`` block
     _asked: tuple[Command[None], ...] = ()  # commands to send when that block has ended
 
     def resign(self) -> None:
-        """End the term, so that the next candidate is elected. Raises ``NotHolder`` when it is over.
+        """Give up leadership, so that the next candidate is elected. Raises ``NotHolder`` if the term has ended.
 
-        If another task or thread than that of its ``with`` block calls it, the body is cancelled first, and the term ends after it.
+        If the term's ``with`` block runs in another task or thread, the block is cancelled first, and the term ends
+        after it has exited.
         """
         self.release()
 
     def release(self) -> None:
-        """As ``resign``."""
+        """Give up leadership. This is the same as ``resign``."""
         if self._is_elsewhere():
             self._cut(self._release)
         elif self._asked and not self._is_released:
@@ -86,12 +92,12 @@ class Term(Hold):
 
     def _drop(self) -> None:
         if self._asked:
-            self._end()  # what was asked is said when the body has ended
+            self._end()  # the deferred commands are sent when the ``with`` block exits
         else:
             super()._drop()
 
     def proclaim(self, value: Bytes) -> None:
-        """Change the value that others see. Raises ``NotHolder`` when the term is over."""
+        """Publish a new ``value`` for this leader. Raises ``NotHolder`` if the term has ended."""
         data = as_bytes(value)
         command = Proclaim(self.name, self.token, data)
         self._must_lead()
@@ -101,7 +107,7 @@ class Term(Hold):
     def _transfer(self, to: int) -> None:
         command = Transfer(self.name, self.token, to)
         if self._is_elsewhere():
-            # Resign as well, in case that session is no candidate any more when the body has ended.
+            # Also resign, in case the target session is no longer a candidate when the block exits.
             self._cut(command, self._release)
             return
         self._must_lead()
@@ -110,7 +116,7 @@ class Term(Hold):
         except errors.Refused:
             raise  # nothing changed
         except BaseException:
-            # Interrupted, or without an answer: the engine repeats it, and this process no longer leads.
+            # The caller was interrupted or got no answer. Stop leading, and let the engine retry the transfer.
             self._end()
             for rest in (command, self._release):
                 self._holder.submit_soon(rest)
@@ -141,7 +147,10 @@ class Term(Hold):
 
 
 class Leading(SingleHoldBlock[Term]):
-    """``with election.leadership() as term``: waits to be elected, resigns at its end. May be entered again."""
+    """The context manager that ``election.leadership()`` returns.
+
+    It waits to be elected on entry and resigns on exit. It can be reused.
+    """
 
     def __init__(self, campaign: Callable[[], Returned[Term]]) -> None:
         super().__init__()
@@ -164,10 +173,11 @@ class Leading(SingleHoldBlock[Term]):
 
 
 class Election:
-    """An election by name. Made without I/O; may be shared by tasks and threads.
+    """A named leader election. Creating the handle does no I/O, and tasks and threads may share it.
 
-    ``min_tenure``: the least time in seconds between this process's election and the next one, so that leadership does not change too
-    often. ``on_elected(term)`` is called before ``campaign`` returns, ``on_lost(term)`` in a thread of its own.
+    ``min_tenure`` is the minimum number of seconds between this process's election and the next one, which keeps
+    leadership from changing too often. ``on_elected(term)`` is called before ``campaign`` returns. ``on_lost(term)`` is
+    called in a separate thread when leadership is lost.
     """
 
     def __init__(
@@ -190,16 +200,20 @@ class Election:
         self._terms: list[Term] = []
 
     def campaign(self, value: Bytes = b"", *, priority: int = 0, timeout: float | None = None) -> Term:
-        """Stand for election, and wait to be elected: higher ``priority`` first, then first come, first served.
+        """Become a candidate, wait to be elected, and return the term.
 
-        ``value`` is what others see of the leader. Raises ``WaitTimeout``: nobody stands, nothing is held.
+        After a timeout, the caller is neither a candidate nor the leader.
+
+        - ``value``: Data that others can read while this process leads, such as its address.
+        - ``priority``: Candidates with a higher priority are elected first. Ties go to the earliest candidate.
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
         check_value(as_bytes(value))
         check_count(priority, "priority", MAX_PRIORITY, -MAX_PRIORITY)
         return self._stand(as_bytes(value), priority, check_patience(timeout), None)
 
     def _stand(self, data: bytes, priority: int, wait_timeout: float | None, body: object) -> Term:
-        """``body``: the task or thread whose ``with`` block it will belong to."""
+        """Campaign until elected. ``body`` is the task or thread that will run the term's ``with`` block, if any."""
         attempt = next_attempt()
         command = Campaign(self.name, data, priority, self._min_tenure, self._holder.whoami(), wait_timeout, attempt)
 
@@ -235,10 +249,14 @@ class Election:
         )
 
     def leadership(self, value: Bytes = b"", *, priority: int = 0, timeout: float | None = None) -> Leading:
-        """``with election.leadership() as term``: ``campaign``, with the same ``value`` and ``priority``, for a block.
+        """Return a context manager that leads for the length of a block: ``with election.leadership() as term``.
 
-        If the term is lost, the body is cancelled (blocking: it must look at ``term.lost``), and ``LeadershipLost`` is raised unless the body
-        raised another error.
+        If leadership is lost, a coroutine is cancelled, while blocking code must check ``term.lost`` itself. The block
+        then raises ``LeadershipLost``, unless it raised another error.
+
+        - ``value``: Data that others can read while this process leads, such as its address.
+        - ``priority``: Candidates with a higher priority are elected first.
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
         data = as_bytes(value)
         check_value(data)
@@ -254,43 +272,58 @@ class Election:
         priority: int = 0,
         timeout: float | None = None,
     ) -> R:
-        """Call ``main(term)`` once elected, resign when it has ended, and return what it returned. ``value``, ``priority``, ``timeout``: as for
-        ``campaign``.
+        """Wait to be elected, call ``main(term)``, resign, and return the result of ``main``.
 
-        When the term is lost ``main`` is cancelled (blocking: it must look at ``term.lost`` or ``term.check``), and once it has ended
-        ``LeadershipLost`` is raised. What it writes elsewhere is safe under ``term.token``.
+        If leadership is lost, a coroutine is cancelled, while a blocking function must check ``term.lost`` or call
+        ``term.check`` itself. ``LeadershipLost`` is raised once ``main`` has ended. Use ``term.token`` to fence writes
+        to other systems.
+
+        - ``main``: The function to run as the leader.
+        - ``value``: Data that others can read while this process leads, such as its address.
+        - ``priority``: Candidates with a higher priority are elected first.
+        - ``timeout``: How many seconds to wait to be elected before raising ``WaitTimeout``. None waits forever.
         """
         Calls.check(main, "main", ["term"])
         return _under(self.leadership(value, priority=priority, timeout=timeout), main)
 
     def resign(self) -> None:
-        """Give back the term that this handle has. Raises ``NotHolder``. See ``Term.resign``."""
+        """Give up the leadership that was won through this handle.
+
+        Raises ``NotHolder`` if it does not lead. See ``Term.resign``.
+        """
         self._term().resign()
 
     def proclaim(self, value: Bytes) -> None:
-        """Change the value of the term that this handle has. Raises ``NotHolder``."""
+        """Publish a new ``value`` for the leader. Raises ``NotHolder`` if this handle does not lead."""
         check_value(as_bytes(value))
         self._term().proclaim(value)
 
     def transfer(self, to: int) -> None:
-        """Hand leadership to the candidate of session ``to`` (its public id), whoever stands before it.
+        """Transfer leadership to a specific candidate, regardless of its place in the queue.
 
-        Raises ``NotHolder``, and ``NoCandidate`` when that session does not stand: then this one still leads.
+        Raises ``NotHolder`` if this handle does not lead. Raises ``NoCandidate`` if the session is not a candidate, in
+        which case this handle still leads.
+
+        - ``to``: The public id of the candidate's session.
         """
         check_id(to, "to")
         self._term()._transfer(to)
 
     def leader(self) -> Leader | None:
-        """Who leads now."""
+        """Return the current leader, or None if there is none."""
         return self._holder.query(GetLeader(self.name))
 
     def info(self) -> ElectionInfo:
-        """Who leads, and who stands, in order."""
+        """Return the current leader, and the candidates in the order in which they would be elected."""
         return self._holder.query(AskElection(self.name))
 
     def observe(self, *, since_revision: int | None = None) -> Watch[Leader | None]:
-        """The present leader, then every change of the leader or of its value; None while there is none. It misses nothing, also after
-        reconnects. ``since_revision``: only the changes after that revision."""
+        """Return a watch that yields the current leader, and then every change of the leader or of its value.
+
+        The watch yields None when there is no leader. It does not miss changes across reconnects.
+
+        - ``since_revision``: Yield only the changes after this revision, without the current leader first.
+        """
         has_begun = since_revision is not None
         watch = self._holder.watch(TERMS, key=self.name, since_revision=since_revision, with_state=not has_begun)
         return watch.map(_leaders)
@@ -307,10 +340,11 @@ class Election:
 
 
 class RaftLeadership(Leading):
-    """Leadership of a process that uses the replica of the Raft leader: ``with cluster.raft_leadership() as term``.
+    """Leadership that follows the Raft leader: ``with cluster.raft_leadership() as term``.
 
-    The body is cancelled when this process learns that another replica leads Raft, or when its session is lost. ``leader`` and ``observe``
-    tell everyone who it is.
+    Only a process that uses the Raft leader's node is elected. The block is cancelled when the process learns that
+    another node leads Raft, or when its session is lost. Any process can find the current leader with ``leader`` and
+    ``observe``.
     """
 
     def __init__(self, holder: Holder) -> None:
@@ -320,20 +354,20 @@ class RaftLeadership(Leading):
         self._election = Election(holder, RAFT)
 
     def run(self, main: Callable[[Term], Returned[R]]) -> R:
-        """As ``Election.run``."""
+        """Wait to be elected, call ``main(term)``, resign, and return its result. See ``Election.run``."""
         Calls.check(main, "main", ["term"])
         return _under(self, main)
 
     def leader(self) -> Leader | None:
-        """Who leads now; ``leader.owner.peer_id`` is the Raft leader's."""
+        """Return the leading process, or None. Its ``owner.peer_id`` is the id of the Raft leader."""
         return self._election.leader()
 
     def info(self) -> ElectionInfo:
-        """Who leads, and who stands."""
+        """Return the leading process and the candidates."""
         return self._election.info()
 
     def observe(self) -> Watch[Leader | None]:
-        """As ``Election.observe``."""
+        """Return a watch that yields the leading process, and then every change. See ``Election.observe``."""
         return self._election.observe()
 
     def _follow(self) -> Term:
@@ -353,7 +387,10 @@ class RaftLeadership(Leading):
                 raise
 
     def _following(self, term: Term, standing: RaftStanding) -> Term:
-        """Cancel the body when another replica leads Raft. The next is elected when the body has ended."""
+        """Arrange for the term's block to be cancelled when another node becomes the Raft leader.
+
+        The next process is elected only after the block has exited.
+        """
 
         def cut() -> None:
             term._cut(term._release)

@@ -1,5 +1,7 @@
-"""The messages of elections. ``attempt`` is the number of one campaign, by which a term is given back whose caller was interrupted before
-it knew its token.
+"""The commands, queries and results of elections.
+
+``attempt`` numbers one campaign, so that a term can be released if its caller was interrupted before it learned the
+token.
 """
 
 from __future__ import annotations
@@ -15,12 +17,12 @@ from tauraft.types import NOBODY, Owner
 
 ELECTIONS: Final = "tauraft.elections"
 MAX_LISTED: Final = 1_000
-MAX_LISTED_BYTES: Final = 1 << 20  # of values, in one answer, but for a single one
+MAX_LISTED_BYTES: Final = 1 << 20  # the total size of the values in one page, unless it has only one
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who leads an election. ``token``: fences what the leader does; ``since``: when it was elected."""
+    """The leader of an election, with its fencing ``token`` and the time at which it was elected (``since``)."""
 
     owner: Owner
     value: bytes
@@ -30,7 +32,7 @@ class Leader:
 
 @dataclass(frozen=True, slots=True)
 class ElectionInfo:
-    """The state of an election. ``candidates``: in the order in which they will be elected."""
+    """The state of an election. ``candidates`` are in the order in which they will be elected."""
 
     name: str
     leader: Leader | None
@@ -39,9 +41,11 @@ class ElectionInfo:
 
 @dataclass(frozen=True, slots=True)
 class Campaign(Checked, Command[Grant], fsm=ELECTIONS, takes_work=True):
-    """Stands for ``name`` and waits to lead it. ``min_tenure``: seconds from its election to the next one.
+    """Become a candidate in the election ``name``, and wait to be elected.
 
-    ``patience``: seconds the caller will wait, None for ever; with 0 it is refused (``WouldWait``) instead of waiting.
+    ``min_tenure`` is the minimum number of seconds between this candidate's election and the next one. ``patience`` is
+    the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait`` instead of
+    waiting.
     """
 
     name: Name
@@ -55,7 +59,7 @@ class Campaign(Checked, Command[Grant], fsm=ELECTIONS, takes_work=True):
 
 @dataclass(frozen=True, slots=True)
 class Resign(Command[None], fsm=ELECTIONS):
-    """Refuses with ``NotHolder`` unless ``token`` leads."""
+    """Give up leadership. Raises ``NotHolder`` unless ``token`` is the current leader's."""
 
     name: str
     token: int
@@ -63,7 +67,7 @@ class Resign(Command[None], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackTerm(Command[None], fsm=ELECTIONS):
-    """Ends the term of that attempt of the session, if it has one. Sent when the caller was interrupted."""
+    """End the term that this session's ``attempt`` won, if any. Sent when the caller was interrupted."""
 
     name: str
     attempt: int
@@ -71,7 +75,10 @@ class GiveBackTerm(Command[None], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class Transfer(Checked, Command[None], fsm=ELECTIONS):
-    """Elects the candidate of session ``to`` at once. Refuses with ``NotHolder``, and ``NoCandidate``: then nothing changed."""
+    """Transfer leadership to the candidate in session ``to`` immediately.
+
+    Raises ``NotHolder`` if ``token`` is not the leader's, and ``NoCandidate`` if that session is not a candidate.
+    """
 
     name: str
     token: int
@@ -80,7 +87,7 @@ class Transfer(Checked, Command[None], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class Proclaim(Checked, Command[None], fsm=ELECTIONS):
-    """Changes the leader's value. Refuses with ``NotHolder`` unless ``token`` leads."""
+    """Change the leader's published value. Raises ``NotHolder`` unless ``token`` is the current leader's."""
 
     name: str
     token: int
@@ -89,7 +96,7 @@ class Proclaim(Checked, Command[None], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class TenureEnds(Command[None], fsm=ELECTIONS, by_timer=True):
-    """The ``min_tenure`` of the last term is over: the next leader may be elected."""
+    """Elect the next leader, now that the previous term's ``min_tenure`` has passed. Sent by a timer."""
 
     name: str
 
@@ -106,7 +113,7 @@ class AskElection(Query[ElectionInfo], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class ElectionsPage:
-    """``after``: ask again from there; None: that was all."""
+    """One page of elections. Pass ``after`` to ``ListElections`` for the next page; it is None on the last."""
 
     elections: tuple[ElectionInfo, ...]
     after: str | None
@@ -114,8 +121,10 @@ class ElectionsPage:
 
 @dataclass(frozen=True, slots=True)
 class ListElections(Query[ElectionsPage], fsm=ELECTIONS):
-    """Elections that have a leader, after the name ``after``, in the order of their names; fewer than ``limit`` where
-    their leaders' values are large."""
+    """Return a page of the elections that have a leader, sorted by name and starting after ``after``.
+
+    The page has fewer than ``limit`` entries if the leaders' values are large.
+    """
 
     after: str = ""
     limit: int = 100
@@ -123,7 +132,7 @@ class ListElections(Query[ElectionsPage], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class Leads(Query[bool], fsm=ELECTIONS):
-    """Whether ``token`` leads."""
+    """Return whether ``token`` belongs to the election's current leader."""
 
     name: str
     token: int
@@ -131,19 +140,23 @@ class Leads(Query[bool], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class CampaignStanding(Query[QueuePosition | None], fsm=ELECTIONS):
-    """Of a campaign that waits; None: it does not (any more)."""
+    """Return a candidate's position in the queue, or None if it is not waiting."""
 
     name: str
     session: int
     attempt: int
 
 
-# ---- the rows of the leaders there are, for those who watch them ----
+# ---- table rows that clients can watch ----
 
 
 @dataclass(frozen=True, slots=True)
 class TermRow:
-    """``since_ns``: of the wall clock; ``elected_ns``: of cluster time. ``sequence``: of the campaign."""
+    """The stored state of an election's current leader.
+
+    ``since_ns`` and ``elected_ns`` are the time of the election, on the wall clock and in cluster time. ``sequence`` is
+    the sequence number of the ``Campaign`` command.
+    """
 
     token: int
     session: int

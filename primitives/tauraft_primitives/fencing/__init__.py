@@ -1,1 +1,1 @@
-"""Fencing: the message, and the handle whose writes depend on a hold."""
+"""Fencing, which makes writes conditional on a valid token: message and handle."""

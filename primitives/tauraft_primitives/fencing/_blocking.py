@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.fencing.handle by `python -m tauraft.twin`; change that file, not this one.
-"""Commands that depend on a hold: each is sent in one transaction with the question whether the hold is in force.
+"""Fenced commands, each of which is sent in one transaction with a check that a fencing token is still valid.
 
-``Fenced`` is a submitter, so any handle can use it: ``KV(Fenced(cluster, hold.token))``.
+``Fenced`` has the submitter interface, so any handle can use it: ``KV(Fenced(cluster, hold.token))``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -21,14 +21,21 @@ V = TypeVar("V")
 
 
 class Fenced:
-    """A submitter whose commands are refused (``NotHolder``) unless the hold with this ``token`` is in force. Queries are not fenced."""
+    """Submits commands that take effect only while the fencing ``token`` is valid.
+
+    Once its lock, lease or other hold has ended, commands raise ``NotHolder``. Queries are not fenced.
+    """
 
     def __init__(self, submitter: Submitter, token: int) -> None:
         self._submitter = submitter
         self._check = CheckHold(token)
 
     def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
-        """Send it in one transaction with the check. So commands that wait are refused (``InvalidCommand``)."""
+        """Submit a command in one transaction with the token check, and return its result.
+
+        - ``command``: The command. One that may block cannot be in a transaction, and raises ``InvalidCommand``.
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
+        """
         _, answer = self._submitter.transaction(self._check, command, timeout=timeout)
         return answer
 
@@ -51,7 +58,7 @@ class Fenced:
         since_revision: int | None = None,
         with_state: bool = False,
     ) -> Watch[Frame[K, V] | State[K, V]]:
-        """Watching changes nothing, and is not fenced."""
+        """Watch a table, with the same arguments as ``cluster.watch``. Watches only read, so they are not fenced."""
         return self._submitter.watch(
             table, key=key, low=low, high=high, since_revision=since_revision, with_state=with_state
         )

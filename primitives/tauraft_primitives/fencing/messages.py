@@ -1,4 +1,4 @@
-"""The question whether a hold is in force, for transactions that depend on it."""
+"""The command that makes a transaction conditional on a fencing token."""
 
 from __future__ import annotations
 
@@ -13,6 +13,6 @@ FENCING: Final = "tauraft.fencing"
 
 @dataclass(frozen=True, slots=True)
 class CheckHold(Checked, Command[None], fsm=FENCING):
-    """Refuses the whole transaction (``NotHolder``) unless the hold with this token is in force."""
+    """Abort the enclosing transaction with ``NotHolder`` unless this fencing token is still valid."""
 
     token: Id

@@ -1,6 +1,7 @@
-"""The handles of groups: ``AsyncGroup`` by name, and ``AsyncMembership`` of a member.
+"""The handles for group membership: ``AsyncGroup`` and ``AsyncMembership``.
 
-A membership is a hold (``tauraft.holds``) and lasts as long as the session. If that is lost, the member joins again in the next one.
+A membership is a hold (``tauraft.holds``) and lasts as long as the session. If the session is lost, the member rejoins
+automatically in the next session.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -51,10 +52,11 @@ logger: Final = logging.getLogger("tauraft.locks")  # noqa: TID251 - never used 
 
 
 class AsyncMembership(AsyncHold):
-    """A member, until it leaves. Its ``async with`` leaves.
+    """This process's membership of a group. Used with ``async with``, it leaves the group when the block exits.
 
-    If the session is lost, others see it go: ``lost`` is set, and ``check`` raises. As soon as there is another session it joins again by
-    itself, with the same id and metadata; ``token`` and ``lost`` are new then.
+    If the session is lost, the other members see this one leave, ``lost`` is set, and ``check`` raises. As soon as
+    there is a new session, the member rejoins automatically with the same id and metadata, and gets a new ``token`` and
+    a new ``lost`` signal.
     """
 
     def __init__(self, holder: AsyncHolder, group: str, joined: Joined, metadata: bytes, started: float) -> None:
@@ -75,7 +77,11 @@ class AsyncMembership(AsyncHold):
         return Join(self.name, self.id, self.metadata, holder.whoami(), next_attempt(), instead_of=self.token)
 
     def _has_returned(self, joined: Joined, started: float) -> None:
-        """In the engine, while the program may be leaving. Each side writes its own first, then reads the other's: one of them sees both."""
+        """Switch to the new token after an automatic rejoin.
+
+        This runs on the engine's thread and may race with ``leave``. Each side writes its own state before it reads the
+        other's, so at least one of them sees both changes and releases the new membership.
+        """
         holder = self._holder
         tenure = holder.tenure(ttl=None, started=started, renewal=None)
         release = LeaveGroup(self.name, self.id, joined.token)
@@ -87,7 +93,7 @@ class AsyncMembership(AsyncHold):
             holder.submit_soon(release)
 
     async def update(self, metadata: Bytes) -> None:
-        """Change its metadata. Raises ``NotHolder`` when it is no member any more."""
+        """Replace this member's ``metadata``. Raises ``NotHolder`` if the membership has ended."""
         data = check_value(as_bytes(metadata, "metadata"), "metadata", MAX_METADATA_BYTES)
         if self._tenure.is_lost or self._is_released:
             raise errors.NotHolder(f"{self.id!r} is no member of {self.name!r} any more; nothing changed")
@@ -95,12 +101,15 @@ class AsyncMembership(AsyncHold):
         self.metadata = data
 
     async def leave(self) -> None:
-        """Raises ``NotHolder`` when it is no member any more."""
+        """Leave the group. Raises ``NotHolder`` if the membership has already ended."""
         await self.release()
 
 
 class AsyncGroup:
-    """A group by name; the first member creates it. Made without I/O; may be shared by tasks and threads."""
+    """A named group of processes, which exists as soon as it has a member.
+
+    Creating the handle does no I/O, and tasks and threads may share it.
+    """
 
     def __init__(self, holder: AsyncHolder, name: str) -> None:
         self.name = check_name(name)
@@ -109,12 +118,16 @@ class AsyncGroup:
     def join(
         self, metadata: Bytes = b"", *, id: str | None = None, timeout: float | None = None
     ) -> AsyncOpening[AsyncMembership]:
-        """Become a member: with ``async with group.join(b"...")`` until the block ends, or awaited, until ``leave``.
+        """Join the group, and return the membership.
 
-        ``metadata``: what the others see. ``id`` None: the cluster makes one. While another member has this id, it waits: a process that has died is a member until its session
-        has ended. After ``timeout`` seconds it raises ``MemberExists``. A session may join more than once.
+        With ``async with group.join(...)``, the membership ends when the block exits. Otherwise it lasts until
+        ``leave``. A session may join more than once. During a Raft election the call can take up to 3 s longer than
+        ``timeout``, and then raises ``Unavailable``.
 
-        While a leader is being elected it takes up to 3 s longer, then it raises ``Unavailable``.
+        - ``metadata``: Data that the other members can read.
+        - ``id``: The member's id, or None to generate one. If another member has this id, the call waits for it to
+          leave. A process that has died remains a member until its session expires.
+        - ``timeout``: How many seconds to wait for the id before raising ``MemberExists``. None waits forever.
         """
         data, wait_timeout = (
             check_value(as_bytes(metadata, "metadata"), "metadata", MAX_METADATA_BYTES),
@@ -125,7 +138,7 @@ class AsyncGroup:
         return AsyncOpen.of(self._join(data, id, wait_timeout))
 
     async def members(self) -> tuple[GroupMember, ...]:
-        """All members, in the order of their ids."""
+        """Return all members, sorted by id."""
         found: list[GroupMember] = []
         after: str | None = ""
         while after is not None:
@@ -135,12 +148,14 @@ class AsyncGroup:
         return tuple(found)
 
     async def info(self) -> GroupInfo:
-        """Its name and its members."""
+        """Return the group's name and its members."""
         return GroupInfo(self.name, await self.members())
 
     def watch(self) -> AsyncWatch[tuple[GroupMember, ...]]:
-        """All members now, and again after each change, in the order of their ids. It continues after reconnects. Changes of one
-        revision are seen together."""
+        """Return a watch that yields all members, sorted by id, at first and again after each change.
+
+        The watch survives reconnects. Changes made at the same revision are reported together.
+        """
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)
 
@@ -167,7 +182,10 @@ class AsyncGroup:
         return await wait_for(holder, command, timeout, GiveBackMember(self.name, attempt), build)
 
     async def _is_free(self, id_: str, give_up: float | None) -> bool:
-        """Wait until there is no member with this id. False: not by ``give_up``. If it lasts, the log says who has the id."""
+        """Wait until no member has this id, and return False if the deadline ``give_up`` passes first.
+
+        A long wait logs a warning that names the process that has the id.
+        """
         now = self._holder.now
         remind_at = now() + REMIND_AFTER_S
         low, high = (self.name, id_), (self.name, id_ + "\0")
@@ -189,11 +207,14 @@ class AsyncGroup:
 
 
 class _Present:
-    """Keeps the list of members up to date with the frames of a watch. A change costs a look at its own member, and a copy of the list."""
+    """Maintains a sorted list of members from the frames of a watch.
+
+    Each change costs one binary search, and each frame one copy of the list.
+    """
 
     def __init__(self) -> None:
-        self._ids: list[str] = []  # in order
-        self._members: list[GroupMember] = []  # at the same places
+        self._ids: list[str] = []  # sorted
+        self._members: list[GroupMember] = []  # in the same order as ``_ids``
 
     def told(
         self, told: Frame[tuple[str, str], MemberRow] | State[tuple[str, str], MemberRow]

@@ -1,4 +1,7 @@
-"""The messages of groups. ``attempt`` is the number of one join, by which a membership is given back whose caller was interrupted."""
+"""The commands, queries and results of groups.
+
+``attempt`` numbers one join, so that the membership can be undone if the caller is interrupted.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from tauraft.types import NOBODY, Owner, instant
 GROUPS: Final = "tauraft.groups"
 MAX_METADATA_BYTES: Final = 64 << 10
 MAX_LISTED: Final = 1_000
-MAX_LISTED_BYTES: Final = 1 << 20  # of metadata, in one answer
+MAX_LISTED_BYTES: Final = 1 << 20  # the total size of the metadata in one page
 
 
 Metadata: TypeAlias = Annotated[bytes, partial(check_value, most=MAX_METADATA_BYTES)]
@@ -22,7 +25,7 @@ Metadata: TypeAlias = Annotated[bytes, partial(check_value, most=MAX_METADATA_BY
 
 @dataclass(frozen=True, slots=True)
 class GroupMember:
-    """A member of a group. ``token``: fences what it does as a member."""
+    """A member of a group. ``token`` is the fencing token of its membership."""
 
     id: str
     owner: Owner
@@ -33,7 +36,7 @@ class GroupMember:
 
 @dataclass(frozen=True, slots=True)
 class GroupInfo:
-    """A group. ``members``: sorted by id."""
+    """A group and its ``members``, sorted by id."""
 
     name: str
     members: tuple[GroupMember, ...]
@@ -47,9 +50,10 @@ class Joined:
 
 @dataclass(frozen=True, slots=True)
 class Join(Checked, Command[Joined], fsm=GROUPS):
-    """``id`` None: the cluster makes one. Refuses (``MemberExists``) if another member of the group has it.
+    """Join a group. If ``id`` is None, the cluster generates one. Raises ``MemberExists`` if the id is taken.
 
-    ``instead_of``: the token of an earlier membership of the same process. If it is still there, it ends in this entry.
+    ``instead_of`` is the token of an earlier membership of the same process. If that membership still exists, this
+    command replaces it atomically.
     """
 
     group: Name
@@ -62,7 +66,7 @@ class Join(Checked, Command[Joined], fsm=GROUPS):
 
 @dataclass(frozen=True, slots=True)
 class LeaveGroup(Command[None], fsm=GROUPS):
-    """Refuses with ``NotHolder`` unless ``token`` is that member's."""
+    """Leave a group. Raises ``NotHolder`` unless ``token`` is that member's."""
 
     group: str
     id: str
@@ -71,7 +75,7 @@ class LeaveGroup(Command[None], fsm=GROUPS):
 
 @dataclass(frozen=True, slots=True)
 class UpdateMember(Checked, Command[None], fsm=GROUPS):
-    """Other metadata. Refuses with ``NotHolder``."""
+    """Replace a member's metadata. Raises ``NotHolder`` unless ``token`` is that member's."""
 
     group: str
     id: str
@@ -81,7 +85,7 @@ class UpdateMember(Checked, Command[None], fsm=GROUPS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackMember(Command[None], fsm=GROUPS):
-    """Ends the membership that this attempt of the session has, if any."""
+    """Undo this session's ``Join`` with this ``attempt``, if it succeeded."""
 
     group: str
     attempt: int
@@ -89,7 +93,7 @@ class GiveBackMember(Command[None], fsm=GROUPS):
 
 @dataclass(frozen=True, slots=True)
 class MembersPage:
-    """``after``: ask again from there; None: that was all."""
+    """One page of members. Pass ``after`` to ``ListMembers`` for the next page; it is None on the last."""
 
     members: tuple[GroupMember, ...]
     after: str | None
@@ -97,7 +101,10 @@ class MembersPage:
 
 @dataclass(frozen=True, slots=True)
 class ListMembers(Query[MembersPage], fsm=GROUPS):
-    """Members after the id ``after``, in the order of their ids; fewer than ``limit`` where their metadata is large."""
+    """Return a page of a group's members, sorted by id and starting after ``after``.
+
+    The page has fewer than ``limit`` entries if their metadata is large.
+    """
 
     group: str
     after: str = ""
@@ -111,12 +118,12 @@ class IsMember(Query[bool], fsm=GROUPS):
     token: int
 
 
-# ---- the rows of the members there are, for those who watch them ----
+# ---- table rows that clients can watch ----
 
 
 @dataclass(frozen=True, slots=True)
 class MemberRow:
-    """``since_ns``: of the wall clock."""
+    """The stored state of a group member. ``since_ns`` is the wall-clock time at which it joined."""
 
     token: int
     owner: Owner
@@ -125,7 +132,7 @@ class MemberRow:
     attempt: int
 
     def member(self, id_: str) -> GroupMember:
-        """For callers."""
+        """Convert this row to the public ``GroupMember`` type."""
         return GroupMember(id_, self.owner, self.metadata, instant(self.since_ns), self.token)
 
 
@@ -133,5 +140,5 @@ MEMBERS: Final = TableName(GROUPS, "members", tuple[str, str], MemberRow)
 
 
 def members_of(group: str) -> tuple[tuple[str, str], tuple[str, str]]:
-    """(low, high): the bounds of a watch on ``MEMBERS`` for one group."""
+    """Return the ``(low, high)`` bounds that limit a watch on ``MEMBERS`` to one group."""
     return (group, ""), (group + "\0", "")

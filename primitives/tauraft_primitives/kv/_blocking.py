@@ -1,9 +1,9 @@
 # Generated from tauraft_primitives.kv.handle by `python -m tauraft.twin`; change that file, not this one.
-"""The handle of keys and values: ``KV``. Each call is one command or query.
+"""The handle for the key-value store: ``KV``.
 
-Keys are text, values bytes; text given as a value is stored as UTF-8. Arguments are checked here, before anything is sent. All pages of
-``keys`` and ``items`` that belong together have the state of one revision; without ``limit`` all of them are fetched. ``watch`` turns
-changed rows into events (``tauraft.events``).
+Keys are strings and values are bytes. A string passed as a value is stored as UTF-8. Arguments are validated before
+anything is sent. All pages of one ``keys`` or ``items`` listing come from the same revision, and without ``limit`` all
+pages are fetched. ``watch`` turns changed rows into events (``tauraft.events``).
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -59,7 +59,10 @@ PART = 1_000
 
 
 class KV:
-    """Made without I/O; may be shared by tasks and threads. ``timeout`` None: that of the cluster object."""
+    """The replicated key-value store. Creating the handle does no I/O, and tasks and threads may share it.
+
+    Wherever ``timeout`` is None, the timeout of the cluster object applies.
+    """
 
     def __init__(self, cluster: Submitter) -> None:
         self._cluster = cluster
@@ -103,11 +106,18 @@ class KV:
         return_previous: bool = False,
         timeout: float | None = None,
     ) -> Revision | PutResult:
-        """Store ``value`` and return the revision of this write.
+        """Store a value, and return the revision of this write.
 
-        ``if_revision`` (0: absent) and ``if_absent`` raise ``CompareFailed`` when what is there differs; ``ttl`` in seconds.
-        ``attach``: the key is deleted when that lease, or this session, ends; raises ``NotHolder`` or ``LockLost`` if it has ended already.
-        Writing the key again without ``attach`` detaches it. With ``return_previous`` the answer is a ``PutResult``, with what was there.
+        - ``key``: The key, 1 to 512 bytes of UTF-8.
+        - ``value``: The value, up to 1 MiB. A string is stored as UTF-8.
+        - ``ttl``: Delete the key after this many seconds.
+        - ``attach``: Delete the key when this lease ends or, with ``"session"``, when this session ends. Raises
+          ``NotHolder`` or ``LockLost`` if the lease has already ended. A later write without ``attach`` detaches the
+          key.
+        - ``if_revision``: Raise ``CompareFailed`` unless the key has this revision. 0 means that it must not exist.
+        - ``if_absent``: Raise ``CompareFailed`` if the key exists.
+        - ``return_previous``: Return a ``PutResult``, which also has the entry that was replaced.
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
         """
         timeout_s = check_timeout(timeout)
         data = as_bytes(value)
@@ -118,7 +128,7 @@ class KV:
         try:
             result = self._cluster.submit(command, timeout=timeout_s)
         except errors.CompareFailed as error:
-            if isinstance(error.entry, dict):  # errors arrive with plain values
+            if isinstance(error.entry, dict):  # the fields of an error are decoded as plain dicts
                 error.entry = Entry(**error.entry)
             raise
         return result if return_previous else result.revision
@@ -131,8 +141,13 @@ class KV:
         at_revision: Revision | None = None,
         timeout: float | None = None,
     ) -> Entry | None:
-        """The entry, or None if there is none. ``at_revision``: as it was at that revision; raises ``Compacted`` if that is no longer
-        remembered. ``consistency="stale"``: as the replica in use has it, which may be old."""
+        """Return the entry for a key, or None if the key does not exist.
+
+        - ``key``: The key to read.
+        - ``consistency``: The read's consistency. ``"stale"`` reads from the connected replica, which may be behind.
+        - ``at_revision``: Read the key as of this revision. Raises ``Compacted`` if that revision is no longer kept.
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
+        """
         _check_revision(at_revision, "at_revision")
         return self._cluster.query(Get(key, at_revision), consistency=consistency, timeout=check_timeout(timeout))
 
@@ -145,11 +160,17 @@ class KV:
         in_parts: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Delete one ``key``, all that start with ``prefix`` ("": everything), or with ``range=(low, high)`` where low <= key < high. Returns
-        how many went.
+        """Delete a key, a prefix or a range, and return how many keys were deleted.
 
-        They go in one step, for which others wait; more than 50,000 are ``TooLarge``. With ``in_parts`` they go a thousand at a time,
-        however many they are, and others have their turn in between. ``timeout`` is that of one part then.
+        Pass exactly one of ``key``, ``prefix`` and ``range``. By default the deletion is atomic and delays other
+        commands while it runs, so more than 50,000 keys raise ``TooLarge``.
+
+        - ``key``: Delete this key.
+        - ``prefix``: Delete all keys that start with this. The empty string matches every key.
+        - ``range``: A pair ``(low, high)``. Delete the keys with ``low <= key < high``.
+        - ``in_parts``: Delete any number of keys in batches of 1,000, between which other commands can run. ``timeout``
+          then applies to each batch.
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
         """
         timeout_s = check_timeout(timeout)
         if [key, prefix, range].count(None) != 2:
@@ -172,16 +193,23 @@ class KV:
     def keys(
         self, prefix: str = "", *, limit: int | None = None, cursor: str | None = None, timeout: float | None = None
     ) -> Page[str]:
-        """Those that start with ``prefix``, sorted, all at one revision.
+        """Return the keys that start with a prefix, sorted, as of a single revision.
 
-        ``limit``: at most so many; ``cursor``: that of the page before. Raises ``Compacted`` if that is too old: start again.
+        - ``prefix``: The prefix to match. The default matches every key.
+        - ``limit``: The maximum number of keys to return. None returns all of them.
+        - ``cursor``: The ``cursor`` of the previous page. If it is too old, the call raises ``Compacted``, and you must
+          restart the listing.
+        - ``timeout``: How many seconds to wait for each request. None uses the timeout of the cluster object.
         """
         return self._pages(Keys, prefix, limit, cursor, timeout)
 
     def items(
         self, prefix: str = "", *, limit: int | None = None, cursor: str | None = None, timeout: float | None = None
     ) -> Page[Entry]:
-        """As ``keys``, with their entries: ``prefix``, ``limit`` and ``cursor`` are the same."""
+        """Return the entries whose keys start with ``prefix``, sorted by key, as of a single revision.
+
+        ``limit``, ``cursor`` and ``timeout`` work as in ``keys``.
+        """
         return self._pages(Items, prefix, limit, cursor, timeout)
 
     def _pages(
@@ -202,13 +230,19 @@ class KV:
                 return page
 
     def count(self, prefix: str = "", *, timeout: float | None = None) -> int:
-        """How many keys start with ``prefix``."""
+        """Return the number of keys that start with ``prefix``, waiting up to ``timeout`` seconds for the cluster."""
         return self._cluster.query(Count(_check_prefix(prefix)), timeout=check_timeout(timeout))
 
     def cas(
         self, key: str, expected: Bytes | None, new: Bytes, *, timeout: float | None = None
     ) -> Revision | None:
-        """Store ``new`` if the value is ``expected`` (None: absent). Returns the revision, or None when it differs."""
+        """Compare and swap a key's value. Return the new revision, or None if the comparison failed.
+
+        - ``key``: The key to write.
+        - ``expected``: The value that the key must have, or None if the key must not exist.
+        - ``new``: The value to store.
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
+        """
         was = None if expected is None else as_bytes(expected, "expected")
         return self._cluster.submit(CompareAndSet(key, was, as_bytes(new, "new")), timeout=check_timeout(timeout))
 
@@ -220,10 +254,16 @@ class KV:
         *,
         timeout: float | None = None,
     ) -> TransactionResult:
-        """Where all of ``when`` holds run ``then``, else ``otherwise``: all of it or nothing, in one command.
+        """Atomically check some conditions, and run one of two lists of operations.
 
-        Commands and queries of any plugin (``tauraft.commands``), also another ``Transaction``. One that is refused undoes
-        and refuses all; one that may wait is ``InvalidCommand``.
+        The operations can be commands and queries of any plugin (``tauraft.commands``), or nested ``Transaction``
+        objects. If one of them is refused, the whole transaction is rolled back and raises that error. A command that
+        may block raises ``InvalidCommand``.
+
+        - ``when``: The conditions to check.
+        - ``then``: The operations to run if all conditions hold.
+        - ``otherwise``: The operations to run if any condition fails.
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
         """
         timeout_s = check_timeout(timeout)
         whole = Transaction(when, then, otherwise)
@@ -232,10 +272,14 @@ class KV:
     def watch(
         self, key: str | None = None, *, prefix: str | None = None, since_revision: Revision | None = None
     ) -> Watch[events.Event]:
-        """``with kv.watch(prefix="a/") as watch: for event in watch``; of one ``key``, or of all where neither is given.
+        """Watch for changes: ``with kv.watch(prefix="a/") as watch: for event in watch``.
 
-        From entering it on, or after ``since_revision``. Nothing is skipped or told twice, whatever reconnects; where
-        events are gone already, or the watcher is slower than the cluster remembers, one ``Resync``.
+        Events are neither skipped nor repeated, even across reconnects. If the needed history is no longer kept, for
+        example because the watcher is too slow, the watch yields one ``Resync`` event instead.
+
+        - ``key``: Watch only this key.
+        - ``prefix``: Watch the keys that start with this. With neither ``key`` nor ``prefix``, all keys are watched.
+        - ``since_revision``: Start after this revision. By default, the watch starts when the block is entered.
         """
         if key is not None and prefix is not None:
             raise errors.InvalidArgument("give a key or a prefix; nothing was sent", option="key")
@@ -247,14 +291,19 @@ class KV:
         ).map(_events_of)
 
     def batch(self, *, timeout: float | None = None) -> Batching:
-        """``with kv.batch() as b:`` one command at its end, at one revision; none when the body raises."""
+        """Collect writes in a block, and commit them atomically when it exits: ``with kv.batch() as b``.
+
+        Nothing is written if the block raises an exception.
+
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
+        """
         return Batching(self._cluster, check_timeout(timeout))
 
 
 class Batch:
-    """The writes of one batch, in order; of several to one key the last counts."""
+    """The writes collected by ``kv.batch()``. They are applied in order, so the last write to a key wins."""
 
-    revision: Revision  # of the batch, after its end
+    revision: Revision  # the revision of the commit, which is set after the block exits
 
     def __init__(self) -> None:
         self._writes: list[Write] = []
@@ -262,11 +311,11 @@ class Batch:
         self._is_over = False
 
     def put(self, key: str, value: Bytes, *, ttl: float | None = None) -> None:
-        """Written when the block ends. ``ttl``: seconds after which it is gone."""
+        """Add a write of ``value`` to ``key`` to the batch. With ``ttl``, the key expires after that many seconds."""
         self._add(Write(key, as_bytes(value), ttl))
 
     def delete(self, key: str) -> None:
-        """Deleted when the block ends."""
+        """Add the deletion of ``key`` to the batch."""
         self._add(Write(key, None))
 
     def _add(self, write: Write) -> None:
@@ -286,7 +335,7 @@ class Batch:
 
 
 class Batching:
-    """What ``kv.batch()`` gives: entering it gives the ``Batch``."""
+    """The context manager that ``kv.batch()`` returns. It provides a ``Batch`` on entry and commits it on exit."""
 
     def __init__(self, cluster: Submitter, timeout: float | None) -> None:
         self._cluster = cluster
@@ -310,11 +359,11 @@ class Batching:
 
 
 def after_prefix(prefix: str) -> str | None:
-    """The first key after all that start with ``prefix``; None: there is none."""
+    """Return the smallest string that sorts after every key with this prefix, or None if there is none."""
     while prefix:
         last = ord(prefix[-1])
         if last < LAST_CODE_POINT:
-            # 0xD800 to 0xDFFF are no characters: UTF-8 cannot say them.
+            # Skip the surrogates 0xD800 to 0xDFFF, which UTF-8 cannot encode.
             return prefix[:-1] + chr(0xE000 if last == 0xD7FF else last + 1)
         prefix = prefix[:-1]
     return None
@@ -331,7 +380,7 @@ def _events_of(found: Frame[str, Row] | State[str, Row]) -> Iterator[events.Even
         if change.new is not None:
             yield events.Put(key, revision, change.new.entry(key, now_ns), previous)
         elif previous is not None:
-            # Whom nobody's command deleted was deleted by a timer or with its session.
+            # A deletion that no session requested comes from a timer or from the end of a session.
             yield (events.Expire if found.session is None else events.Delete)(key, revision, previous)
 
 

@@ -1,7 +1,8 @@
-"""The events that ``kv.watch`` yields: one for each key, sorted by revision; events of one revision come together.
+"""The events that ``kv.watch`` yields, one for each changed key, in revision order.
 
-``revision`` is that of the command that made the change, or of the whole transaction. To continue later, pass the last
-one seen as ``since_revision``. ``expires_in`` of an entry counts from the moment of the event.
+``revision`` is the revision of the command or transaction that made the change, and events with the same revision
+arrive together. To resume a watch later, pass the last revision seen as ``since_revision``. An entry's ``expires_in``
+is measured from the time of the event.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from tauraft_primitives.kv.messages import Entry
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """``entry`` was written. ``previous``: the entry that it replaced, if there was one."""
+    """A key was written. ``entry`` is its new entry, and ``previous`` is the one that it replaced, if any."""
 
     key: str
     revision: Revision
@@ -43,8 +44,10 @@ class Expire:
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """Some events were missed. Forget all entries you had: ``entries`` are those that exist at ``revision``; later
-    events follow.
+    """The watch missed some events.
+
+    Replace any cached state with ``entries``, which are the entries that exist at ``revision``. Later events follow as
+    usual.
     """
 
     revision: Revision

@@ -1,7 +1,7 @@
-"""What the KV handle sends. Keys: UTF-8, 1 to 512 bytes; values: up to 1 MiB.
+"""The commands, queries and results of the key-value store. Keys are 1 to 512 bytes of UTF-8, and values up to 1 MiB.
 
-Limits are checked when a message is made, in the caller's frame, so nothing too large reaches the log; the state machine
-checks again, for those who write messages by hand.
+Limits are checked when a message is constructed, so the caller gets the error and nothing oversized reaches the log.
+The state machine checks them again, in case a client encodes messages itself.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ LeaseTtl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_LEASE_TT
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A key with its value. ``expires_in``: in how many seconds; None: never. ``version``: how often it was written
-    since it was created.
+    """A key with its value and metadata.
+
+    ``expires_in`` is the number of seconds until the key expires, or None if it has no ttl. ``version`` counts the
+    writes since the key was created.
     """
 
     key: str
@@ -51,9 +53,10 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """A condition of ``kv.transaction``: ``Compare("k", "value", "==", b"x")``, ``Compare("k", "exists", "==", True)``.
+    """A condition for ``kv.transaction``, such as ``Compare("k", "value", "==", b"x")``.
 
-    For a missing key the numbers are 0, and its value is equal to no other.
+    ``Compare("k", "exists", "==", True)`` tests whether a key exists. For a missing key, the revisions and the version
+    are 0, and the only comparison of its value that holds is ``!=``.
     """
 
     key: str
@@ -74,8 +77,10 @@ class Compare:
 
 @dataclass(frozen=True, slots=True)
 class TransactionResult:
-    """``results``: the answers of what was run, in order. ``revision``: that of the last command; if nothing was run, that of the
-    transaction.
+    """The result of ``kv.transaction``.
+
+    ``succeeded`` says whether all conditions held. ``results`` has the result of each operation that ran, in order.
+    ``revision`` is the revision of the last command, or of the transaction itself if nothing ran.
     """
 
     succeeded: bool
@@ -85,7 +90,7 @@ class TransactionResult:
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo:
-    """A lease. ``session``: that of its owner. ``keys``: how many keys are attached to it."""
+    """The state of a lease. ``session`` is the session that owns it, and ``keys`` counts its attached keys."""
 
     id: int
     token: int
@@ -96,7 +101,7 @@ class LeaseInfo:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What is kept of a key. ``lease``: the lease or session it goes with."""
+    """The stored state of a key. ``lease`` is the id of the lease or session that it is attached to, if any."""
 
     value: bytes
     revision: int
@@ -115,7 +120,7 @@ KEYS: Final = TableName(KV, "kv", str, Row)
 
 @dataclass(frozen=True, slots=True)
 class Put(Checked, Command[int], fsm=KV):
-    """Answers the revision. ``ttl`` in seconds."""
+    """Store a value, and return the revision of the write. ``ttl`` is in seconds."""
 
     key: Name
     value: Value
@@ -124,10 +129,10 @@ class Put(Checked, Command[int], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class PutIf(Checked, Command[PutResult], fsm=KV):
-    """A put with a condition, one that wants to know what was there before, or one that binds the key to a lease.
+    """Store a value, optionally with a condition or a lease, and return the revision and the previous entry.
 
-    ``attach``: a lease, or 0 for the session that sends it. Refuses with ``CompareFailed``, and ``NotHolder`` where the
-    lease has ended.
+    ``attach`` is a lease id, or 0 for the sender's session. Raises ``CompareFailed`` if the condition fails, and
+    ``NotHolder`` if the lease has ended.
     """
 
     key: Name
@@ -147,7 +152,10 @@ class PutIf(Checked, Command[PutResult], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class CompareAndSet(Checked, Command[int | None], fsm=KV):
-    """``expected`` None: absent. Answers the revision, or None when what is there differs."""
+    """Store ``new`` if the key's value is ``expected``, where None means that the key must not exist.
+
+    Returns the new revision, or None if the comparison failed.
+    """
 
     key: Name
     expected: bytes | None
@@ -156,14 +164,17 @@ class CompareAndSet(Checked, Command[int | None], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class Delete(Checked, Command[int], fsm=KV):
-    """Answers how many went: 0 or 1."""
+    """Delete a key, and return the number of keys deleted, which is 0 or 1."""
 
     key: Name
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteRange(Command[int], fsm=KV):
-    """Deletes low <= key < high; ``high`` None: to the end. Answers how many went, the first ``most`` if that is given."""
+    """Delete the keys with ``low <= key < high``, and return how many were deleted.
+
+    If ``high`` is None, there is no upper bound. ``most`` limits the deletion to that many keys, lowest first.
+    """
 
     low: str
     high: str | None
@@ -172,7 +183,7 @@ class DeleteRange(Command[int], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """One write of a batch: ``value`` None deletes."""
+    """One write in a batch. A ``value`` of None deletes the key."""
 
     key: str
     value: bytes | None
@@ -181,7 +192,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class WriteBatch(Command[int], fsm=KV):
-    """All of them at one revision, which is the answer."""
+    """Apply several writes atomically, and return their revision."""
 
     writes: tuple[Write, ...]
 
@@ -204,7 +215,7 @@ class WriteBatch(Command[int], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class Transacted:
-    """``results``: the encoded answers of the parts that ran."""
+    """The raw result of ``Transact``. ``results`` has the encoded result of each operation that ran."""
 
     succeeded: bool
     revision: int
@@ -213,7 +224,10 @@ class Transacted:
 
 @dataclass(frozen=True, slots=True)
 class Transact(Command[Transacted], fsm=KV):
-    """Runs ``then`` where all of ``when`` holds, else ``otherwise``: encoded commands and queries of any plugin."""
+    """Run ``then`` if all conditions in ``when`` hold, and ``otherwise`` if not.
+
+    Both are lists of encoded commands and queries of any plugin.
+    """
 
     encoded_parts: ClassVar[tuple[str, ...]] = ("then", "otherwise")
     when: tuple[Compare, ...]
@@ -232,7 +246,7 @@ class Transact(Command[Transacted], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class Expire(Command[None], fsm=KV, by_timer=True):
-    """The key's time is up, if it still has the revision it had then."""
+    """Delete an expired key, unless it was written again after ``revision``. Sent by a timer."""
 
     key: str
     revision: int
@@ -240,7 +254,10 @@ class Expire(Command[None], fsm=KV, by_timer=True):
 
 @dataclass(frozen=True, slots=True)
 class LeaseGrant:
-    """``token`` fences; ``id`` is what keys are attached to, and stays when the lease goes to another session."""
+    """A granted lease, with the ``id`` that keys are attached to and a fencing ``token``.
+
+    A transfer to another session keeps the id and changes the token.
+    """
 
     id: int
     token: int
@@ -248,14 +265,17 @@ class LeaseGrant:
 
 @dataclass(frozen=True, slots=True)
 class GrantLease(Checked, Command[LeaseGrant], fsm=KV):
-    """A lease of the session that sends it."""
+    """Create a lease that belongs to the sender's session."""
 
     ttl: LeaseTtl
 
 
 @dataclass(frozen=True, slots=True)
 class AdoptLease(Checked, Command[LeaseGrant], fsm=KV):
-    """Takes up a lease that was transferred to the session that sends it, for ``ttl`` from now. Refuses with ``NotHolder``."""
+    """Accept a lease that was transferred to the sender's session, and restart it with this ``ttl``.
+
+    Raises ``NotHolder`` if the lease has ended or belongs to another session.
+    """
 
     id: int
     ttl: LeaseTtl
@@ -263,7 +283,7 @@ class AdoptLease(Checked, Command[LeaseGrant], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class RenewLease(Command[None], fsm=KV):
-    """Gives it its whole ttl again. Refuses with ``NotHolder`` when it has ended or is another's."""
+    """Restart a lease's ttl. Raises ``NotHolder`` if the lease has ended or belongs to another session."""
 
     id: int
     token: int
@@ -271,7 +291,10 @@ class RenewLease(Command[None], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class TransferLease(Command[None], fsm=KV):
-    """To another session, with its whole ttl and a new token. Refuses with ``NotHolder``."""
+    """Transfer a lease to another session, with a new token and a restarted ttl.
+
+    Raises ``NotHolder`` unless the sender holds the lease.
+    """
 
     id: int
     token: int
@@ -280,7 +303,7 @@ class TransferLease(Command[None], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class RevokeLease(Command[None], fsm=KV):
-    """Ends it; the keys attached to it go in the same revision. Refuses with ``NotHolder``."""
+    """End a lease, and atomically delete its attached keys. Raises ``NotHolder`` unless the sender holds it."""
 
     id: int
     token: int
@@ -288,14 +311,14 @@ class RevokeLease(Command[None], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class DescribeLease(Query[LeaseInfo | None], fsm=KV):
-    """None: it has ended."""
+    """Return the state of a lease, or None if it has ended."""
 
     id: int
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseEnds(Command[None], fsm=KV, by_timer=True):
-    """The ttl of that lease is over."""
+    """End a lease whose ttl has expired. Sent by a timer."""
 
     id: int
     token: int
@@ -303,7 +326,10 @@ class LeaseEnds(Command[None], fsm=KV, by_timer=True):
 
 @dataclass(frozen=True, slots=True)
 class Get(Checked, Query[Entry | None], fsm=KV):
-    """``at_revision``: as it was then; refuses with ``Compacted`` where that is not remembered."""
+    """Return a key's entry, or None if it does not exist.
+
+    ``at_revision`` reads a past revision, and raises ``Compacted`` if that revision is no longer kept.
+    """
 
     key: Name
     at_revision: int | None = None
@@ -311,7 +337,10 @@ class Get(Checked, Query[Entry | None], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class Keys(Query[Page[str]], fsm=KV):
-    """From ``cursor`` on, at most ``limit``, at the revision of the first page; ``Compacted`` where that is not remembered."""
+    """Return a page of up to ``limit`` keys that start with ``prefix``, continuing from ``cursor``.
+
+    All pages are read at the revision of the first, and raise ``Compacted`` once it is no longer kept.
+    """
 
     prefix: str = ""
     limit: int | None = None
@@ -320,7 +349,7 @@ class Keys(Query[Page[str]], fsm=KV):
 
 @dataclass(frozen=True, slots=True)
 class Items(Query[Page[Entry]], fsm=KV):
-    """As ``Keys``, with values."""
+    """Return a page of entries whose keys start with ``prefix``. Paging works as in ``Keys``."""
 
     prefix: str = ""
     limit: int | None = None

@@ -1,7 +1,8 @@
-"""Conditions, and what to run when they hold: how ``kv.transaction`` is sent, for async and blocking handles alike.
+"""Encodes a ``kv.transaction`` and decodes its results. Both kinds of handle share this code.
 
-The parts are encoded here, in the caller's frame, so what cannot be sent raises there; the answers are decoded by the
-messages that were sent.  What runs is decided in the log (docs/internals/commands.md).
+The operations are encoded in the caller's process, so an operation that cannot be sent raises an error there. Each
+result is decoded with the message that produced it. The state machine decides which branch runs
+(docs/internals/commands.md).
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from tauraft_primitives.kv.messages import Compare, Transact, Transacted, Transa
 
 
 class Transaction:
-    """What ``kv.transaction`` is given, as it is sent. May be among the ``then`` and ``otherwise`` of another one."""
+    """The conditions and operations of a ``kv.transaction``, encoded for sending.
+
+    It can be nested in the ``then`` or ``otherwise`` list of another transaction.
+    """
 
     def __init__(
         self,
@@ -30,7 +34,7 @@ class Transaction:
         self.command = Transact(tuple(when), *[tuple(map(_part, parts)) for parts in (self._then, self._otherwise)])
 
     def result_of(self, done: Transacted) -> TransactionResult:
-        """What each part answered, of the branch that ran."""
+        """Decode the results of the operations in the branch that ran."""
         ran = self._then if done.succeeded else self._otherwise
         results = tuple(_result(part, data) for part, data in zip(ran, done.results, strict=True))
         return TransactionResult(done.succeeded, done.revision, results)

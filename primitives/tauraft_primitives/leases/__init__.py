@@ -1,1 +1,1 @@
-"""Leases: the handle. What it sends is KV's, in whose state machine leases live."""
+"""The handle for leases. Their messages and their state machine are part of the key-value store."""

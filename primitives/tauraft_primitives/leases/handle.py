@@ -1,10 +1,11 @@
-"""The handle of leases. Keys can be attached to a lease, and are deleted when it ends.
+"""The handle for leases. Keys can be attached to a lease, and are deleted when it ends.
 
-A lease belongs to this facade's session. The engine renews it, and declares it lost before the cluster ends it (``tauraft.handle.Tenure``).
-Its ``token`` is a fencing token, as that of a lock. Keys are attached by its ``id`` (``kv.put(..., attach=lease)``). The id stays the same
-when the lease is transferred to another session, which takes it with ``adopt``.
+A lease belongs to the cluster object's session. The engine renews it in the background, and marks it as lost locally
+before the cluster expires it (``tauraft.handle.Tenure``). Like a lock, it has a fencing ``token``. Keys are attached to
+its ``id`` (``kv.put(..., attach=lease)``). The id stays the same when the lease is transferred to another session,
+which accepts it with ``adopt``.
 
-If a caller is cancelled or interrupted before it has its lease, the engine gives the lease back.
+If a caller is cancelled or interrupted before it receives its lease, the engine revokes the lease.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -31,7 +32,10 @@ from tauraft_primitives.kv.messages import (
 
 
 class AsyncLease:
-    """Granted by ``await cluster.lease(10)``; its ``async with`` revokes it. May be shared by tasks and threads."""
+    """A lease that is renewed in the background, as returned by ``await cluster.lease(10)``.
+
+    Used with ``async with``, it is revoked when the block exits. Tasks and threads may share it.
+    """
 
     def __init__(self, holder: AsyncHolder, grant: LeaseGrant, ttl: float, tenure: Tenure) -> None:
         self.id = grant.id
@@ -44,7 +48,12 @@ class AsyncLease:
 
     @classmethod
     async def grant(cls, holder: AsyncHolder, ttl: float, adopt: int | None = None) -> Self:
-        """A new lease of this session. ``adopt``: the id of a lease that another session has transferred to this one."""
+        """Create a lease for this session, or accept one that was transferred to it.
+
+        - ``holder``: The cluster object whose session will own the lease.
+        - ``ttl``: How many seconds the lease lasts without being renewed.
+        - ``adopt``: The id of a lease that another session has transferred to this one.
+        """
         ttl = check_seconds(ttl, "ttl", MIN_LEASE_TTL_S)
         if adopt is not None:
             check_id(adopt, "adopt")
@@ -54,20 +63,23 @@ class AsyncLease:
         return cls(holder, granted, ttl, tenure)
 
     async def info(self) -> LeaseInfo | None:
-        """Its present state in the cluster, also if it belongs to another session by now; None if it has ended."""
+        """Return the lease's current state, even if it now belongs to another session, or None if it has ended."""
         return await self._holder.query(DescribeLease(self.id))
 
     def remaining(self) -> float:
-        """Seconds until this process must consider it lost. 0 or less: it is lost."""
+        """Return the seconds left until this process must treat the lease as lost. At 0 or less, it is lost."""
         return self._tenure.remaining()
 
     def check(self) -> None:
-        """Local, no round trip. Raises ``LockLost``."""
+        """Raise ``LockLost`` if the lease has ended or may have expired. This does not contact the cluster."""
         if self._tenure.is_lost or self._is_over:
             raise self._lost()
 
     async def keep_alive(self) -> float:
-        """Renew it now, besides the renewals of the engine. Returns the new ``remaining``. Raises ``LockLost``."""
+        """Renew the lease now, in addition to the automatic renewals, and return the new ``remaining()``.
+
+        Raises ``LockLost`` if the lease is already lost.
+        """
         self.check()
         started = self._holder.now()
         try:
@@ -79,9 +91,12 @@ class AsyncLease:
         return self.remaining()
 
     async def transfer(self, session: int) -> None:
-        """Give it to another session, with its attached keys and a new token. This handle can no longer be used. Raises ``NotHolder``.
+        """Transfer the lease and its attached keys to another session, which gets a new token.
 
-        The other side takes it up with ``cluster.lease(ttl, adopt=lease.id)`` within the ttl.
+        The recipient must call ``cluster.lease(ttl, adopt=lease.id)`` before the ttl expires. This handle cannot be
+        used afterwards. Raises ``NotHolder`` if the lease has ended.
+
+        - ``session``: The id of the recipient's session.
         """
         check_id(session, "session")
         self._must_be_held()
@@ -89,7 +104,7 @@ class AsyncLease:
         self._end()
 
     async def revoke(self) -> None:
-        """End it; the keys attached to it go in the same revision. Raises ``NotHolder`` when it had ended."""
+        """End the lease, and atomically delete its attached keys. Raises ``NotHolder`` if it has already ended."""
         self._must_be_held()
         self._end()
         command = RevokeLease(self.id, self.token)
@@ -98,7 +113,7 @@ class AsyncLease:
         except errors.Refused:
             raise
         except BaseException:
-            # Interrupted, or without an answer: the engine repeats it.
+            # The caller was interrupted or got no answer, so let the engine retry the command in the background.
             self._holder.submit_soon(command)
             raise
 

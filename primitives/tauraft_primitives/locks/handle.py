@@ -1,10 +1,10 @@
-"""The handles of locks: ``AsyncLock`` for one name, ``AsyncLockAll`` for several at once.
+"""The handles for distributed locks: ``AsyncLock`` for one name, and ``AsyncLockAll`` for several at once.
 
-Acquiring a lock is one command, which waits in the cluster and is answered with the fencing token. ``tauraft.holds`` has what
-all holds share.
+Acquiring a lock is a single command that blocks in the cluster and returns the fencing token. The code that locks share
+with other holds is in ``tauraft.holds``.
 
-With ``reentrant``, a task, thread or session that holds the lock gets the same hold again, without a round trip. Each ``with`` must be
-left.
+With ``reentrant``, the task, thread or session that holds the lock can acquire it again without a round trip. It must
+release the lock once for each acquire.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -45,12 +45,12 @@ from tauraft_primitives.locks.messages import (
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-# Reentrant holds by facade, then by (name, kind of scope, scope). All handles of a name share them.
+# The reentrant holds of each cluster object, keyed by (name, kind of scope, scope). All handles for a name share them.
 _reentrant: WeakKeyDictionary[object, dict[tuple[str, str, object], AsyncHold]] = WeakKeyDictionary()
 
 
 class AsyncLock(AsyncAcquirable[AsyncHold]):
-    """A lock by name. Made without I/O; may be shared by tasks and threads."""
+    """A named distributed lock. Creating the handle does no I/O, and tasks and threads may share it."""
 
     def __init__(
         self,
@@ -77,18 +77,26 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)
         never_collect(self._command)
         self._reentrant = reentrant
-        self._held: dict[AsyncHold, object] = {}  # and in which task or thread it was taken
+        self._held: dict[AsyncHold, object] = {}  # each hold, and the task or thread that acquired it
 
     async def acquire(self, timeout: float | None = None, blocking: bool = True) -> AsyncHold:
-        """Wait for the lock, first come first served. Raises ``WaitTimeout`` with nothing held, or ``Deadlock``.
+        """Acquire the lock, and return the hold, which has the fencing token.
 
-        ``timeout`` None: the handle's own, which defaults to for ever. ``blocking=False`` is ``timeout=0``.
+        Waiters of equal priority are served in order of arrival. Raises ``WaitTimeout`` if the timeout expires, in
+        which case the lock is not held, and ``Deadlock`` if waiting would create a cycle.
+
+        - ``timeout``: How many seconds to wait. None uses the timeout of this handle, which by default is to wait
+          forever.
+        - ``blocking``: False is the same as ``timeout=0``.
         """
         wait_timeout = self._wait_timeout(timeout)
         return self._enter_again() or await self._enter_anew(wait_timeout if blocking else 0.0)
 
     async def release(self) -> None:
-        """Give back the hold that this handle took last, in this task or thread. Raises ``NotHolder``."""
+        """Release the hold that the current task or thread most recently acquired through this handle.
+
+        Raises ``NotHolder`` if there is none.
+        """
         scope = AsyncHere.scope()
         for hold, where in reversed(list(self._held.items())):
             if where == scope:
@@ -100,18 +108,22 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         )
 
     async def locked(self) -> bool:
-        """Whether anybody holds it."""
+        """Return whether any process holds the lock."""
         return (await self.info()).token is not None
 
     async def info(self) -> LockInfo:
-        """Who holds it, since when and why; who waits; who broke it last."""
+        """Return the lock's holder, when and why it was acquired, its waiters, and who last broke it."""
         return await self._holder.query(Info(self.name))
 
     async def break_(self, reason: str, timeout: float | None = None) -> bool:
-        """For operators: take the lock from its holder. The cluster records who did it and why. Returns False if nobody held it.
+        """Take the lock away from its holder, and return False if it was not held. This is meant for operators.
 
-        Returns when the next in the queue can have the lock: its holder was told and has given it back (``lost`` is set there), or its ttl
-        or session has ended. After ``timeout`` it raises ``WaitTimeout``; the lock stays broken.
+        The holder's token becomes invalid at once, and its ``lost`` signal is set. The call returns when the next
+        waiter can have the lock: after the holder has released it, or its ttl or session has expired.
+
+        - ``reason``: Why the lock is being broken. The cluster records this with the caller's identity.
+        - ``timeout``: How many seconds to wait for the lock to be free before raising ``WaitTimeout``. The lock stays
+          broken in that case. None waits forever.
         """
         wait_timeout = check_patience(timeout)
         token = await self._holder.submit(Break(self.name, reason, self._holder.whoami()))
@@ -127,7 +139,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         return True
 
     def __call__(self, function: F) -> F:
-        """As a decorator: holds the lock around each call."""
+        """Decorate ``function`` so that the lock is held during each call."""
         AsyncCalls.check(function)
 
         @wraps(function)
@@ -178,7 +190,10 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
 
 
 class AsyncLockAll(AsyncHoldBlock[Mapping[str, AsyncHold]]):
-    """Several locks, all or none. If all locks are only taken in this way, there are no deadlocks, whatever the order of the names."""
+    """Acquires several locks atomically: either all of them or none.
+
+    If locks are only ever acquired this way, they cannot deadlock, whatever the order of the names.
+    """
 
     def __init__(
         self, holder: AsyncHolder, names: Sequence[str], *, timeout: float | None = None, ttl: float | None = None
@@ -192,7 +207,14 @@ class AsyncLockAll(AsyncHoldBlock[Mapping[str, AsyncHold]]):
         self._timeout = check_patience(timeout)
 
     async def acquire(self, timeout: float | None = None) -> Mapping[str, AsyncHold]:
-        """Wait until all of them are free together, and hold none until then. Raises ``WaitTimeout``, ``Deadlock``."""
+        """Acquire all the locks at once, and return their holds by name.
+
+        None of the locks is held while waiting. Raises ``WaitTimeout`` if the timeout expires, and ``Deadlock`` if
+        waiting would create a cycle.
+
+        - ``timeout``: How many seconds to wait. None uses the timeout of this handle, which by default is to wait
+          forever.
+        """
         wait_timeout = check_patience(timeout)
         if wait_timeout is None:
             wait_timeout = self._timeout

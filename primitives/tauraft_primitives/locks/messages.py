@@ -1,8 +1,10 @@
-"""The messages of locks.
+"""The commands, queries and results of locks.
 
-A *party* is a task or thread of a session, by a number of the client's own. Deadlocks are looked for between parties, as two threads of one
-process need not wait for each other. An *attempt* is the number of one acquire. By it the cluster frees what was granted to a caller that
-gave up before it knew its token.
+A *party* is a task or thread within a session, identified by a number that the client chooses. Deadlocks are detected
+between parties rather than sessions, because two threads of one process can make progress independently.
+
+An *attempt* numbers one acquire, so that the cluster can release a lock that was granted to a caller that gave up
+before it learned the token.
 """
 
 from __future__ import annotations
@@ -19,14 +21,14 @@ from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
 LOCKS: Final = "tauraft.locks"
-MAX_NAMES: Final = 256  # of one lock_all
+MAX_NAMES: Final = 256  # per ``lock_all``
 MAX_REASON_BYTES: Final = 4_096
 MIN_TTL_S: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class LockBreak:
-    """An operator took the lock from its ``holder``: who did, when and why."""
+    """A record of an operator taking a lock away from its ``holder``: who did it, when and why."""
 
     by: Owner
     at: datetime
@@ -37,8 +39,10 @@ class LockBreak:
 
 @dataclass(frozen=True, slots=True)
 class LockInfo:
-    """The state of a lock. ``waiters``: in the order in which they will get it. ``last_break``: the last time an
-    operator took it from its holder.
+    """The state of a lock.
+
+    ``waiters`` are in the order in which they will get the lock. ``last_break`` records the last time that an operator
+    took the lock away from its holder.
     """
 
     name: str
@@ -56,9 +60,11 @@ Ttl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_TTL_S)]
 
 @dataclass(frozen=True, slots=True)
 class Acquire(Checked, Command[Grant], fsm=LOCKS):
-    """Waits for its turn. ``ttl`` None: the hold lives with the session. ``renews``: its holder renews it.
+    """Wait for a lock, and acquire it.
 
-    ``patience``: seconds the caller will wait, None for ever; with 0 it is refused (``WouldWait``) instead of waiting.
+    If ``ttl`` is None, the hold lasts as long as the session. ``renews`` says whether the holder will keep renewing the
+    ttl. ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises
+    ``WouldWait`` instead of waiting.
     """
 
     name: Name
@@ -75,7 +81,7 @@ class Acquire(Checked, Command[Grant], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
-    """Waits until all the names can be had together; until then it has none of them. See ``Acquire``."""
+    """Wait until all the named locks are free, and acquire them atomically. See ``Acquire`` for the fields."""
 
     names: tuple[str, ...]
     ttl: Ttl | None = None
@@ -99,7 +105,7 @@ class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class Release(Command[None], fsm=LOCKS):
-    """Refuses with ``NotHolder`` unless ``token`` holds the lock."""
+    """Release a lock. Raises ``NotHolder`` unless ``token`` holds it."""
 
     name: str
     token: int
@@ -107,7 +113,10 @@ class Release(Command[None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBack(Command[None], fsm=LOCKS):
-    """Frees what that attempt of the session was granted, if anything. Sent when a caller was interrupted before it had the token."""
+    """Release any locks granted to this session's ``attempt``.
+
+    Sent when the caller was interrupted before it learned the token.
+    """
 
     names: tuple[str, ...]
     attempt: int
@@ -115,7 +124,7 @@ class GiveBack(Command[None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class Renew(Command[None], fsm=LOCKS):
-    """Starts the ttl of a hold anew. Refuses with ``NotHolder`` when it is lost."""
+    """Restart the ttl of a held lock. Raises ``NotHolder`` if the lock was lost."""
 
     name: str
     token: int
@@ -123,12 +132,13 @@ class Renew(Command[None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True):
-    """An operator takes the lock from its holder. The cluster records who did it, and why.
+    """Take a lock away from its holder, and record which operator did so and why.
 
-    The answer is the token of that hold, or None if there is none. The token is invalid at once. The lock is free when the holder, who is
-    told by ``AwaitRecall``, gives it back, or when its ttl or session ends (SAFETY 46).
+    Returns the holder's token, or None if the lock is not held. The token becomes invalid at once, and the holder is
+    notified through ``AwaitRecall``. The lock is free only when the holder releases it, or when its ttl or session
+    expires (SAFETY 46).
 
-    ``token``: of the hold that the operator saw; ``NotHolder`` if another has the lock by now. None: whoever holds it.
+    If ``token`` is set, only that hold is broken, and ``NotHolder`` is raised if the lock has changed hands.
     """
 
     name: Name
@@ -144,7 +154,7 @@ class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True):
 
 @dataclass(frozen=True, slots=True)
 class AwaitEnd(Command[None], fsm=LOCKS):
-    """Waits until that hold has ended and the lock is free for the next in the queue."""
+    """Wait until the hold with this token has ended, so that the next waiter can have the lock."""
 
     name: str
     token: int
@@ -152,15 +162,17 @@ class AwaitEnd(Command[None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS):
-    """Waits until another hold of this session than those in ``known`` is broken. The answer: the tokens of all broken ones
-    (``tauraft.handle.Recall``)."""
+    """Wait until an operator breaks one of this session's locks whose token is not in ``known``.
+
+    Returns the tokens of all the session's broken locks (``tauraft.handle.Recall``).
+    """
 
     known: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class HoldEnds(Command[None], fsm=LOCKS, by_timer=True):
-    """The ttl of that hold is over."""
+    """Release a lock whose ttl has expired. Sent by a timer."""
 
     name: str
     token: int
@@ -168,7 +180,7 @@ class HoldEnds(Command[None], fsm=LOCKS, by_timer=True):
 
 @dataclass(frozen=True, slots=True)
 class DelayEnds(Command[None], fsm=LOCKS, by_timer=True):
-    """The lock has cooled down after a lost hold."""
+    """Make a lock available again when the ``lock_delay`` after a lost hold has passed. Sent by a timer."""
 
     name: str
 
@@ -180,7 +192,7 @@ class Info(Query[LockInfo], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS):
-    """Locks that are held, after the name ``after``, in the order of their names."""
+    """Return up to ``limit`` held locks, sorted by name and starting after ``after``."""
 
     after: str = ""
     limit: int = 100
@@ -188,7 +200,7 @@ class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class Holds(Query[bool], fsm=LOCKS):
-    """Whether ``token`` holds the lock."""
+    """Return whether ``token`` holds the lock."""
 
     name: str
     token: int
@@ -196,7 +208,7 @@ class Holds(Query[bool], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class AskStanding(Query[QueuePosition | None], fsm=LOCKS):
-    """Of an acquire that waits; None: it does not (any more)."""
+    """Return a waiter's position in the lock's queue, or None if it is not waiting."""
 
     name: str
     session: int
@@ -205,7 +217,7 @@ class AskStanding(Query[QueuePosition | None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class WaitExplained:
-    """``names``: more than one where all of them are wanted together."""
+    """One waiter in the result of ``ExplainLock``. ``names`` has several locks if it called ``lock_all``."""
 
     owner: Owner
     since: datetime
@@ -216,7 +228,11 @@ class WaitExplained:
 
 @dataclass(frozen=True, slots=True)
 class LockExplained:
-    """``ends``: what will end the hold, or the present state, in words. Instants are of the cluster's wall clock."""
+    """The details that `tauraft explain lock` shows.
+
+    ``ends`` is a sentence that says what will end the hold, or why there is no holder. ``cooling`` is set during a
+    ``lock_delay``. Times are on the cluster's wall clock.
+    """
 
     info: LockInfo
     ttl: float | None
@@ -233,12 +249,15 @@ class ExplainLock(Query[LockExplained], fsm=LOCKS):
     name: str
 
 
-# ---- the rows of the locks that are held, for those who watch them ----
+# ---- table rows that clients can watch ----
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request, which is also kept with the hold. ``is_bounded``: the caller will give up after a timeout."""
+    """A request for one or more locks.
+
+    It is kept with the hold after it is granted. ``is_bounded`` means that the caller waits with a timeout.
+    """
 
     ticket: Ticket[Grant]
     owner: Owner
@@ -255,13 +274,17 @@ class Request:
 
     @property
     def lasts(self) -> bool:
-        """Whether only its holder can end it, once it is granted."""
+        """Whether the hold, once granted, does not expire by itself, because it has no ttl or is renewed."""
         return self.ttl_ns is None or self.renews
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """``expires_ns``: in cluster time; None: it lasts as long as the session. ``since_ns`` and ``renewed_ns`` are of the wall clock."""
+    """The stored state of a held lock.
+
+    ``expires_ns`` is in cluster time, and is None if the hold lasts as long as the session. ``since_ns`` and
+    ``renewed_ns`` are wall-clock times.
+    """
 
     token: int
     session: int
@@ -269,7 +292,7 @@ class Hold:
     renewed_ns: int
     expires_ns: int | None
     request: Request
-    is_broken: bool = False  # by an operator; its holder has not given it back yet
+    is_broken: bool = False  # an operator broke the lock, and the holder has not released it yet
 
 
 HOLDS: Final = TableName(LOCKS, "holds", str, Hold)

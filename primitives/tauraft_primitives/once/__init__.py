@@ -1,1 +1,1 @@
-"""Things done once: messages and handles."""
+"""Work that runs only once in the cluster: messages and handles."""

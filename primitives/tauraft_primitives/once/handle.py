@@ -1,7 +1,7 @@
-"""The handles of ``once``: ``AsyncOnce`` by name, and ``AsyncTurn`` for the one that runs the work.
+"""The handles for work that runs only once in the cluster: ``AsyncOnce`` and ``AsyncTurn``.
 
-``run`` either runs the work, under a turn, which is a hold (``tauraft.holds``), or waits for the result of the process that runs
-it. The engine repeats the result until the cluster has accepted it, whatever happens to the caller meanwhile.
+``run`` either gets the *turn*, a hold (``tauraft.holds``) that lets it run the work, or waits for the result from the
+process that has the turn. The engine resends a result until the cluster accepts it, even if the caller is interrupted.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -29,9 +29,12 @@ from tauraft_primitives.once.messages import (
 
 
 class AsyncTurn(AsyncHold):
-    """The right to run the work. Give its fencing ``token`` to whatever the work writes to."""
+    """The exclusive right to run the work of a ``once``.
 
-    result: bytes | None = None  # of the work, once it is done
+    Pass its fencing ``token`` to any external system that the work writes to.
+    """
+
+    result: bytes | None = None  # set when the work is done
 
     async def _finish(self, result: bytes) -> None:
         command = Finish(self.name, self.token, result)
@@ -43,7 +46,7 @@ class AsyncTurn(AsyncHold):
         except errors.Refused:
             raise
         except BaseException:
-            # Interrupted, or without an answer: the work is done, so the engine repeats its result.
+            # The caller was interrupted or got no answer. The work is done, so let the engine resend its result.
             self._end()
             self._holder.submit_soon(command)
             raise
@@ -52,7 +55,10 @@ class AsyncTurn(AsyncHold):
 
 
 class AsyncOnce:
-    """Something by name that is done once. Made without I/O; may be shared by tasks and threads."""
+    """A named piece of work that is completed only once in the cluster, and whose result is stored.
+
+    Creating the handle does no I/O, and tasks and threads may share it.
+    """
 
     def __init__(self, holder: AsyncHolder, name: str) -> None:
         self.name = check_name(name)
@@ -61,11 +67,14 @@ class AsyncOnce:
     async def run(
         self, work: Callable[[AsyncTurn], AsyncReturned[Bytes | None]], *, timeout: float | None = None
     ) -> bytes:
-        """Returns what ``work(turn)`` returned, here or in another process. None becomes empty bytes.
+        """Run ``work`` unless it has already succeeded in some process, and return the stored result.
 
-        While another process runs the work, this waits (``timeout``: ``WaitTimeout``). If ``work`` raises, or its process is lost, the next
-        one that waits runs it. If the turn is lost, ``work`` is cancelled (blocking: it must look at ``turn.lost``), and ``LockLost`` is
-        raised.
+        If another process is running the work, this call waits. If that run raises or its process is lost, the next
+        waiter runs the work. If this process loses its turn, a coroutine is cancelled, while a blocking function must
+        check ``turn.lost`` itself. The call then raises ``LockLost``.
+
+        - ``work``: A function that takes an ``AsyncTurn`` and returns the result. None is stored as empty bytes.
+        - ``timeout``: How many seconds to wait for another process before raising ``WaitTimeout``. None waits forever.
         """
         AsyncCalls.check(work, "work", ["turn"])
         wait_timeout = check_patience(timeout)
@@ -77,15 +86,15 @@ class AsyncOnce:
         return turn.result
 
     async def result(self) -> bytes | None:
-        """The result; None if the work is not done."""
+        """Return the stored result, or None if the work has not been completed."""
         return (await self.info()).result
 
     async def info(self) -> OnceInfo:
-        """Whether it is done, by whom and with what result; or who runs it, and who waits."""
+        """Return the work's state, the process that runs or ran it, its result, and its waiters."""
         return await self._holder.query(AskOnce(self.name))
 
     async def forget(self) -> bool:
-        """Let the work be done again. Returns False if it was not done."""
+        """Delete the stored result, so that the work can run again. Returns False if there was no result."""
         return await self._holder.submit(ForgetOnce(self.name))
 
 

@@ -1,4 +1,8 @@
-"""The messages of ``once``. ``attempt`` is the number of one try, by which a turn is given back whose caller was interrupted."""
+"""The commands, queries and results of ``once``.
+
+A *turn* is the right to run the work. ``attempt`` numbers one request for it, so that the turn can be released if the
+caller is interrupted.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,10 @@ ONCE: Final = "tauraft.once"
 
 @dataclass(frozen=True, slots=True)
 class OnceInfo:
-    """The state of something that runs only once. ``runner``: who runs it, or ran it. ``since``: when that began;
-    ``result`` and ``finished``: set when it is done.
+    """The state of a piece of work that runs only once.
+
+    ``runner`` is the process that runs or ran it, and ``since`` is when it started. ``result`` and ``finished`` are set
+    when the work is done.
     """
 
     name: str
@@ -31,7 +37,11 @@ class OnceInfo:
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """If ``token`` is not 0, this caller is to run the work. Otherwise it is done, with ``result``."""
+    """The result of ``Begin``.
+
+    If ``token`` is not 0, the caller must run the work. Otherwise the work is already done, and ``result`` is its
+    result.
+    """
 
     token: int
     result: bytes = b""
@@ -39,7 +49,11 @@ class Begun:
 
 @dataclass(frozen=True, slots=True)
 class Begin(Checked, Command[Begun], fsm=ONCE):
-    """Waits until the work is done, or this caller is to run it. With ``patience`` 0 it is refused (``WouldWait``) instead of waiting."""
+    """Wait until the work is done, or until it is this caller's turn to run it.
+
+    ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
+    instead of waiting.
+    """
 
     name: Name
     who: Owner = NOBODY
@@ -49,7 +63,7 @@ class Begin(Checked, Command[Begun], fsm=ONCE):
 
 @dataclass(frozen=True, slots=True)
 class Finish(Checked, Command[None], fsm=ONCE):
-    """The work is done: everyone who waits gets the result. Refuses with ``NotHolder`` if that token has not the turn."""
+    """Store the work's result, and send it to all waiters. Raises ``NotHolder`` unless ``token`` has the turn."""
 
     name: str
     token: int
@@ -58,7 +72,7 @@ class Finish(Checked, Command[None], fsm=ONCE):
 
 @dataclass(frozen=True, slots=True)
 class GiveUpTurn(Command[None], fsm=ONCE):
-    """The work was not done: the next one that waits runs it. Refuses with ``NotHolder``."""
+    """Abandon the work, so that the next waiter runs it. Raises ``NotHolder`` unless ``token`` has the turn."""
 
     name: str
     token: int
@@ -66,7 +80,7 @@ class GiveUpTurn(Command[None], fsm=ONCE):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackTurn(Command[None], fsm=ONCE):
-    """Gives up the turn of that attempt of the session, if it has one. Sent when the caller was interrupted."""
+    """Release the turn granted to this session's ``attempt``, if any. Sent when the caller was interrupted."""
 
     name: str
     attempt: int
@@ -74,7 +88,7 @@ class GiveBackTurn(Command[None], fsm=ONCE):
 
 @dataclass(frozen=True, slots=True)
 class ForgetOnce(Command[bool], fsm=ONCE):
-    """The work may be done again. The answer is False if it was not done."""
+    """Delete the stored result, so that the work can run again. Returns False if there was no result."""
 
     name: str
 

@@ -1,15 +1,16 @@
-"""The handles of partitioners: ``AsyncPartitioner`` is one worker, ``AsyncPartition`` one part of the work.
+"""The handles for dividing work among workers: ``AsyncPartitioner`` and ``AsyncPartition``.
 
     async with cluster.partitioner("orders", 16) as mine:
         async for partition in mine:
             tasks.start_soon(work, partition)
 
     async def work(partition):
-        async with partition:      # the body is cancelled when another worker is to have it
+        async with partition:  # cancelled when the partition is reassigned to another worker
             ...
 
-A partition is a hold. Beside it a command waits that is answered when another worker is to have the partition (``Tenure.lose_when``). That
-worker gets it only after it was released here, so two workers never have the same one.
+A partition is a hold (``tauraft.holds``). While it is held, a command blocks in the background and returns when the
+partition is reassigned (``Tenure.lose_when``). The new worker gets the partition only after this one has released it,
+so two workers never hold the same partition.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -42,16 +43,19 @@ from tauraft_primitives.partitions.messages import (
 class AsyncPartition(AsyncHold):
     """A partition that this worker holds, with a fencing ``token``.
 
-    ``lost`` is set, and ``check`` raises, when another worker is to have it, and when the session is lost. ``async with`` gives it back at
-    the end. If another worker is to have it, the body is cancelled (blocking: it must look at ``lost`` or call ``check``), and the block
-    ends without an error.
+    When the partition is reassigned or the session is lost, ``lost`` is set and ``check`` raises. Used with ``async
+    with``, the partition is released when the block exits. On a reassignment, a coroutine is cancelled, while blocking
+    code must check ``lost`` or call ``check`` itself. The block then exits without an error.
     """
 
     partition: int
     _guard: AsyncLossGuard | None = None
 
     async def release(self) -> None:
-        """Give it to the worker that it is assigned to, which may be this one. Raises ``NotHolder`` if it was released before, or lost."""
+        """Release the partition to the worker that it is assigned to, which may be this one again.
+
+        Raises ``NotHolder`` if it was already released or the session was lost.
+        """
         if self._is_released or not self._is_kept():
             self._end()
             raise errors.NotHolder(
@@ -95,29 +99,33 @@ class AsyncPartition(AsyncHold):
         swallowed = self._guard.__exit__(kind, error, trace) or is_mine
         is_over = kind is None or swallowed
         if self._is_released:
-            return swallowed  # given back inside the block
+            return swallowed  # the partition was released inside the block
         if not self._is_kept():
             self._end()
             if is_over:
                 raise self._lost()
             return None
         if self._tenure.is_lost:
-            self._drop()  # another worker is to have it: no need to wait for the answer
+            self._drop()  # the partition was reassigned, so release it without waiting for the answer
         else:
             await self.release()
         return swallowed
 
     def _is_kept(self) -> bool:
-        """Whether the cluster still keeps it for this worker: as long as the session lasts. Raises ``ForkedProcess`` in a forked child."""
+        """Return whether the session is still valid, so that the cluster still reserves the partition for this worker.
+
+        Raises ``ForkedProcess`` in a forked child.
+        """
         self._tenure.state.must_be_own()
         return self._holder.now() < self._tenure.deadline
 
 
 class AsyncPartitioner:
-    """One of the workers that share the partitions of a group, while its block lasts. Made without I/O; may be shared by tasks and threads.
+    """One of the workers that share a group's partitions. It takes part for the length of its ``with`` block.
 
-    When workers come or go, as few partitions as possible change hands. At the end of the block all partitions of this worker go to others,
-    so finish the work on them first.
+    When workers join or leave, as few partitions as possible are reassigned. When the block exits, all of this worker's
+    partitions go to other workers at once, so finish working on them first. Creating the handle does no I/O, and tasks
+    and threads may share it.
     """
 
     def __init__(self, holder: AsyncHolder, group: str, partitions: int) -> None:
@@ -125,8 +133,9 @@ class AsyncPartitioner:
         self._count = check_count(partitions, "partitions", MAX_PARTITIONS)
         self._holder = holder
         self._worker = 0
-        self._tenure: Tenure | None = None  # as a worker
-        # The worker whose place the next one takes. The thread that takes it out of the list has joined; several threads may try at the same time.
+        self._tenure: Tenure | None = None  # tracks whether the worker's session is still valid
+        # Holds the id of the worker that the next join replaces. Several threads may rejoin at the same time, and only
+        # the one that pops this item keeps its new worker.
         self._place: list[int] = []
         self._held: list[AsyncPartition] = []
         self._work: Work | None = None
@@ -135,7 +144,7 @@ class AsyncPartitioner:
         if self._worker:
             raise errors.InvalidArgument("this worker has joined already; make another one", option="partitioner")
         self._place = [0]
-        self._work = self._holder.begin_work()  # it has to leave before the session ends
+        self._work = self._holder.begin_work()  # makes ``close`` wait for this worker to leave
         try:
             return await self._join()
         except BaseException:
@@ -151,7 +160,8 @@ class AsyncPartitioner:
             try:
                 place.pop()
             except IndexError:
-                # Another task or thread has joined again meanwhile, or ended the block. Nobody would take what this worker gets.
+                # Another task or thread has already rejoined or exited the block. Remove the extra worker, because
+                # nobody would process its partitions.
                 tenure.end()
                 self._holder.submit_soon(LeaveWorkers(self.name, worker))
             else:
@@ -161,7 +171,7 @@ class AsyncPartitioner:
         try:
             return await wait_for(self._holder, command, None, GiveBackWorker(self.name, attempt), joined)
         except BaseException:
-            if self._worker and not place and self._place is place:  # interrupted while it took the place
+            if self._worker and not place and self._place is place:  # interrupted after the pop: undo it
                 self._place = [self._worker]
             raise
 
@@ -183,9 +193,12 @@ class AsyncPartitioner:
                 self._work.ended()
 
     async def next(self, timeout: float | None = None) -> AsyncPartition:
-        """Wait for the next partition that this worker gets. Raises ``WaitTimeout``, and ``NotHolder`` after it has left.
+        """Wait until another partition is assigned to this worker, and return it.
 
-        If the session was lost, it joins the workers again first. Without a ``timeout`` it waits for that as long as it takes.
+        If the session was lost, the worker rejoins first. Raises ``NotHolder`` if the worker leaves during the wait.
+
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever, and also keeps
+          trying to rejoin for as long as that takes.
         """
         wait_timeout = check_patience(timeout)
         if not self._worker:
@@ -235,7 +248,7 @@ class AsyncPartitioner:
         return await self.next()
 
     async def info(self) -> PartitionsInfo:
-        """Who the workers are, who has which partition, and which are to change hands."""
+        """Return the workers, the holder of each partition, and the pending reassignments."""
         found = await self._holder.query(AskPartitions(self.name))
         return PartitionsInfo(self.name, (), ()) if found is None else found
 

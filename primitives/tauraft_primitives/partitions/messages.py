@@ -1,5 +1,7 @@
-"""The messages of partitioners. A *worker* is a number that the cluster gives to each that joins. ``attempt`` is the number of one try, by
-which its result is given back if the caller was interrupted.
+"""The commands, queries and results of partitioners.
+
+``worker`` is the id that the cluster gives to each worker that joins. ``attempt`` numbers one request, so that its
+effect can be undone if the caller is interrupted.
 """
 
 from __future__ import annotations
@@ -18,8 +20,10 @@ MAX_PARTITIONS: Final = 4_096
 
 @dataclass(frozen=True, slots=True)
 class PartitionInfo:
-    """A partition. ``holder``: who has it; None: nobody at the moment. ``next``: who will get it, if that is somebody
-    else.
+    """The state of one partition.
+
+    ``holder`` is the worker that holds it now, or None. ``next`` is the worker that it is assigned to, if that is not
+    the holder.
     """
 
     partition: int
@@ -30,7 +34,7 @@ class PartitionInfo:
 
 @dataclass(frozen=True, slots=True)
 class PartitionsInfo:
-    """Partitions and those who share them. ``workers``: in the order in which they joined."""
+    """A group's partitions and the ``workers`` that share them, in the order in which they joined."""
 
     name: str
     workers: tuple[Owner, ...]
@@ -39,7 +43,10 @@ class PartitionsInfo:
 
 @dataclass(frozen=True, slots=True)
 class JoinWorkers(Checked, Command[int], fsm=PARTITIONS):
-    """Answered with the worker's number. Refuses with ``Mismatch`` if the group has another number of partitions."""
+    """Join a group of workers, and return the new worker's id.
+
+    Raises ``Mismatch`` if the group has a different number of partitions.
+    """
 
     name: Name
     partitions: Annotated[int, partial(check_count, most=MAX_PARTITIONS)]
@@ -49,7 +56,7 @@ class JoinWorkers(Checked, Command[int], fsm=PARTITIONS):
 
 @dataclass(frozen=True, slots=True)
 class LeaveWorkers(Command[None], fsm=PARTITIONS):
-    """Its partitions go to the others. Does nothing if there is no such worker."""
+    """Remove a worker, and reassign its partitions to the others. Does nothing if the worker does not exist."""
 
     name: str
     worker: int
@@ -57,7 +64,7 @@ class LeaveWorkers(Command[None], fsm=PARTITIONS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackWorker(Command[None], fsm=PARTITIONS):
-    """Removes the worker that this attempt of the session has joined as, if any."""
+    """Undo this session's ``JoinWorkers`` with this ``attempt``, if it succeeded."""
 
     name: str
     attempt: int
@@ -71,7 +78,11 @@ class TakenPartition:
 
 @dataclass(frozen=True, slots=True)
 class TakePartition(Command[TakenPartition], fsm=PARTITIONS, takes_work=True):
-    """Waits for another partition for this worker. With ``patience`` 0 it is refused (``WouldWait``) instead of waiting."""
+    """Wait until a partition that is assigned to this worker is free, and acquire it.
+
+    ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
+    instead of waiting.
+    """
 
     name: str
     worker: int
@@ -81,7 +92,10 @@ class TakePartition(Command[TakenPartition], fsm=PARTITIONS, takes_work=True):
 
 @dataclass(frozen=True, slots=True)
 class ReleasePartition(Command[None], fsm=PARTITIONS):
-    """Gives it to the worker that it is assigned to, which may be the same. Refuses with ``NotHolder``."""
+    """Release a partition to the worker that it is assigned to, which may be the same one.
+
+    Raises ``NotHolder`` unless ``token`` holds the partition.
+    """
 
     name: str
     partition: int
@@ -90,7 +104,7 @@ class ReleasePartition(Command[None], fsm=PARTITIONS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackPartition(Command[None], fsm=PARTITIONS):
-    """Releases what that attempt of the session took, if anything."""
+    """Release the partition granted to this session's ``attempt``, if any."""
 
     name: str
     attempt: int
@@ -98,7 +112,7 @@ class GiveBackPartition(Command[None], fsm=PARTITIONS):
 
 @dataclass(frozen=True, slots=True)
 class AwaitCall(Command[None], fsm=PARTITIONS):
-    """Waits until another worker is to have this partition, or the hold has ended."""
+    """Wait until a held partition is reassigned to another worker, or the hold has ended."""
 
     name: str
     partition: int

@@ -1,1 +1,1 @@
-"""Queues: what is sent, and what a caller holds."""
+"""Durable work queues: messages and handles."""

@@ -1,11 +1,12 @@
-"""The handles of queues: ``AsyncQueue`` by name, and ``AsyncClaim`` for a claimed item.
+"""The handles for work queues: ``AsyncQueue``, and ``AsyncClaim`` for a claimed item.
 
-Claiming is one command, which waits in the cluster. If anything goes wrong before the caller has the claim, the engine gives the item back
-(``submit_soon``), and the attempt does not count. A claim is declared lost here before the cluster gives the item to another (SAFETY 2). A
-claim that was granted after a wait is extended before the caller gets it.
+Claiming is a single command that blocks in the cluster. If anything fails before the caller receives the claim, the
+engine returns the item to the queue (``submit_soon``), and the attempt is not counted. This process marks a claim as
+lost before the cluster gives the item to another worker (SAFETY 2). A claim that was granted after a wait is extended
+before the caller receives it.
 
-Whether a claim is still in force is decided by the cluster, by its token. A late acknowledgement counts as long as nobody else has the
-item; after that it raises ``StaleClaim``.
+The cluster decides whether a claim is still valid, by its token. An acknowledgement is therefore accepted after the
+local deadline, as long as the claim has not ended in the cluster. After that it raises ``StaleClaim``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -65,7 +66,8 @@ from tauraft_primitives.queues.messages import (
 )
 
 logger: Final = logging.getLogger("tauraft.queues")  # noqa: TID251 - never used on the engine's thread
-# If the grant took more than this part of the visibility, the claim is extended first, as too little of it would be left.
+# If claiming took more than this fraction of the visibility timeout, extend the claim before returning it. Too little
+# time might be left otherwise.
 CONFIRM_AFTER: Final = 0.05
 FIRST_DELAY_S: Final = 1.0
 LOOK_S: Final = 1.0
@@ -74,11 +76,15 @@ NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class AsyncClaim:
-    """A claimed item. Nobody else has it until it is acknowledged, given up, or its visibility runs out. It renews itself in a block.
+    """A queue item that this worker has claimed.
 
-    Give its fencing ``token`` to whatever the work writes to. ``attempts`` is 1 the first time. ``async with`` acknowledges the item at the
-    end, unless a transaction in the block has (``tauraft.commands.Ack``), and gives it up (``nack``) if the block raises: for a second the first
-    time, then for twice as long each time, up to ten minutes, so that others are not held up.
+    No other worker gets the item until it is returned or its visibility timeout expires. Pass the fencing ``token`` to
+    any external system that the work writes to. ``attempts`` starts at 1.
+
+    Inside ``async with``, the claim is renewed automatically. When the block exits normally, the item is acknowledged,
+    unless a transaction in the block already did that (``tauraft.commands.Ack``). If the block raises, the item is
+    returned to the queue (``nack``) with a delay, so that it does not hold up other items. The delay starts at one
+    second and doubles with each attempt, up to ten minutes.
     """
 
     def __init__(self, queue: AsyncQueue, claimed: Claimed, tenure: Tenure, visibility: float) -> None:
@@ -99,24 +105,34 @@ class AsyncClaim:
         self._work: tracing.Work | None = None
 
     def check(self) -> None:
-        """Local, no round trip. Raises ``StaleClaim`` when it is over, or past its deadline."""
+        """Raise ``StaleClaim`` if the claim has ended or may have expired. This does not contact the cluster."""
         if self._tenure.is_lost or self._is_over:
             raise self._stale()
 
     async def ack(self) -> None:
-        """The work is done. Raises ``StaleClaim`` if the claim has ended, and another may have the item."""
+        """Acknowledge the item, which removes it from the queue.
+
+        Raises ``StaleClaim`` if the claim has ended, in which case another worker may have the item.
+        """
         await self._end(Ack(self.token))
 
     async def nack(self, delay: float = 0, *, reason: str | None = None) -> None:
-        """Give the item back to its place, after ``delay`` seconds. ``reason`` is added to its history. Raises ``StaleClaim``."""
+        """Return the item to its original position in the queue. Raises ``StaleClaim`` if the claim has ended.
+
+        - ``delay``: Seconds before the item can be claimed again.
+        - ``reason``: A note to add to the item's history.
+        """
         await self._end(Nack(self.token, delay, reason))
 
     async def bury(self, reason: str) -> None:
-        """Set it aside as dead, until ``redrive``. Raises ``StaleClaim``."""
+        """Dead-letter the item with this ``reason``, so that it is not delivered again until ``redrive``.
+
+        Raises ``StaleClaim`` if the claim has ended.
+        """
         await self._end(Bury(self.token, reason))
 
     async def extend(self, seconds: float) -> None:
-        """Keep the item for ``seconds`` from now. Raises ``StaleClaim``."""
+        """Make the claim expire ``seconds`` from now. Raises ``StaleClaim`` if the claim has ended."""
         command = Extend((self.token,), seconds)
         self.check()
         holder = self._queue._holder
@@ -145,12 +161,12 @@ class AsyncClaim:
         if self._work is not None:
             self._work.ended(error)
         if self._is_over:
-            return None  # ended inside the block
+            return None  # the claim was ended inside the block
         if kind is None:
             await self._ack_unless_done()
             return None
         try:
-            # A worker that is told to end has not failed at the item.
+            # Cancellation and shutdown are not failures of the item, so they return it without a delay.
             failed = issubclass(kind, Exception)
             delay = min(FIRST_DELAY_S * 2 ** min(self.attempts - 1, 30), LONGEST_DELAY_S) if failed else 0
             await self.nack(delay, reason=kind.__name__ if error is None else in_words(error, MAX_REASON_BYTES))
@@ -168,7 +184,7 @@ class AsyncClaim:
     async def _end(self, command: Command[None]) -> None:
         holder = self._queue._holder
         self._tenure.state.must_be_own()  # raises ``ForkedProcess`` in a forked child
-        holder.now()  # and ``Shutdown`` after ``close``
+        holder.now()  # raises ``Shutdown`` after ``close``
         if self._is_over:
             raise self._stale()
         self._is_over = True
@@ -178,7 +194,8 @@ class AsyncClaim:
         except errors.Refused:
             raise
         except BaseException:
-            # Interrupted, or without an answer: the engine repeats it, so that the item need not wait for the end of its visibility.
+            # The caller was interrupted or got no answer. Let the engine retry, so that the item does not have to wait
+            # for its visibility timeout.
             holder.submit_soon(command)
             raise
         finally:
@@ -196,10 +213,11 @@ AsyncClaiming: TypeAlias = AsyncOpening[AsyncClaim]
 
 
 class AsyncQueue:
-    """A queue by name; the first item creates it. Made without I/O; may be shared by tasks and threads.
+    """A named, durable work queue with at-least-once delivery. Putting the first item creates it.
 
-    ``max_attempts``: an item that was claimed so often without being acknowledged is dead. This concerns the whole queue, from the first
-    use of this handle; the last declaration counts. None: no change; where nothing was declared, it is 20.
+    An item that has been claimed ``max_attempts`` times without an acknowledgement is dead-lettered. The setting
+    applies to the whole queue from the first use of this handle, and the latest setting wins. None keeps the queue's
+    current limit, which is 20 by default. Creating the handle does no I/O, and tasks and threads may share it.
     """
 
     def __init__(self, holder: AsyncHolder, name: str, *, max_attempts: int | None = None) -> None:
@@ -223,10 +241,18 @@ class AsyncQueue:
         headers: Mapping[str, str] = NO_HEADERS,
         timeout: float | None = None,
     ) -> Enqueued:
-        """Put one item. An ``id`` that is present, or was acknowledged less than its ``dedupe_for`` ago, puts nothing.
+        """Add one item to the queue.
 
-        Higher ``priority`` is claimed first. Within a ``group`` items are claimed one at a time, in put order.
-        It is there after ``delay`` seconds; after ``ttl`` seconds it is gone, if nobody has claimed it. ``headers``: texts for the worker.
+        - ``body``: The item's payload. A string is stored as UTF-8.
+        - ``id``: An id for deduplication, or None to generate one. If the queue already has this id, nothing is added,
+          and the result has ``duplicate`` set.
+        - ``priority``: Items with a higher priority are claimed first.
+        - ``delay``: Seconds before the item can be claimed.
+        - ``group``: Items in the same group are claimed one at a time, in the order in which they were put.
+        - ``dedupe_for``: For how many seconds after the item is acknowledged its id still counts as a duplicate.
+        - ``ttl``: Seconds after which the item expires, unless it is claimed.
+        - ``headers``: String metadata for the worker.
+        - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
         """
         timeout_s = check_timeout(timeout)
         command = Enqueue(self.name, as_bytes(body, "body"), id, delay, priority, group, dedupe_for, ttl, headers)
@@ -235,7 +261,7 @@ class AsyncQueue:
             return await self._holder.submit(_traced(command), timeout=timeout_s)
 
     async def put_many(self, bodies: Sequence[Bytes], *, timeout: float | None = None) -> list[Enqueued]:
-        """All of them or none, in one command."""
+        """Atomically add one item for each of ``bodies``, waiting up to ``timeout`` seconds for the cluster."""
         timeout_s = check_timeout(timeout)
         if isinstance(bodies, bytes | str) or not isinstance(bodies, Sequence):
             raise TypeError(f"bodies is a sequence of bytes or str, not {type(bodies).__name__}")
@@ -249,26 +275,37 @@ class AsyncQueue:
     def claim(
         self, *, visibility: float = 30, timeout: float | None = 0, groups: Sequence[str] | None = None
     ) -> AsyncOpening[AsyncClaim]:
-        """The next item, for ``visibility`` seconds. Raises ``QueueEmpty`` when there is none within ``timeout``.
+        """Claim the next item.
 
-        While a leader is being elected it takes up to 3 s longer, then it raises ``Unavailable``.
-        ``groups``: of these groups only.
+        During a Raft election the call can take up to 3 s longer than ``timeout``, and then raises ``Unavailable``.
+
+        - ``visibility``: Seconds until the item is delivered again, unless the claim is acknowledged or extended.
+        - ``timeout``: How many seconds to wait for an item before raising ``QueueEmpty``. None waits forever.
+        - ``groups``: Claim only an item that is in one of these groups.
         """
         wait_timeout = check_patience(timeout)
         command = self._take(visibility, 1, groups, wait_timeout)
         return AsyncOpen.of(self._claim_one(command, wait_timeout))
 
     async def claim_many(self, n: int, *, visibility: float = 30, timeout: float | None = 0) -> list[AsyncClaim]:
-        """Up to ``n`` items, fewer where bodies are large, each for ``visibility`` seconds. Waits for the first. Raises ``QueueEmpty``."""
+        """Claim several items, waiting only for the first.
+
+        - ``n``: The maximum number of items. Fewer are returned if their bodies are large.
+        - ``visibility``: Seconds until an item is delivered again, unless its claim is acknowledged or extended.
+        - ``timeout``: How many seconds to wait for an item before raising ``QueueEmpty``. None waits forever.
+        """
         wait_timeout = check_patience(timeout)
         return await self._claim(self._take(visibility, n, None, wait_timeout), wait_timeout)
 
     async def stats(self) -> QueueStats:
-        """How many items are ready, delayed, claimed and dead, and the age of the oldest that waits."""
+        """Return the number of ready, delayed, claimed and dead-lettered items, and the age of the oldest live one."""
         return await self._holder.submit(Stats(self.name))
 
     async def dead(self, limit: int = 100) -> list[Item]:
-        """The dead, at most ``limit``, in the order they were put; ``reason`` and ``history`` say why."""
+        """Return up to ``limit`` dead-lettered items, oldest first.
+
+        Each item's ``reason`` and ``history`` say why it failed.
+        """
         check_count(limit, "limit", MAX_PRIORITY)
         found: list[Item] = []
         after: int | None = 0
@@ -279,7 +316,10 @@ class AsyncQueue:
         return found
 
     async def redrive(self, n: int | None = None) -> int:
-        """Put ``n`` dead items again (None: all), those put first first, with their attempts before them. Returns how many."""
+        """Requeue the ``n`` oldest dead-lettered items, or all if ``n`` is None, and return how many were requeued.
+
+        They go to the end of the queue, and their attempt counts are reset.
+        """
         if n is not None:
             check_count(n, "n", MAX_PRIORITY)
         count, after, up_to = 0, 0, None
@@ -293,7 +333,10 @@ class AsyncQueue:
         return count
 
     async def purge(self, *, dead: bool = False) -> int:
-        """Drop all ready and delayed items, or with ``dead`` the dead ones. Claimed items stay."""
+        """Delete all ready and delayed items, and return how many were deleted.
+
+        With ``dead=True``, delete the dead-lettered items instead. Claimed items are never deleted.
+        """
         if not isinstance(dead, bool):
             raise TypeError(f"dead must be bool, not {type(dead).__name__}")
         count, after, up_to = 0, 0, None
@@ -305,22 +348,28 @@ class AsyncQueue:
             after, up_to = swept.after, swept.up_to
 
     async def pause(self) -> None:
-        """Nothing is claimed until ``resume``; claims that wait go on waiting, puts and acknowledgements go on."""
+        """Stop delivering items until ``resume``.
+
+        Blocked ``claim`` calls keep waiting, and puts and acknowledgements still work.
+        """
         await self._holder.submit(Pause(self.name, True))
 
     async def resume(self) -> None:
-        """Let items be claimed again."""
+        """Resume delivering items after ``pause``."""
         await self._holder.submit(Pause(self.name, False))
 
-    # ---- the reference's ----
+    # ---- a simple push and pop interface ----
 
     async def push(self, id: str, data: Bytes) -> bool:
-        """Put under an id. False: that id is there already."""
+        """Add an item with this ``id`` and the body ``data``. Returns False if the queue already has that id."""
         check_name(id, "id")
         return not (await self.put(data, id=id)).duplicate
 
     async def pop(self) -> Item:
-        """Claim and acknowledge in one command. If the process ends before the work is done, the item is lost. Raises ``QueueEmpty``."""
+        """Remove the next item and return it. Raises ``QueueEmpty`` if there is none.
+
+        The item is acknowledged immediately, so it is lost if the process dies before it finishes the work.
+        """
         await self._declare()
         item = await self._holder.submit(Pop(self.name))
         if item is None:
@@ -328,17 +377,17 @@ class AsyncQueue:
         return item
 
     async def peek(self) -> Item:
-        """What would be claimed next. Raises ``QueueEmpty``."""
+        """Return the next item without claiming it. Raises ``QueueEmpty`` if there is none."""
         item = await self._holder.query(Peek(self.name))
         if item is None:
             raise self._empty()
         return item
 
     async def len(self) -> int:
-        """Ready, delayed and claimed items."""
+        """Return the total number of ready, delayed and claimed items."""
         return await self._holder.query(Length(self.name))
 
-    # ---- ----
+    # ---- helpers ----
 
     def _take(self, visibility: float, n: int, groups: Sequence[str] | None, wait_timeout: float | None) -> TakeItems:
         if isinstance(groups, str):
@@ -359,7 +408,7 @@ class AsyncQueue:
             if command.wait and left is not None and left <= 0:
                 command = replace(command, wait=False)
             try:
-                # Without a ``wait_timeout`` it is an ordinary command, with the timeout of the cluster object.
+                # With ``timeout=0`` the claim is an ordinary command, so the cluster object's timeout applies.
                 taken = await holder.submit(
                     command, timeout=left if command.wait else ELECTION_S if wait_timeout else None
                 )
@@ -371,8 +420,8 @@ class AsyncQueue:
             except (errors.Overloaded, errors.Suspended):
                 raise
             except errors.Unavailable:
-                # No leader was there to say that the queue is empty, or the session was lost. So ask again: if the time is over, without
-                # waiting. What this attempt may yet be granted is given back before.
+                # There was no Raft leader to answer, or the session was lost. Try again, without blocking if the
+                # deadline has passed. Any items that the failed attempt still gets are returned first.
                 if not command.wait:
                     raise
                 continue
@@ -380,7 +429,7 @@ class AsyncQueue:
                 return claims
 
     async def _confirmed(self, taken: Sequence[Claimed], visibility: float, started: float) -> list[AsyncClaim]:
-        """The claims that are certainly in force: all of ``taken``, unless the answer came very late."""
+        """Build the claims that are certain to be valid. This is all of ``taken``, unless the answer came very late."""
         holder = self._holder
         claims: list[AsyncClaim] = []
         try:
@@ -417,8 +466,9 @@ class AsyncQueue:
             )  # fmt: skip
 
     async def _declared(self) -> int | None:
-        """The ``max_attempts`` of the queue; None: none, or it cannot be known. It is only for the log, so nothing fails for want of it: this
-        client may have no right to watch.
+        """Return the queue's current ``max_attempts``, or None if it is not set or cannot be read.
+
+        The value is only used in a warning, and this client may lack permission to watch, so errors are ignored.
         """
         try:
             async with self._holder.watch(ROWS, key=self.name, with_state=True) as rows:
@@ -432,6 +482,6 @@ class AsyncQueue:
 
 
 def _traced(command: Enqueue) -> Enqueue:
-    """The item carries its trace to whoever works on it."""
+    """Add the current trace context to the item's headers, so that the worker can continue the trace."""
     headers = tracing.headers_with_trace(command.headers, MAX_HEADERS_BYTES)
     return command if headers is command.headers else replace(command, headers=headers)

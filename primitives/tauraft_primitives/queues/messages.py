@@ -1,7 +1,7 @@
-"""The messages of queues, and the rows that can be watched.
+"""The commands, queries and watchable rows of queues.
 
-A claim is known by its token alone: whoever has the token can acknowledge, extend or end the claim. When the item belongs to somebody else,
-or to nobody, these are refused with ``StaleClaim``.
+A claim is identified by its token alone, so anybody who has the token can acknowledge, extend or end it. Once the claim
+has ended, acknowledging or ending it raises ``StaleClaim``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MAX_REASON_BYTES: Final = 512
 MAX_PRIORITY: Final = (1 << 31) - 1
 MAX_CLAIMED_AT_ONCE: Final = 1_000
 MAX_GROUPS: Final = 100
-# A claim is declared lost here 0.1 s before the cluster ends it, or 3 % of a long visibility.
+# A client treats its claim as lost before the cluster ends it, by 0.1 s or by 3 % of a long visibility timeout.
 MIN_VISIBILITY_S: Final = 0.2
 
 
@@ -56,7 +56,10 @@ Visibility: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_VISIBI
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """The result of a put into a queue. ``duplicate``: the queue already has an item with that id, put at ``revision``."""
+    """The result of ``queue.put``.
+
+    If ``duplicate`` is set, nothing was added, because an item with that id was already put at ``revision``.
+    """
 
     id: str
     duplicate: bool
@@ -65,7 +68,10 @@ class Enqueued:
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """An item of a queue. ``reason``: why it is dead; ``history``: how its last attempts ended, oldest first."""
+    """An item in a queue.
+
+    ``reason`` says why it was dead-lettered, if it was. ``history`` says how its latest attempts ended, oldest first.
+    """
 
     id: str
     body: bytes
@@ -78,8 +84,10 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class QueueStats:
-    """``ready`` includes items that wait behind an earlier item of their group. ``oldest_age``: seconds since the
-    oldest item that is ready, delayed or claimed was put; None if there is none.
+    """The number of items in each state in a queue.
+
+    ``ready`` includes items that are waiting behind an earlier item of their group. ``oldest_age`` is the age in
+    seconds of the oldest ready, delayed or claimed item, or None if there is none.
     """
 
     ready: int
@@ -91,7 +99,7 @@ class QueueStats:
 
 @dataclass(frozen=True, slots=True)
 class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
-    """Puts one item, unless its ``id`` is in the queue already. ``id`` None: the queue makes one."""
+    """Add an item, unless the queue already has its ``id``. If ``id`` is None, the queue generates one."""
 
     queue: Name
     body: Value
@@ -118,7 +126,7 @@ class Claimed:
 
 @dataclass(frozen=True, slots=True)
 class TakeItems(Checked, Command[tuple[Claimed, ...]], fsm=QUEUES, takes_work=True):
-    """Claims up to ``count`` items for ``visibility`` seconds. Where there are none it waits, if it is to ``wait``."""
+    """Claim up to ``count`` items for ``visibility`` seconds. With ``wait``, block until there is at least one."""
 
     queue: Name
     visibility: Visibility = 30.0
@@ -136,14 +144,17 @@ class TakeItems(Checked, Command[tuple[Claimed, ...]], fsm=QUEUES, takes_work=Tr
 
 @dataclass(frozen=True, slots=True)
 class Ack(Command[None], fsm=QUEUES):
-    """The work on the item is done. In a transaction, its results are stored in the same step."""
+    """Acknowledge a claimed item, which removes it from the queue.
+
+    Use this in a transaction to store the results of the work atomically with the acknowledgement.
+    """
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class Nack(Checked, Command[None], fsm=QUEUES):
-    """The item returns to its place, after ``delay``."""
+    """Return a claimed item to its position in the queue. It can be claimed again after ``delay`` seconds."""
 
     token: int
     delay: Seconds = 0.0
@@ -152,14 +163,14 @@ class Nack(Checked, Command[None], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class GiveBack(Command[None], fsm=QUEUES):
-    """Undoes a claim that never reached its caller. The attempt does not count."""
+    """Undo a claim that never reached its caller, without counting the attempt."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class Extend(Checked, Command[tuple[int, ...]], fsm=QUEUES):
-    """The claims run out ``seconds`` from now. Answers the tokens of those that are still in force."""
+    """Make these claims expire ``seconds`` from now, and return the tokens of the ones that were still valid."""
 
     tokens: tuple[int, ...]
     seconds: Visibility
@@ -171,7 +182,7 @@ class Extend(Checked, Command[tuple[int, ...]], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Bury(Checked, Command[None], fsm=QUEUES):
-    """The item is dead: it is kept, and not claimed again before ``Redrive``."""
+    """Dead-letter a claimed item. It is kept, but is not delivered again until ``Redrive``."""
 
     token: int
     reason: Reason
@@ -179,14 +190,14 @@ class Bury(Checked, Command[None], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Pop(Checked, Command[Item | None], fsm=QUEUES):
-    """Claims and acknowledges in one step. None: there is nothing."""
+    """Claim and acknowledge the next item in one step. Returns None if no item is available."""
 
     queue: Name
 
 
 @dataclass(frozen=True, slots=True)
 class Declare(Checked, Command[None], fsm=QUEUES, declares=True):
-    """Settings of a queue. The last declaration counts."""
+    """Set a queue's ``max_attempts``. The latest declaration wins."""
 
     queue: Name
     max_attempts: Count
@@ -194,7 +205,7 @@ class Declare(Checked, Command[None], fsm=QUEUES, declares=True):
 
 @dataclass(frozen=True, slots=True)
 class Pause(Checked, Command[None], fsm=QUEUES):
-    """While ``paused`` nothing is claimed; puts and what is claimed already go on."""
+    """Pause or resume delivery from a queue. Puts and existing claims are not affected."""
 
     queue: Name
     paused: bool
@@ -202,7 +213,10 @@ class Pause(Checked, Command[None], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Swept:
-    """One step through a queue has changed ``count`` items. ``after``: where to continue, up to ``up_to``; None at the end."""
+    """The result of one batch of ``Redrive`` or ``Purge``, which changed ``count`` items.
+
+    Pass ``after`` and ``up_to`` to the next command to continue. ``after`` is None after the last batch.
+    """
 
     count: int
     after: int | None
@@ -211,7 +225,10 @@ class Swept:
 
 @dataclass(frozen=True, slots=True)
 class Redrive(Checked, Command[Swept], fsm=QUEUES):
-    """Puts at most ``limit`` dead items again, in steps, of those put until revision ``up_to`` (None: until now)."""
+    """Requeue one batch of at most ``limit`` dead-lettered items.
+
+    Only items put after revision ``after`` and up to ``up_to`` are included. None means the current revision.
+    """
 
     queue: Name
     limit: Annotated[int, partial(check_count, most=MAX_PRIORITY), "n"]
@@ -221,7 +238,10 @@ class Redrive(Checked, Command[Swept], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Purge(Checked, Command[Swept], fsm=QUEUES):
-    """Drops ready and delayed items (``dead``: dead ones instead), in steps, of those put until ``up_to`` (None: until now)."""
+    """Delete one batch of ready and delayed items or, with ``dead``, of dead-lettered items.
+
+    Only items put after revision ``after`` and up to ``up_to`` are included. None means the current revision.
+    """
 
     queue: Name
     dead: bool = False
@@ -231,28 +251,31 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Stats(Checked, Command[QueueStats], fsm=QUEUES):
-    """A command, since the age of items needs the time of a log entry."""
+    """Return a queue's statistics. This is a command because the age of items needs a log entry's timestamp."""
 
     queue: Name
 
 
 @dataclass(frozen=True, slots=True)
 class Peek(Checked, Query[Item | None], fsm=QUEUES):
-    """What would be claimed next."""
+    """Return the next item without claiming it, or None if there is none."""
 
     queue: Name
 
 
 @dataclass(frozen=True, slots=True)
 class Length(Checked, Query[int], fsm=QUEUES):
-    """Ready, delayed and claimed items."""
+    """Return the total number of ready, delayed and claimed items in a queue."""
 
     queue: Name
 
 
 @dataclass(frozen=True, slots=True)
 class AckedBy(Checked, Query[int | None], fsm=QUEUES):
-    """The token of the claim under which an item was acknowledged. None: it was not, or this is forgotten."""
+    """Return the token of the claim that acknowledged an item.
+
+    Returns None if the item was not acknowledged, or its record is no longer kept.
+    """
 
     queue: Name
     id: Name
@@ -260,7 +283,10 @@ class AckedBy(Checked, Query[int | None], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class DeadItems:
-    """Some of the dead, in the order they were put. ``after``: go on there; None: that was all."""
+    """One page of dead-lettered items, oldest first.
+
+    Pass ``after`` to ``Dead`` for the next page; it is None on the last.
+    """
 
     items: tuple[Item, ...]
     after: int | None
@@ -268,7 +294,7 @@ class DeadItems:
 
 @dataclass(frozen=True, slots=True)
 class Dead(Checked, Query[DeadItems], fsm=QUEUES):
-    """At most ``limit`` dead items; fewer where their bodies are large."""
+    """Return a page of up to ``limit`` dead-lettered items, or fewer if their bodies are large."""
 
     queue: Name
     limit: Count
@@ -277,7 +303,7 @@ class Dead(Checked, Query[DeadItems], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Due(Command[None], fsm=QUEUES, by_timer=True):
-    """The delay or the visibility of that item is over."""
+    """Make an item available when its delay or its visibility timeout has expired. Sent by a timer."""
 
     queue: str
     id: str
@@ -286,7 +312,7 @@ class Due(Command[None], fsm=QUEUES, by_timer=True):
 
 @dataclass(frozen=True, slots=True)
 class Expire(Command[None], fsm=QUEUES, by_timer=True):
-    """The ttl of that item is over."""
+    """Drop an unclaimed item whose ttl has expired. Sent by a timer."""
 
     queue: str
     id: str
@@ -295,25 +321,26 @@ class Expire(Command[None], fsm=QUEUES, by_timer=True):
 
 @dataclass(frozen=True, slots=True)
 class Forget(Command[None], fsm=QUEUES, by_timer=True):
-    """The id of that acknowledged item may be put again."""
+    """End an acknowledged item's ``dedupe_for`` period, so that its id can be reused. Sent by a timer."""
 
     queue: str
     id: str
     order: int
 
 
-# ---- the rows of the items, for those who watch them ----
+# ---- table rows that clients can watch ----
 
 ItemState: TypeAlias = Literal["ready", "delayed", "claimed", "dead", "acked", "expired", "purged"]
 
 
 @dataclass(frozen=True, slots=True)
 class ItemRow:
-    """One item, without its body.
+    """The stored state of a queue item, without its body.
 
-    ``order``: the revision of its put.  ``due_ns``: when its delay or its claim is over.  ``token``, ``session`` and
-    ``sequence`` (of the command that claimed it) are those of its claim; an acknowledged item keeps the ``token``.  ``ended``: the revision at which it went to the
-    ledger; None: its id is taken, by an item that is present or by one whose ``dedupe_for`` still runs.
+    ``order`` is the revision at which the item was put. ``due_ns`` is when its delay or its claim expires. ``token``,
+    ``session`` and ``sequence`` identify the claim and the command that made it, and an acknowledged item keeps its
+    ``token``. ``ended`` is the revision at which the item moved to the ledger of finished items. It is None while the
+    id is still taken, either by a live item or during ``dedupe_for``.
     """
 
     state: ItemState
@@ -335,7 +362,7 @@ class ItemRow:
 
 @dataclass(frozen=True, slots=True)
 class QueueRow:
-    """The number of items in each state, and what was declared. An empty queue without declarations has no row."""
+    """A queue's settings and its number of items in each state. An empty queue with no settings has no row."""
 
     ready: int = 0
     delayed: int = 0
@@ -350,5 +377,5 @@ ITEMS: Final = TableName(QUEUES, "items", tuple[str, str], ItemRow)  # (queue, i
 
 
 def items_of(queue: str) -> tuple[tuple[str, str], tuple[str, str]]:
-    """(low, high): the bounds of a watch on ``ITEMS`` for one queue."""
+    """Return the ``(low, high)`` bounds that limit a watch on ``ITEMS`` to one queue."""
     return (queue, ""), (queue + "\0", "")

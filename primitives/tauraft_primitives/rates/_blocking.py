@@ -1,7 +1,8 @@
 # Generated from tauraft_primitives.rates.handle by `python -m tauraft.twin`; change that file, not this one.
-"""The handle of rate limits: so many tokens in a second for the whole cluster, with bursts.
+"""The handle for cluster-wide rate limits, which are token buckets.
 
-It uses cluster time, which does not jump, and stands still while there is no majority. A wait that ends early takes nothing.
+Buckets refill in cluster time, which never jumps and which stops while there is no quorum. A wait that is cancelled or
+times out consumes no tokens.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -18,9 +19,10 @@ from tauraft_primitives.rates.messages import AskRate, RateInfo, Retune, TakeTok
 
 
 class RateLimit:
-    """``rate`` tokens a second, at most ``burst`` at once, in all the cluster. Made without I/O; may be shared by tasks and threads.
+    """A cluster-wide token bucket that refills at ``rate`` tokens per second and holds at most ``burst``.
 
-    ``with limit:`` waits for one token and takes it. A limit that nobody uses costs nothing, so each user may have one.
+    ``with limit:`` waits for one token and consumes it. An unused limit costs nothing, so it is fine to have one
+    for each user. Creating the handle does no I/O, and tasks and threads may share it.
     """
 
     def __init__(self, holder: Holder, name: str, rate: float, burst: int) -> None:
@@ -31,26 +33,32 @@ class RateLimit:
         self._holder = holder
 
     def acquire(self, n: int = 1, *, timeout: float | None = None) -> None:
-        """Take ``n`` tokens, waiting for them: first come, first served. Raises ``WaitTimeout`` with nothing taken, and
-        ``Mismatch`` where the limit is in use with another rate or burst."""
+        """Wait for tokens and consume them. Waiters are served in order of arrival.
+
+        No tokens are consumed after a timeout. Raises ``Mismatch`` if the limit is in use with a different rate or
+        burst.
+
+        - ``n``: How many tokens to consume, at most ``burst``.
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
+        """
         wait_timeout = check_patience(timeout)
         check_count(n, "n", self._burst)
         who = self._holder.whoami()
         wait_for(self._holder, TakeTokens(self.name, self._rate, self._burst, n, who, wait_timeout), wait_timeout)
 
     def try_acquire(self, n: int = 1) -> bool:
-        """Take ``n`` tokens if they are there, at once. False: nothing was taken."""
+        """Consume ``n`` tokens if they are available now, and return whether they were. This never waits for tokens."""
         check_count(n, "n", self._burst)
         return self._holder.submit(TryTokens(self.name, self._rate, self._burst, n))
 
     def retune(self, rate: float, burst: int) -> None:
-        """Change rate and burst for everyone. Handles with the old ones still work."""
+        """Change the ``rate`` and ``burst`` for all users. Handles created with the old values keep working."""
         check_bucket(rate, burst)
         self._holder.submit(Retune(self.name, float(rate), burst, self._rate, self._burst))
         self._rate, self._burst = float(rate), burst
 
     def info(self) -> RateInfo:
-        """What can be taken now, when the bucket is full again, and how many wait."""
+        """Return the number of available tokens, the time until the bucket is full, and the number of waiters."""
         found = self._holder.query(AskRate(self.name))
         return RateInfo(self.name, self._rate, self._burst, self._burst, 0.0, 0) if found is None else found
 

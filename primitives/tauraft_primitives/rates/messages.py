@@ -1,5 +1,7 @@
-"""The messages of rate limits. ``rate``: tokens a second; ``burst``: what the bucket holds. A bucket that would take more than
-``MAX_DURATION_S`` to fill is refused.
+"""The commands, queries and results of rate limits, which are token buckets.
+
+``rate`` is in tokens per second, and ``burst`` is the bucket's capacity. A bucket that would take longer than
+``MAX_DURATION_S`` to fill is rejected.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ MAX_BURST: Final = 1_000_000
 
 
 def check_bucket(rate: float, burst: int) -> None:
-    """Raises ``TypeError``, ``InvalidArgument``."""
+    """Raise ``TypeError`` or ``InvalidArgument`` unless ``rate`` and ``burst`` describe a valid token bucket."""
     check_rate(rate, "rate", MIN_RATE, MAX_RATE)
     check_count(burst, "burst", MAX_BURST)
     if burst / rate > MAX_DURATION_S:
@@ -33,8 +35,9 @@ def check_bucket(rate: float, burst: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class RateInfo:
-    """The state of a rate limit. ``available``: how many tokens can be taken now. ``full_in``: seconds until all are
-    available again.
+    """The state of a rate limit.
+
+    ``available`` tokens can be consumed now, and the bucket will be full in ``full_in`` seconds.
     """
 
     name: str
@@ -47,9 +50,10 @@ class RateInfo:
 
 @dataclass(frozen=True, slots=True)
 class TakeTokens(Checked, Command[None], fsm=RATES):
-    """Waits until ``n`` tokens are there and takes them, first come, first served. Refuses with ``Mismatch``.
+    """Wait for ``n`` tokens and consume them, first come, first served.
 
-    ``patience``: seconds the caller will wait, None for ever; with 0 it is refused (``WouldWait``) instead of waiting.
+    Raises ``Mismatch`` if the limit is in use with a different rate or burst. ``patience`` is the caller's timeout in
+    seconds, or None to wait forever. With 0, the command raises ``WouldWait`` instead of waiting.
     """
 
     name: Name
@@ -67,7 +71,10 @@ class TakeTokens(Checked, Command[None], fsm=RATES):
 
 @dataclass(frozen=True, slots=True)
 class TryTokens(Checked, Command[bool], fsm=RATES):
-    """Takes ``n`` tokens if they are there and nobody waits for some. It never waits, so it can be part of a transaction."""
+    """Consume ``n`` tokens if they are available and nobody is waiting, and return whether they were consumed.
+
+    This command never blocks, so it can be part of a transaction.
+    """
 
     name: Name
     rate: float
@@ -82,7 +89,7 @@ class TryTokens(Checked, Command[bool], fsm=RATES):
 
 @dataclass(frozen=True, slots=True)
 class Retune(Checked, Command[None], fsm=RATES):
-    """Changes rate and burst for everyone. Callers that name the old ones are still served."""
+    """Change a limit's rate and burst for all users. Requests with the old values are still accepted."""
 
     name: Name
     rate: float
@@ -98,7 +105,7 @@ class Retune(Checked, Command[None], fsm=RATES):
 
 @dataclass(frozen=True, slots=True)
 class TokensDue(Command[None], fsm=RATES, by_timer=True):
-    """There may be enough tokens for the first caller that waits."""
+    """Serve a rate limit's first waiter if enough tokens have accumulated. Sent by a timer."""
 
     name: str
 

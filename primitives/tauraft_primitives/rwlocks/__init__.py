@@ -1,1 +1,1 @@
-"""Locks for readers and writers: messages and handle."""
+"""Read-write locks: messages and handles."""

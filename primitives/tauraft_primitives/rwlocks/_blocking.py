@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.rwlocks.handle by `python -m tauraft.twin`; change that file, not this one.
-"""The handles of locks for many readers or one writer: ``rwlock.read`` and ``rwlock.write``.
+"""The handles for read-write locks, which allow many readers or one writer: ``rwlock.read`` and ``rwlock.write``.
 
-Its holds last as long as the session. ``tauraft.holds`` has what all holds share.
+A hold lasts until it is released or the session ends. The code that all holds share is in ``tauraft.holds``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -27,18 +27,20 @@ from tauraft_primitives.rwlocks.messages import (
 
 
 class RwHold(Hold):
-    """Held for reading or for writing."""
+    """A read-write lock that is held for reading or for writing."""
 
     def downgrade(self) -> None:
-        """Turn a write lock into a read lock; nobody else can write in between. The token stays the same. Raises ``NotHolder`` when it is
-        lost."""
+        """Turn a write lock into a read lock atomically, so that no other writer can get in between.
+
+        The token stays the same. Raises ``NotHolder`` if the lock is no longer held.
+        """
         if self._tenure.is_lost or self._is_released:
             raise errors.NotHolder(f"{self.name!r} is not held with token {self.token} any more; nothing changed")
         self._holder.submit(Downgrade(self.name, self.token))
 
 
 class RwMode(Acquirable[RwHold]):
-    """One way of holding it. May be shared by tasks and threads."""
+    """The read side or the write side of a read-write lock. Tasks and threads may share it."""
 
     def __init__(
         self, holder: Holder, name: str, mode: Literal["read", "write"], *, timeout: float | None = None
@@ -47,8 +49,14 @@ class RwMode(Acquirable[RwHold]):
         self._mode: Literal["read", "write"] = mode
 
     def acquire(self, timeout: float | None = None) -> RwHold:
-        """Wait, first come first served. Raises ``WaitTimeout`` with nothing held, and ``UpgradeRefused`` for writing where
-        this task or thread reads already: it would wait for itself."""
+        """Acquire the lock in this mode, and return the hold. Waiters are served in order of arrival.
+
+        Raises ``WaitTimeout`` if the timeout expires, in which case the lock is not held. Raises ``UpgradeRefused`` if
+        a task or thread that holds the read lock asks for the write lock, because it would wait for itself.
+
+        - ``timeout``: How many seconds to wait. None uses the timeout of this handle, which by default is to wait
+          forever.
+        """
         wait_timeout = self._wait_timeout(timeout)
         attempt = next_attempt()
         command = AcquireRw(self.name, self._mode, self._holder.whoami(), wait_timeout, Here.scope(), attempt)
@@ -76,7 +84,7 @@ class RwMode(Acquirable[RwHold]):
 
 
 class RwLock:
-    """Many readers or one writer, by name. Made without I/O."""
+    """A named lock that allows many readers (``read``) or one writer (``write``). Creating it does no I/O."""
 
     def __init__(self, holder: Holder, name: str, *, timeout: float | None = None) -> None:
         self.name = check_name(name)
@@ -85,5 +93,5 @@ class RwLock:
         self.write = RwMode(holder, name, "write", timeout=timeout)
 
     def info(self) -> RwLockInfo:
-        """Who reads, writes and waits."""
+        """Return the lock's readers, its writer and its waiters."""
         return self._holder.query(RwInfo(self.name))

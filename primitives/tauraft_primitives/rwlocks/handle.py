@@ -1,6 +1,6 @@
-"""The handles of locks for many readers or one writer: ``rwlock.read`` and ``rwlock.write``.
+"""The handles for read-write locks, which allow many readers or one writer: ``rwlock.read`` and ``rwlock.write``.
 
-Its holds last as long as the session. ``tauraft.holds`` has what all holds share.
+A hold lasts until it is released or the session ends. The code that all holds share is in ``tauraft.holds``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -26,18 +26,20 @@ from tauraft_primitives.rwlocks.messages import (
 
 
 class AsyncRwHold(AsyncHold):
-    """Held for reading or for writing."""
+    """A read-write lock that is held for reading or for writing."""
 
     async def downgrade(self) -> None:
-        """Turn a write lock into a read lock; nobody else can write in between. The token stays the same. Raises ``NotHolder`` when it is
-        lost."""
+        """Turn a write lock into a read lock atomically, so that no other writer can get in between.
+
+        The token stays the same. Raises ``NotHolder`` if the lock is no longer held.
+        """
         if self._tenure.is_lost or self._is_released:
             raise errors.NotHolder(f"{self.name!r} is not held with token {self.token} any more; nothing changed")
         await self._holder.submit(Downgrade(self.name, self.token))
 
 
 class AsyncRwMode(AsyncAcquirable[AsyncRwHold]):
-    """One way of holding it. May be shared by tasks and threads."""
+    """The read side or the write side of a read-write lock. Tasks and threads may share it."""
 
     def __init__(
         self, holder: AsyncHolder, name: str, mode: Literal["read", "write"], *, timeout: float | None = None
@@ -46,8 +48,14 @@ class AsyncRwMode(AsyncAcquirable[AsyncRwHold]):
         self._mode: Literal["read", "write"] = mode
 
     async def acquire(self, timeout: float | None = None) -> AsyncRwHold:
-        """Wait, first come first served. Raises ``WaitTimeout`` with nothing held, and ``UpgradeRefused`` for writing where
-        this task or thread reads already: it would wait for itself."""
+        """Acquire the lock in this mode, and return the hold. Waiters are served in order of arrival.
+
+        Raises ``WaitTimeout`` if the timeout expires, in which case the lock is not held. Raises ``UpgradeRefused`` if
+        a task or thread that holds the read lock asks for the write lock, because it would wait for itself.
+
+        - ``timeout``: How many seconds to wait. None uses the timeout of this handle, which by default is to wait
+          forever.
+        """
         wait_timeout = self._wait_timeout(timeout)
         attempt = next_attempt()
         command = AcquireRw(self.name, self._mode, self._holder.whoami(), wait_timeout, AsyncHere.scope(), attempt)
@@ -75,7 +83,7 @@ class AsyncRwMode(AsyncAcquirable[AsyncRwHold]):
 
 
 class AsyncRwLock:
-    """Many readers or one writer, by name. Made without I/O."""
+    """A named lock that allows many readers (``read``) or one writer (``write``). Creating it does no I/O."""
 
     def __init__(self, holder: AsyncHolder, name: str, *, timeout: float | None = None) -> None:
         self.name = check_name(name)
@@ -84,5 +92,5 @@ class AsyncRwLock:
         self.write = AsyncRwMode(holder, name, "write", timeout=timeout)
 
     async def info(self) -> RwLockInfo:
-        """Who reads, writes and waits."""
+        """Return the lock's readers, its writer and its waiters."""
         return await self._holder.query(RwInfo(self.name))

@@ -1,4 +1,7 @@
-"""What the handle of a lock for readers and writers sends. ``party`` and ``attempt`` as in ``tauraft_primitives.locks.messages``."""
+"""The commands, queries and results of read-write locks.
+
+``tauraft_primitives.locks.messages`` explains the fields ``party`` and ``attempt``.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ Mode: TypeAlias = Literal["read", "write"]
 
 @dataclass(frozen=True, slots=True)
 class RwLockInfo:
-    """The state of a lock for readers and writers. ``waiters``: both kinds, in the order in which they will get it."""
+    """The state of a read-write lock. ``waiters`` has both readers and writers, in the order of the queue."""
 
     name: str
     readers: tuple[Owner, ...]
@@ -26,7 +29,7 @@ class RwLockInfo:
 
 @dataclass(frozen=True, slots=True)
 class AcquireRw(Checked, Command[Grant], fsm=RWLOCKS):
-    """Waits for its turn: ``read`` together with other readers, ``write`` alone."""
+    """Wait for a read-write lock, and acquire it in shared (``read``) or exclusive (``write``) mode."""
 
     name: Name
     mode: Annotated[Mode, one_of(Mode)]
@@ -38,7 +41,7 @@ class AcquireRw(Checked, Command[Grant], fsm=RWLOCKS):
 
 @dataclass(frozen=True, slots=True)
 class ReleaseRw(Command[None], fsm=RWLOCKS):
-    """Refuses with ``NotHolder`` unless ``token`` holds it."""
+    """Release a read-write lock. Raises ``NotHolder`` unless ``token`` holds it."""
 
     name: str
     token: int
@@ -46,7 +49,7 @@ class ReleaseRw(Command[None], fsm=RWLOCKS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackRw(Command[None], fsm=RWLOCKS):
-    """Frees what that attempt of the session was granted, if anything."""
+    """Release the lock granted to this session's ``attempt``, if any."""
 
     name: str
     attempt: int
@@ -54,7 +57,7 @@ class GiveBackRw(Command[None], fsm=RWLOCKS):
 
 @dataclass(frozen=True, slots=True)
 class Downgrade(Command[None], fsm=RWLOCKS):
-    """From writer to reader with nobody in between; the token stays. Of a reader: nothing changes."""
+    """Atomically turn a write lock into a read lock with the same token. Does nothing to a read lock."""
 
     name: str
     token: int
@@ -73,7 +76,7 @@ class HoldsRw(Query[bool], fsm=RWLOCKS):
 
 @dataclass(frozen=True, slots=True)
 class RwStanding(Query[QueuePosition | None], fsm=RWLOCKS):
-    """Of an acquire that waits; ``holder``: who has held it the longest."""
+    """Return a waiter's position in the queue, or None. The result's ``holder`` is the oldest current holder."""
 
     name: str
     session: int

@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.semaphores.handle by `python -m tauraft.twin`; change that file, not this one.
-"""The handle of semaphores: a number of permits for the whole cluster, first come, first served.
+"""The handle for semaphores, which share a number of permits across the cluster, first come, first served.
 
-Permits last as long as the session. ``tauraft.holds`` has what all holds share.
+A permit is held until it is released or the session ends. The code that all holds share is in ``tauraft.holds``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -27,15 +27,25 @@ from tauraft_primitives.semaphores.messages import (
 
 
 class Semaphore(Acquirable[Hold]):
-    """``permits`` in all. Made without I/O; may be shared by tasks and threads."""
+    """A named semaphore with a total of ``permits`` across the cluster.
+
+    Creating the handle does no I/O, and tasks and threads may share it.
+    """
 
     def __init__(self, holder: Holder, name: str, permits: int, *, timeout: float | None = None) -> None:
         super().__init__(holder, name, timeout)
         self._permits = check_count(permits, "permits", MAX_PERMITS)
 
     def acquire(self, timeout: float | None = None, *, count: int = 1) -> Hold:
-        """Wait for ``count`` permits together, first come first served. Raises ``WaitTimeout`` with nothing held, and
-        ``Mismatch`` where the semaphore was made with, and has, another number of permits."""
+        """Acquire permits, and return the hold. Waiters are served in order of arrival.
+
+        Raises ``WaitTimeout`` if the timeout expires, in which case no permit is held. Raises ``Mismatch`` if this
+        handle's number of permits is neither the semaphore's current size nor its original size.
+
+        - ``timeout``: How many seconds to wait. None uses the timeout of this handle, which by default is to wait
+          forever.
+        - ``count``: How many permits to acquire at once.
+        """
         wait_timeout = self._wait_timeout(timeout)
         check_count(count, "count", self._permits)
         attempt = next_attempt()
@@ -63,18 +73,18 @@ class Semaphore(Acquirable[Hold]):
         )
 
     def try_acquire(self, *, count: int = 1) -> Hold | None:
-        """``count`` permits if they are free, else None. Does not wait."""
+        """Acquire ``count`` permits without waiting. Return the hold, or None if they are not available."""
         try:
             return self.acquire(timeout=0, count=count)
         except errors.WaitTimeout:
             return None
 
     def resize(self, permits: int) -> None:
-        """Change the number of permits, for everyone. Nobody loses a permit that it holds."""
+        """Change the total number of ``permits`` for all users. Current holders keep their permits."""
         self._holder.submit(Resize(self.name, permits))
         self._permits = permits
 
     def info(self) -> SemaphoreInfo:
-        """How many permits there are and are left, who holds some, who waits."""
+        """Return the total and available numbers of permits, the holders, and the waiters."""
         found = self._holder.query(PermitsInfo(self.name))
         return SemaphoreInfo(self.name, self._permits, self._permits, (), ()) if found is None else found

@@ -1,4 +1,7 @@
-"""What the semaphore handle sends. ``party`` and ``attempt`` as in ``tauraft_primitives.locks.messages``."""
+"""The commands, queries and results of semaphores.
+
+``tauraft_primitives.locks.messages`` explains the field ``attempt``.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ Permits: TypeAlias = Annotated[int, partial(check_count, most=MAX_PERMITS)]
 
 @dataclass(frozen=True, slots=True)
 class SemaphoreInfo:
-    """The state of a semaphore. ``available`` is below 0 while more permits are held than a smaller ``resize`` allows."""
+    """The state of a semaphore. ``available`` is negative if it was resized to fewer permits than are held."""
 
     name: str
     permits: int
@@ -31,7 +34,10 @@ class SemaphoreInfo:
 
 @dataclass(frozen=True, slots=True)
 class AcquirePermits(Checked, Command[Grant], fsm=SEMAPHORES):
-    """Waits for its turn. ``permits``: what the caller believes the semaphore has in all; ``Mismatch`` if it has not."""
+    """Wait for ``count`` permits, and acquire them.
+
+    ``permits`` is the total that the caller expects. Raises ``Mismatch`` unless it is the current or original size.
+    """
 
     name: Name
     permits: Permits
@@ -43,7 +49,7 @@ class AcquirePermits(Checked, Command[Grant], fsm=SEMAPHORES):
 
 @dataclass(frozen=True, slots=True)
 class ReleasePermits(Command[None], fsm=SEMAPHORES):
-    """Refuses with ``NotHolder`` unless ``token`` holds permits of it."""
+    """Release permits. Raises ``NotHolder`` unless ``token`` holds permits of this semaphore."""
 
     name: str
     token: int
@@ -51,7 +57,7 @@ class ReleasePermits(Command[None], fsm=SEMAPHORES):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackPermits(Command[None], fsm=SEMAPHORES):
-    """Frees what that attempt of the session was granted, if anything."""
+    """Release the permits granted to this session's ``attempt``, if any."""
 
     name: str
     attempt: int
@@ -59,7 +65,10 @@ class GiveBackPermits(Command[None], fsm=SEMAPHORES):
 
 @dataclass(frozen=True, slots=True)
 class Resize(Checked, Command[None], fsm=SEMAPHORES):
-    """From now on there are ``permits``. Takes none from its holder: with fewer, new ones are given when enough came back."""
+    """Change a semaphore's total number of permits.
+
+    Holders keep their permits, so after a reduction new ones are granted only when enough have been released.
+    """
 
     name: Name
     permits: Permits
@@ -67,7 +76,7 @@ class Resize(Checked, Command[None], fsm=SEMAPHORES):
 
 @dataclass(frozen=True, slots=True)
 class PermitsInfo(Query[SemaphoreInfo | None], fsm=SEMAPHORES):
-    """None: nobody has used it yet."""
+    """Return the state of a semaphore, or None if it has not been used."""
 
     name: str
 
@@ -80,7 +89,7 @@ class HoldsPermits(Query[bool], fsm=SEMAPHORES):
 
 @dataclass(frozen=True, slots=True)
 class PermitsStanding(Query[QueuePosition | None], fsm=SEMAPHORES):
-    """Of an acquire that waits; ``holder``: who has held permits the longest."""
+    """Return a waiter's position in the queue, or None. The result's ``holder`` is the oldest current holder."""
 
     name: str
     session: int
