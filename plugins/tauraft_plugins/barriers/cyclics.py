@@ -1,15 +1,17 @@
-"""The state machine of cyclic barriers: ``parties`` tasks or threads wait for each other, round after round.
+"""The state machine for cyclic barriers, at which ``parties`` tasks or threads wait for each other in each round.
 
-When all have arrived, the last one that has an action runs it while the others wait on. Then all continue, by one commit, and each gets its
-order of arrival. A party that arrives meanwhile waits for the next round.
+When all parties have arrived, the last one that has an action runs it while the others keep waiting. One commit then
+releases them all, and each gets its arrival index. A party that arrives in the meantime waits for the next round.
 
-As with ``threading.Barrier``, a broken barrier refuses all who wait or come, until it is reset. It breaks when a wait is given up, when the
-action fails, by ``Abort``, and with ``on_loss="break"`` when a party's session is lost.
+As with ``threading.Barrier``, a broken barrier rejects all current and future waiters until it is reset. It breaks when
+a party abandons its wait, when the action fails, on ``Abort``, and with ``on_loss="break"`` when a party's session is
+lost.
 
-A session may be lost between two rounds, when none of its parties waits. So the barrier remembers who took part in the last round
-(``members``, by session), and expects them in this one. *shrink* reduces ``parties`` by the lost ones; *ignore* leaves their places to
-others. A party that is lost while it runs the action always breaks the barrier, as nobody knows how far the action got
-(docs/internals/commands.md). A barrier is forgotten when nobody waits and nobody is expected.
+A session may be lost between rounds, when none of its parties is waiting. The barrier therefore records which sessions
+took part in the last round (``members``), and expects them in the next. With ``on_loss="shrink"``, lost parties are
+subtracted from ``parties``. With ``"ignore"``, other parties can take their places. Losing a party while it runs the
+action always breaks the barrier, because nobody knows how far the action got (docs/internals/commands.md). A barrier is
+deleted when no party is waiting or expected.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from tauraft_primitives.barriers.messages import (
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """``index``: its order of arrival, set when its round is complete."""
+    """A party that is waiting at the barrier. ``index`` is its arrival order, set when its round is full."""
 
     ticket: Ticket[Arrived]
     owner: Owner
@@ -68,7 +70,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
     arrivals: Table[tuple[str, int], Arrival]  # (name, revision)
     by_session: Table[tuple[int, str, int], None]  # (session, name, revision)
     members: Table[tuple[str, int], Expected]  # (name, session)
-    memberships: Table[tuple[int, str], None]  # (session, name), the same
+    memberships: Table[tuple[int, str], None]  # (session, name): the reverse index of ``members``
 
     # ---- waiting ----
 
@@ -91,10 +93,11 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
     @withdraws(Arrive)
     def withdraw(self, command: Arrive, ticket: Ticket[Arrived], context: Context) -> None:
         if context.session is None:
-            return  # the session is lost: ``lose_parties`` does what ``on_loss`` says
+            return  # the session was lost, and ``lose_parties`` applies ``on_loss``
         for revision in self._of_session(ticket.session, command.name):
             arrival = self.arrivals[command.name, revision]
-            if arrival.ticket.sequence == ticket.sequence:  # it waits, or never learned that it was to run the action
+            # The party is still waiting, or never learned that it had to run the action.
+            if arrival.ticket.sequence == ticket.sequence:
                 self._give_up(command.name, revision, context)
                 return
 
@@ -115,7 +118,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
                 self._give_up(command.name, revision, context)
                 return
 
-    # ---- breaking and mending ----
+    # ---- aborting and resetting ----
 
     @applies(Abort)
     def abort(self, command: Abort, context: Context) -> None:
@@ -123,7 +126,8 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
         self.barriers[command.name] = row
         if context.session is not None and (command.name, context.session) not in self.members:
             owner = Owner(context.session, "", "", 0)
-            self._expect(command.name, Expected(0, owner))  # so that the barrier is forgotten when this session ends
+            # Record the session as a member, so that the barrier is deleted when the session ends.
+            self._expect(command.name, Expected(0, owner))
         self._break(command.name, None, context)
 
     @applies(Reset)
@@ -164,7 +168,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
         self._advance(name, context)
         self._forget_if_idle(name)
 
-    # ---- looking ----
+    # ---- queries ----
 
     @answers(AskCyclic)
     def info(self, query: AskCyclic) -> BarrierInfo | None:
@@ -173,7 +177,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
             return None
         return BarrierInfo(query.name, row.parties, row.arrived, row.generation, row.is_broken)
 
-    # ---- the story of a round ----
+    # ---- completing a round ----
 
     def _advance(self, name: str, context: Context) -> None:
         while (row := self.barriers[name]).arrived >= row.parties and not row.actor and not row.is_broken:
@@ -183,14 +187,15 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
                 self._trip(name, row.parties, context)
                 continue
             for index, (key, arrival) in enumerate(complete):
-                self.arrivals[key] = replace(arrival, index=index)  # kept, since some may be lost while the action runs
+                # Store the index now, because parties may be lost while the action runs.
+                self.arrivals[key] = replace(arrival, index=index)
             (_, revision), arrival = complete[actor]
             act = context.new_revision()
             self.barriers[name] = replace(row, actor=revision, act=act, round_size=row.parties)
             context.answer(arrival.ticket, Arrived(actor, act))
 
     def _trip(self, name: str, size: int, context: Context) -> None:
-        """Let the first ``size`` continue, and expect them in the next round."""
+        """Release the first ``size`` parties, and expect their sessions in the next round."""
         row = self.barriers[name]
         expected: dict[int, Expected] = {}
         for place, (key, arrival) in enumerate(list(islice(self.arrivals.under(name), size))):
@@ -210,7 +215,10 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
         self._break(name, self.arrivals[name, revision].owner, context, but=revision)
 
     def _break(self, name: str, who: Owner | None, context: Context, *, but: int = 0) -> None:
-        """``but``: the party that gave up, and needs no answer."""
+        """Break the barrier, and send ``BrokenBarrier`` to its waiters.
+
+        ``who`` is the party to blame. ``but`` is the revision of a party that gave up and needs no answer.
+        """
         row = self.barriers[name]
         told = list(self.arrivals.under(name))
         waited: dict[int, int] = {}
@@ -219,17 +227,17 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
             waited[session] = waited.get(session, 0) + 1
             del self.arrivals[key]
             del self.by_session[session, name, key[1]]
-            # Expected from now on: the barrier stays broken for them until all of their sessions have ended.
+            # Record the session as a member. The barrier stays broken until all member sessions have ended.
             known = self.members.get((name, session))
             if known is None or known.count < waited[session]:
                 self._expect(name, Expected(waited[session], arrival.owner))
-            if key[1] not in (row.actor, but):  # the party that runs the action is told afterwards
+            if key[1] not in (row.actor, but):  # the party running the action finds out when it sends ``Acted``
                 context.answer(arrival.ticket, broken(name, who))
         self.barriers[name] = replace(
             row, is_broken=True, broken_by=who, arrived=row.arrived - len(told), actor=0, act=0, round_size=0
         )
 
-    # ---- small ones ----
+    # ---- helpers ----
 
     def _row(self, name: str, command: Arrive) -> CyclicRow:
         row = self.barriers.get(name) or CyclicRow(command.parties, command.parties, command.on_loss)
@@ -250,7 +258,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
         self.barriers[name] = replace(row, arrived=row.arrived - 1)
 
     def _expect_only(self, name: str, expected: dict[int, Expected]) -> None:
-        """Write only the differences: most rounds have the same parties."""
+        """Replace the expected sessions, writing only the differences, since most rounds have the same parties."""
         for (_, session), known in self._members_of(name):
             if expected.get(session) == known:
                 del expected[session]

@@ -1,11 +1,17 @@
-"""The state machine of double barriers: ``parties`` tasks or threads enter together and leave together.
+"""The state machine for double barriers, which ``parties`` tasks or threads enter together and leave together.
 
-When all have arrived, one commit lets them in; when the last one of them leaves, one commit lets all out. A party that arrives meanwhile waits
-for the next round. A party's *place* is the revision of the command that asked for it.
+When all parties have arrived, one commit lets them in. When the last one asks to leave, one commit lets them all out. A
+party that arrives in the meantime waits for the next round. A party's *place* is the revision of its ``Enter``. A party
+that abandons its wait counts as having left.
 
-A party that gave up counts as having left. What happens to the places of a lost session is ``on_loss``: with *break* all who wait on the
-same side (to get in, or to get out) are told who was lost, and those inside are told when they leave; *shrink* reduces ``parties``;
-*ignore* gives the place to somebody else, or counts it as left. The barrier is forgotten when nobody is there.
+``on_loss`` decides what happens when a party's session is lost:
+
+- ``break`` sends ``BrokenBarrier`` to the parties that wait on the same side, to enter or to leave. Parties that are
+  still inside get it when they leave.
+- ``shrink`` reduces ``parties``.
+- ``ignore`` lets another party take the place, or counts the lost party as having left.
+
+The barrier is deleted when it has no parties.
 """
 
 from __future__ import annotations
@@ -43,7 +49,7 @@ class Arrival:
 
 @dataclass(frozen=True, slots=True)
 class Inside:
-    """``leaving``: set while it waits to get out."""
+    """A party that has entered the barrier. ``leaving`` is set while it waits to leave."""
 
     owner: Owner
     sequence: int
@@ -60,9 +66,9 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
     barriers: Table[str, DoubleRow]
     arrivals: Table[tuple[str, int], Arrival]  # (name, place)
     places: Table[tuple[str, int], Inside]  # (name, place)
-    by_session: Table[tuple[int, str, int], None]  # (session, name, place), of both
+    by_session: Table[tuple[int, str, int], None]  # (session, name, place): indexes both tables above
 
-    # ---- in ----
+    # ---- entering ----
 
     @applies(Enter)
     def enter(self, command: Enter, context: Context) -> Ticket[Entered]:
@@ -87,20 +93,20 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
     @withdraws(Enter)
     def withdraw_enter(self, command: Enter, ticket: Ticket[Entered], context: Context) -> None:
         if context.session is None:
-            return  # the session is lost: ``lose_places`` does what ``on_loss`` says
+            return  # the session was lost, and ``lose_places`` applies ``on_loss``
         name, place = command.name, ticket.revision
         waiting = self.arrivals.get((name, place))
         if waiting is not None and waiting.ticket == ticket:
             self._drop_arrival(name, place)
             self._settle(name, context)
             return
-        # It was let in, but gave up before it learned that: it has left.
+        # The party was let in but gave up before it found out, so it counts as having left.
         for _, _, place in self._of_session(ticket.session, name):
             inside = self.places.get((name, place))
             if inside is not None and inside.sequence == ticket.sequence:
                 self._depart(name, place, context)
 
-    # ---- out ----
+    # ---- leaving ----
 
     @applies(Leave)
     def leave(self, command: Leave, context: Context) -> Ticket[None]:
@@ -143,7 +149,7 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
             if inside is not None and inside.attempt == command.attempt:
                 self._depart(command.name, place, context)
 
-    # ---- losses ----
+    # ---- lost sessions ----
 
     @session_ended
     def lose_places(self, session: int, context: Context) -> None:
@@ -181,7 +187,7 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
                 pass
         self._settle(name, context)
 
-    # ---- looking ----
+    # ---- queries ----
 
     @answers(AskDouble)
     def info(self, query: AskDouble) -> BarrierInfo | None:
@@ -190,10 +196,14 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
             return None
         return BarrierInfo(query.name, row.parties, row.inside or row.arrived, row.generation, row.is_broken)
 
-    # ---- the story of a round ----
+    # ---- completing a round ----
 
     def _settle(self, name: str, context: Context) -> None:
-        """Let all out if all wait to leave, let the next round in if it is complete, and forget the barrier if nobody is there."""
+        """Advance the barrier after a change.
+
+        Release the parties inside if all are leaving, admit the next round if it is full, and delete the barrier if it
+        is empty.
+        """
         row = self.barriers[name]
         if row.inside and row.leaving == row.inside:
             for key, inside in list(self.places.under(name)):
@@ -233,7 +243,7 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
         del self.by_session[inside.owner.session, name, place]
         row = self.barriers[name]
         leaving = row.leaving - (inside.leaving is not None)
-        if row.inside == 1:  # the round is over, so it is not broken any more
+        if row.inside == 1:  # the last party is leaving, which clears the broken state
             self.barriers[name] = replace(row, inside=0, leaving=0, is_broken=False, broken_by=None)
         else:
             self.barriers[name] = replace(row, inside=row.inside - 1, leaving=leaving)

@@ -1,6 +1,7 @@
-"""The state machine of gates. A gate is open if it has a row, else closed.
+"""The state machine for gates. A gate is open if it has a row, and closed otherwise.
 
-Opening it wakes all who wait, by one commit. It belongs to no session, so it stays open when the process that opened it ends.
+Opening a gate wakes all its waiters in one commit. A gate belongs to no session, so it stays open after the process
+that opened it exits.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The state machine of latches: a latch counts down to zero once, and is open from then on.
+"""The state machine for latches. A latch counts down to zero once, and is open from then on.
 
-It belongs to no session: what a process has counted stays counted. An open latch remains, as a row with two numbers, until it is reset. A
-latch that nobody has counted down and nobody waits for is forgotten.
+A latch belongs to no session, so a process's countdowns still count after it exits. An open latch keeps its row until
+it is reset. A latch with no countdowns and no waiters is deleted.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Barriers, gates and latches in the console: who is still missing."""
+"""The console page for barriers, gates and latches, which shows how many parties are still missing."""
 
 from __future__ import annotations
 

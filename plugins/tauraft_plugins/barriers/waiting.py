@@ -1,4 +1,4 @@
-"""What the barriers share: a waiting caller, and the error for a broken barrier."""
+"""The waiter row and the ``BrokenBarrier`` error that the barrier state machines share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ class Waiter:
 
 
 def broken(name: str, who: Owner | None) -> BrokenBarrier:
-    """``who``: the party that was lost or gave up; None if the barrier was aborted or reset."""
+    """Build a ``BrokenBarrier`` error.
+
+    ``who`` is the party that was lost or gave up, or None after an abort or a reset.
+    """
     if who is None:
         return BrokenBarrier(f"the barrier {name!r} is broken: it was aborted or reset", who=None)
     return BrokenBarrier(f"the barrier {name!r} is broken: {who} was lost or gave up", who=who)

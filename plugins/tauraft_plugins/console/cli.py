@@ -1,4 +1,4 @@
-"""`tauraft console`: opens the console in the browser, signed in with the rank that this command line has."""
+"""`tauraft console`, which opens the console in a browser with the same permissions as the command line."""
 
 from __future__ import annotations
 
@@ -69,7 +69,10 @@ def console(client: Client, read_only: bool, no_browser: bool) -> Output:
 
 
 def addresses_from(served: Sequence[Serving], me: Owner) -> list[str]:
-    """HOST:PORT to try from here, those of this host first. A node that listens everywhere is reached by its host's name."""
+    """Return the console's HOST:PORT addresses to try, with those on this host first.
+
+    A wildcard listen address is replaced by the node's host name, or by loopback on this host.
+    """
     found = []
     for one in sorted(served, key=lambda one: one.host != me.host):
         host, _, port = one.address.rpartition(":")
@@ -80,7 +83,7 @@ def addresses_from(served: Sequence[Serving], me: Owner) -> list[str]:
 
 
 def _answers(address: str) -> bool:
-    """A node may have died a moment ago, or listen for its own host alone."""
+    """Return whether the address accepts connections. Its node may have just died, or listen only on loopback."""
     host, _, port = address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()

@@ -1,4 +1,4 @@
-"""The state machine of those who sign in to the console (docs/internals/console.md)."""
+"""The state machine that stores the console's sign-in codes and browser sessions (docs/internals/console.md)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ from tauraft_primitives.console.messages import (
 
 CODE_NS: Final = 120 * 1_000_000_000
 VISIT_NS: Final = 12 * 3_600 * 1_000_000_000
-MOST: Final = 1_000  # codes and visits; the oldest are evicted, those of operators last
+# The limit on codes and visits together. The oldest are evicted first, and those of operators last.
+MOST: Final = 1_000
 
 
 class Console(FSM, name=CONSOLE, version=1):

@@ -17,7 +17,7 @@ def counter() -> None:
     """Add to a counter, or read it."""
 
 
-# So that a negative number is not taken for an option.
+# Unknown options are ignored so that a negative number is not parsed as an option.
 @counter.command(context_settings={"ignore_unknown_options": True})
 @click.argument("name")
 @click.argument("by", type=int, default=1)

@@ -1,6 +1,6 @@
-"""The state machines of counters and of ids, which are reserved in blocks.
+"""The state machines for counters and for unique ids, which are reserved in blocks.
 
-A result that does not fit 64 bits is refused (``overflow``): it would not fit a column of a database either.
+A result that does not fit in 64 bits is refused (``overflow``), because it would not fit in a database column either.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Counters(FSM, name=COUNTERS, version=1):
 
 
 class Ids(FSM, name=IDS, version=1):
-    reserved: Table[str, int]  # name -> the last id that was given out
+    reserved: Table[str, int]  # name -> the last id that was reserved
 
     @applies(Reserve)
     def reserve(self, command: Reserve, context: Context) -> int:

@@ -1,14 +1,15 @@
-"""When a schedule is due: pure functions of the schedule and a moment, the same on every replica.
+"""Computes when a schedule is due. The functions are pure, so every replica gets the same result.
 
-Moments are microseconds since 1970.  Every answer is found in bounded time, however rare the spec and however far the clock jumped: days
-are looked through for at most ``HORIZON_YEARS``, and the last tick before a moment is found by halving, not by counting.
+Times are microseconds since 1970. Every search takes bounded time, however rarely the schedule matches and however far
+the clock has jumped. A forward search covers at most ``HORIZON_YEARS``, and the last tick before a given time is found
+by binary search.
 
-Daylight saving.  A local time may not exist (a *gap*, in spring) or exist twice (a *repeat*, in autumn).  For a job at fixed times of
-day, ``gap`` says whether one that does not exist runs at the first moment after the gap or not at all, and ``repeat`` whether one that
-exists twice runs the first time or both.  A job whose minute or hour begins with ``*`` runs by the clock on the wall as it
-goes: every five minutes stay every five minutes, whatever the clock does.
+With daylight saving, a local time may not exist (a *gap*, in spring) or may occur twice (a *repeat*, in autumn). For a
+job at fixed times of day, ``gap`` says whether a skipped time runs right after the gap or not at all, and ``repeat``
+says whether a repeated time runs once or twice. A job whose minute or hour begins with ``*`` follows the local clock as
+it runs, so "every five minutes" stays every five minutes across a change.
 
-The rules of a zone come with the schedule (``Schedule.zone``), never from the machine, and are read by ``zones.py``.
+Time zone rules come with the schedule (``Schedule.zone``), never from the operating system. ``zones.py`` parses them.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def micros(at: datetime) -> int:
 
 
 def next_tick(schedule: Schedule, after_us: int, gap: Gap = "run_after", repeat: Repeat = "first") -> int | None:
-    """The first tick later than ``after_us``; None: there is none in the next fifty years."""
+    """Return the first due time after ``after_us``, or None if there is none within the search horizon."""
     if schedule.at_us is not None:
         return schedule.at_us if schedule.at_us > after_us else None
     if after_us >= LAST_MOMENT_US:
@@ -64,7 +65,7 @@ def next_tick(schedule: Schedule, after_us: int, gap: Gap = "run_after", repeat:
 def latest_tick(
     schedule: Schedule, low_us: int, high_us: int, gap: Gap = "run_after", repeat: Repeat = "first"
 ) -> int | None:
-    """The last tick later than ``low_us`` and not later than ``high_us``."""
+    """Return the last due time in the range (``low_us``, ``high_us``], or None if there is none."""
 
     def first_after(moment_us: int) -> int | None:
         found = next_tick(schedule, moment_us, gap, repeat)
@@ -75,7 +76,7 @@ def latest_tick(
         if start == low_us:
             return None
         window *= 4
-    beyond = high_us  # no tick is later than this, but for those beyond high_us
+    beyond = high_us  # the upper bound of the binary search
     while tick < beyond:
         middle = (tick + beyond) // 2
         later = first_after(middle)
@@ -88,7 +89,7 @@ def latest_tick(
 
 @lru_cache(maxsize=512)
 def zone_of(rules: bytes) -> tzinfo:
-    """Raises ``ValueError`` for what is no sound TZif file."""
+    """Return the time zone for this TZif data, or UTC if it is empty. Raises ``ValueError`` if it is invalid."""
     try:
         return Zone(rules) if rules else UTC
     except ValueError as error:
@@ -96,7 +97,7 @@ def zone_of(rules: bytes) -> tzinfo:
 
 
 class _Search:
-    """For the next tick of a calendar in a zone."""
+    """Finds the next time that matches a cron expression in a time zone."""
 
     def __init__(self, calendar: Calendar, zone: tzinfo, gap: Gap, repeat: Repeat) -> None:
         self._calendar = calendar
@@ -108,7 +109,7 @@ class _Search:
     def after(self, after_us: int) -> int | None:
         today = moment(after_us).astimezone(self._zone).date()
         best: int | None = None
-        # From the day before: a clock that is put back over midnight has that day twice.
+        # Start from the day before, because setting the clock back across midnight repeats part of that day.
         for day in self._days(today if self._zone is UTC else today - ONE_DAY):
             found, is_regular = self._first_on(day, after_us)
             if found is not None and (best is None or found < best):
@@ -124,7 +125,8 @@ class _Search:
         year, month, start = first.year, first.month, first.day
         for _ in range(HORIZON_YEARS * 12 + 1):
             if month in calendar.months:
-                # There are 28 kinds of months: a calendar that never comes is found out in a millisecond.
+                # A month's matching days depend only on its first weekday and its length, which gives 28 cases. Caching
+                # them rules out an expression that never matches within a millisecond.
                 kind = monthrange(year, month)
                 numbers = self._days_of.get(kind)
                 if numbers is None:
@@ -137,7 +139,10 @@ class _Search:
                 return
 
     def _is_on(self, number: int, first: int, length: int) -> bool:
-        """That day of a month which has ``length`` days, the first being a Monday (0) to Sunday (6)."""
+        """Return whether day ``number`` of a month matches.
+
+        The month has ``length`` days and begins on weekday ``first``, from 0 for Monday to 6 for Sunday.
+        """
         calendar = self._calendar
         of_month = (
             number in calendar.days
@@ -145,7 +150,7 @@ class _Search:
             or (LAST_WEEKDAY in calendar.days and number == _last_weekday(first, length))
         )
         if of_month is not calendar.needs_both:
-            return of_month  # the weekday cannot change it any more
+            return of_month  # the day of the month decides, whatever the weekday
         weekday = (first + number) % 7
         wanted = calendar.weekdays
         return (
@@ -155,7 +160,9 @@ class _Search:
         )
 
     def _first_on(self, day: date, after_us: int) -> tuple[int | None, bool]:
-        """The first tick on that local day which is later, and whether the day has the same offset all through."""
+        """Return the first due time after ``after_us`` on a local day, and whether the UTC offset is constant that
+        day.
+        """
         begin = datetime.combine(day, MIDNIGHT)
         begin_us = self._begin_of_steady(begin, datetime.combine(day + ONE_DAY, MIDNIGHT))
         if begin_us is not None:
@@ -164,7 +171,7 @@ class _Search:
         return min((at for at in found if at is not None), default=None), False
 
     def _begin_of_steady(self, begin: datetime, end: datetime) -> int | None:
-        """When the local time ``begin`` is, if the offset is the same all the way to ``end``."""
+        """Convert the local time ``begin`` to UTC microseconds. Return None if the offset changes before ``end``."""
         offset = self._offset(begin, 0)
         is_steady = all(self._offset(at, fold) == offset for at, fold in ((begin, 1), (end, 0), (end, 1)))
         return _utc_us(begin, offset) if is_steady else None
@@ -175,7 +182,7 @@ class _Search:
         return None if seconds is None else begin_us + seconds * SECOND_US
 
     def _first_time(self, seconds: int) -> int | None:
-        """The first time of day, in seconds, that is on the calendar and not before."""
+        """Return the first matching time of day at or after ``seconds``, in seconds since midnight, or None."""
         hours = self._calendar.hours
         place = bisect_left(hours, seconds // 3_600)
         if place < len(hours) and hours[place] == seconds // 3_600:
@@ -190,7 +197,7 @@ class _Search:
         )
 
     def _first_within(self, seconds: int) -> int | None:
-        """The same of an hour."""
+        """Return the first matching time in an hour at or after ``seconds``, in seconds past the hour, or None."""
         minutes, of_minute = self._calendar.minutes, self._calendar.seconds
         place = bisect_left(minutes, seconds // 60)
         if place < len(minutes) and minutes[place] == seconds // 60:
@@ -201,7 +208,7 @@ class _Search:
         return None if place == len(minutes) else minutes[place] * 60 + of_minute[0]
 
     def _first_in_hour(self, begin: datetime, after_us: int) -> int | None:
-        """Of a day on which the offset changes."""
+        """Return the first due time after ``after_us`` in one local hour of a day on which the UTC offset changes."""
         begin_us = self._begin_of_steady(begin, begin + ONE_HOUR)
         if begin_us is not None:
             return self._later(begin_us, self._first_within, after_us)
@@ -219,7 +226,11 @@ class _Search:
         return min((at for at in found if at > after_us), default=None)
 
     def _moments(self, at: datetime) -> tuple[tuple[int, bool], ...]:
-        """When the local time ``at`` is: once or twice; not at all, then it runs after the gap (False), or never."""
+        """Return the UTC times at which a job scheduled for the local time ``at`` runs.
+
+        There are zero, one or two, depending on daylight saving. Each comes with a flag, which is False if ``at`` does
+        not exist and the job runs at the end of the gap instead.
+        """
         before, behind = self._offset(at, 0), self._offset(at, 1)
         first = _utc_us(at, before)
         if before == behind:
@@ -229,7 +240,7 @@ class _Search:
         return ((self._end_of_gap(_utc_us(at, behind), first, behind), False),) if self._runs_after_gap else ()
 
     def _end_of_gap(self, low_us: int, high_us: int, behind: timedelta) -> int:
-        """The moment at which the offset becomes ``behind``, later than ``low_us`` and not later than ``high_us``."""
+        """Find the time in (``low_us``, ``high_us``] at which the UTC offset changes to ``behind``."""
         while high_us - low_us > SECOND_US:
             middle = (low_us + high_us) // (2 * SECOND_US) * SECOND_US
             if moment(middle).astimezone(self._zone).utcoffset() == behind:

@@ -166,7 +166,7 @@ def watch(target: Target, name: str | None, since: int | None) -> None:
             (change.key, change.new) for change in frame.changes
         ]  # fmt: skip
         for (job, at), tick in changes:
-            if tick is not None:  # old ticks that are forgotten are left out
+            if tick is not None:  # skip the deletions of old history
                 row = as_row(job, at, tick)
                 yield {"revision": frame.revision, **to_json(row)}, f"{frame.revision} {row.job} {tick_in_words(row)}"
 

@@ -1,7 +1,9 @@
-"""Which ticks of a job are due: pure functions of what was declared (``JobRow``) and how far the job has come (``Stand``).
+"""Decides which ticks (scheduled runs) of a job are due, from its declaration (``JobRow``) and its progress
+(``Stand``).
 
-``calendar.py`` computes when a schedule has ticks. This module knows which of them are decided, which were missed, and how late each may
-start. Times are microseconds of the cluster's wall clock since 1970.
+``calendar.py`` computes the times of a schedule. The pure functions here work out which of those ticks are already
+decided, which were missed, and how late each may start. An *island* is a range of ticks that were already decided and
+must not run again if the clock is set back. Times are microseconds since 1970 on the cluster's wall clock.
 """
 
 from __future__ import annotations
@@ -14,14 +16,16 @@ from tauraft_plugins.cron.calendar import latest_tick, next_tick
 from tauraft_plugins.cron.rows import JobRow, Stand
 from tauraft_primitives.cron.messages import LAST_MOMENT_US, SECOND_US
 
-MAX_CAUGHT_UP: Final = 1_000  # missed ticks of one job that are run later, and ticks that wait for a runner
-MAX_SKIPPED_ROWS: Final = 20  # missed ticks that get a row of their own; one further row stands for the rest
+# The limit, per job, on missed ticks that are made up for and on ticks that wait for a runner.
+MAX_CAUGHT_UP: Final = 1_000
+MAX_SKIPPED_ROWS: Final = 20  # This many missed ticks get a row each. One further row covers all the rest.
 MAX_ISLANDS: Final = 8
-SKIP_GRACE_US: Final = 5 * SECOND_US  # misfire="skip" still runs a tick that is so late: an election may take that long
+# With misfire="skip", a tick may still start this late, because a Raft election can take that long.
+SKIP_GRACE_US: Final = 5 * SECOND_US
 
 
 def next_undecided(row: JobRow, stand: Stand, after_us: int) -> int | None:
-    """The first tick after ``after_us`` that is not decided yet."""
+    """Return the first tick after ``after_us`` that has not been decided yet, or None if there is none."""
     policy = row.policy
     at_us = next_tick(row.schedule, after_us, policy.gap, policy.repeat)
     for low, high in stand.islands:
@@ -31,7 +35,10 @@ def next_undecided(row: JobRow, stand: Stand, after_us: int) -> int | None:
 
 
 def jitter_us(job: str, row: JobRow, stand: Stand, at_us: int) -> int:
-    """How much later this tick is due. The same on every replica, and less than the time to the next tick, so that they stay in order."""
+    """Return the jitter by which a tick is delayed.
+
+    It is the same on every replica, and is less than the time to the next tick so that ticks stay in order.
+    """
     most = int(row.policy.jitter * SECOND_US)
     if not most:
         return 0
@@ -43,7 +50,10 @@ def jitter_us(job: str, row: JobRow, stand: Stand, at_us: int) -> int:
 
 
 def what_is_due(job: str, row: JobRow, stand: Stand, wall_us: int) -> tuple[list[int], tuple[int, int] | None]:
-    """The ticks to decide one by one, and the range (first, last) of further ticks that get one row together."""
+    """Return the due ticks to decide individually, and the (first, last) range of any further missed ticks.
+
+    The ticks in that range are skipped and share one row.
+    """
     most = MAX_CAUGHT_UP if row.policy.misfire == "all" else MAX_SKIPPED_ROWS
     due: list[int] = []
 
@@ -66,21 +76,27 @@ def what_is_due(job: str, row: JobRow, stand: Stand, wall_us: int) -> tuple[list
 
 
 def _latest(row: JobRow, high_us: int, known_us: int) -> int:
-    """The last tick up to ``high_us``. ``known_us`` is a tick."""
+    """Return the last tick at or before ``high_us``, given that ``known_us`` is such a tick."""
     found = latest_tick(row.schedule, known_us, high_us, row.policy.gap, row.policy.repeat)
     return known_us if found is None else found
 
 
 def set_back(stand: Stand, wall_us: int) -> Stand:
-    """After the wall clock was set back: what was decided ahead of it becomes an island, and the job goes on from now."""
+    """Adjust a job's progress if the wall clock was set back.
+
+    The job continues from the current time. The range that was already decided is saved as an island, so that its ticks
+    do not run twice.
+    """
     if wall_us >= stand.mark_us:
         return stand
     return replace(stand, mark_us=wall_us, since_us=wall_us, islands=_with_island(stand, stand.mark_us))
 
 
 def advanced(stand: Stand, due: list[int], folded: tuple[int, int] | None, chosen: list[int]) -> Stand:
-    """The stand after the ticks ``chosen`` of ``due`` were fired. Missed ticks are not decided: they may come again if the clock is set
-    back."""
+    """Return a job's progress after the ``chosen`` ticks among ``due`` were fired.
+
+    Missed ticks are not recorded as decided, so they can still run if the clock is set back.
+    """
     if not due:
         return stand
     mark_us = due[-1] if folded is None else max(due[-1], folded[1])
@@ -110,7 +126,7 @@ def _with_island(stand: Stand, high_us: int) -> tuple[tuple[int, int], ...]:
 
 
 def grace_us(row: JobRow) -> int:
-    """How late a tick of this job may begin."""
+    """Return how many microseconds late a tick of this job may start."""
     if row.policy.grace is not None:
         return int(row.policy.grace * SECOND_US)
     return SKIP_GRACE_US if row.policy.misfire == "skip" else LAST_MOMENT_US

@@ -1,21 +1,23 @@
-"""The state machine of cron: it decides that a tick is due, who runs it, and how it ended.
+"""The state machine for cron. It decides when a job is due and which process runs it, and records the outcome.
 
-A tick is one row of ``ticks``, the ledger, by job and scheduled time. It is FIRED when it is due, RUNNING when its runner has said that it
-begins, and ends as OK, FAILED, LOST or SKIPPED. Other tables are indexes:
+A *tick* is one scheduled run of a job. It is a row of ``ticks``, keyed by job and scheduled time. A tick is FIRED when
+it is due and RUNNING once its runner has sent ``Start``. It ends as OK, FAILED, LOST or SKIPPED. The other tables are:
 
-    jobs       what was declared;  ``stands``: how far each job has come, and when it is due next
-    pending    (job, order) of ticks that wait for a runner;  ``stuck``: the jobs whose first tick waits
-    live       (job, order) of ticks that run, or will be retried: ``overlap`` looks at these
-    runs       the runs, by token;  ``by_session``: those of a session;  ``owed``: ticks for all processes that one still has to run
-    runners    processes that registered, in *crews* with the same jobs;  ``idle``: those that wait for a tick
-    ledger     ticks that have ended, oldest first;  ``ended``: the same for each job. Both are bounded
+    jobs, stands       each job's declaration, and its progress and next due time
+    pending, stuck     the ticks that wait for a runner, and the jobs whose first pending tick found none
+    live               the ticks that are running or waiting for a retry, which ``overlap`` checks
+    runs, by_session   the current runs, by token and by session
+    owed               the ``run_on="all"`` ticks that each process still has to run
+    runners, idle      the registered processes, and those waiting for a tick; a *crew* has the same set of jobs
+    ledger, ended      the finished ticks, oldest first, overall and per job; both are bounded
 
-No tick is fired twice: each job has a mark, up to which all ticks are decided, and which only grows. If the cluster's wall clock is set
-back, the mark goes back as well. What was decided ahead of it is kept as an *island*, whose ticks are skipped when the clock reaches them
-again.
+No tick is fired twice. Each job has a mark up to which all its ticks are decided, and the mark normally only advances.
+If the cluster's wall clock is set back, the mark moves back too. The range that was already decided is then kept as an
+*island*, whose ticks are skipped when the clock reaches them again.
 
-No tick waits while a process that may run it is idle: each command that changes this also settles the job. Handlers take O(log n) steps,
-and for missed ticks at most ``MAX_CAUGHT_UP`` or ``MAX_SKIPPED_ROWS``.
+No tick waits while a process that may run it is idle, because every command that could cause this also assigns the
+job's pending ticks (``_settle``). Handlers take O(log n) steps, plus at most ``MAX_CAUGHT_UP`` or ``MAX_SKIPPED_ROWS``
+for missed ticks.
 """
 
 from __future__ import annotations
@@ -66,24 +68,25 @@ from tauraft_primitives.cron.messages import (
 )
 
 SECOND_NS: Final = 1_000_000_000
-MAX_JOB_LEDGER: Final = 1_000  # ended ticks that are kept of one job
-MAX_LEDGER: Final = 50_000  # and of all jobs
-MAX_LOSSES: Final = 10  # after so many lost runners a tick is given up
+MAX_JOB_LEDGER: Final = 1_000  # finished ticks kept per job
+MAX_LEDGER: Final = 50_000  # finished ticks kept in total
+MAX_LOSSES: Final = 10  # a tick is abandoned after losing this many runners
 LONGEST_BACKOFF_S: Final = 3_600.0
 END: Final = (1 << 63) - 1
 ANYWHERE: Final = ""
-MAX_MEASURED: Final = 20  # of the last ticks of a job, how many are looked at for one that succeeded
+MAX_MEASURED: Final = 20  # how many of a job's latest ticks the metrics search for a success
 
-# The cluster's level from on which a tick that waits for a process which is there is not missed.
+# From this cluster level on, a tick that is waiting for a registered process does not count as missed.
 _RUNS_WAITING_TICKS: Final = 2
 _KNOWS_WHO_DECLARED: Final = 2
-_ENDS_RUNS_WITHOUT_THEIR_TIMEOUT: Final = 2  # their job was deleted, or declared without a timeout, while they ran
+# From this level on, a run still times out if its job was deleted or lost its timeout during the run.
+_ENDS_RUNS_WITHOUT_THEIR_TIMEOUT: Final = 2
 
 Key = tuple[str, datetime]
 
 
 class Cron(IssuesTokens, FSM, name=CRON, version=1):
-    teardown: ClassVar[int] = 20  # as for claims of queues
+    teardown: ClassVar[int] = 20  # runs are cleaned up at the same stage as queue claims
     sql_views: ClassVar[Mapping[str, str]] = {
         "cron_ticks": "SELECT key_0 AS job, key_1 AS scheduled_at, state FROM tauraft_cron_ticks"
     }
@@ -109,7 +112,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     stops: Table[tuple[int, int], Ticket[None]]  # (token, revision)
 
     def is_held(self, token: int) -> bool:
-        """Return whether the run with that token is in force."""
+        """Return whether this fencing token belongs to a current run."""
         return token in self.runs
 
     # ---- jobs ----
@@ -124,14 +127,14 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         row, stand = self.jobs.get(job), self.stands.get(job)
         who = self._who(context) if context.level >= _KNOWS_WHO_DECLARED else NOBODY
         if row is None or stand is None:
-            # A single moment that has passed already counts as missed. Any other schedule begins now.
+            # A one-off time that has already passed counts as missed. Any other schedule starts now.
             start = wall_us if schedule.at_us is None else min(wall_us, schedule.at_us - 1)
             row, stand = JobRow(schedule, policy, 1, who), Stand(start, start)
         else:
             stand = set_back(stand, wall_us)
             is_same = _without_zone(row.schedule) == _without_zone(schedule)
             if is_same and row.schedule.zone_version >= schedule.zone_version:
-                schedule = row.schedule  # the zone rules stored here are as new or newer
+                schedule = row.schedule  # keep the stored zone rules, which are at least as new
             if (row.schedule, row.policy) == (schedule, policy):
                 return self._info(job, row, stand)
             if not is_same:
@@ -162,7 +165,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def trigger(self, command: Trigger, context: Context) -> TickRow:
         job = command.job
         row, _ = self._known(job)
-        # Not at a full second: there could be a scheduled tick.
+        # Avoid whole seconds, which could collide with a scheduled tick.
         at_us = context.wall_ns // 1_000
         while at_us % SECOND_US == 0 or (job, moment(at_us)) in self.ticks:
             at_us += 1
@@ -185,7 +188,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         context.cancel(f"due/{job}")
         return True
 
-    # ---- who runs ----
+    # ---- registering and waiting for ticks ----
 
     @applies(Register)
     def register(self, command: Register, context: Context) -> None:
@@ -207,7 +210,8 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             for job in jobs:
                 row = self.jobs.get(job)
                 if row is not None and row.who.session == session and row.who != owner:
-                    self.jobs[job] = replace(row, who=owner)  # a process declares its jobs first
+                    # A process declares its jobs before it registers, so its details are only known now.
+                    self.jobs[job] = replace(row, who=owner)
         crew = self.crew_of.get(jobs)
         if crew is None:
             crew = self.crew_of[jobs] = context.revision
@@ -218,7 +222,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self._enlist(session, Runner(owner, crew, place, is_own))
         if ticket is not None:
             self._be_idle(session, ticket)
-        # A tick for all processes may have waited for one to register, even if it is not idle.
+        # A run_on="all" tick may be waiting for any process to register, even one that is not idle.
         self._settle_stuck(tuple(sorted({*had, *jobs})), context)
 
     @applies(Serve)
@@ -250,7 +254,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._no_longer_idle(ticket.session)
             return
         if context.session is None:
-            return  # the session is lost: ``lose_runner`` does the rest
+            return  # the session was lost, and ``lose_runner`` cleans up
         for token in self._tokens_of(ticket.session):
             run = self.runs[token]
             if run.sequence == ticket.sequence and not run.is_started:
@@ -307,7 +311,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def withdraw_await_stop(self, command: AwaitStop, ticket: Ticket[None], context: Context) -> None:
         self.stops.pop((command.token, ticket.revision), None)
 
-    # ---- time ----
+    # ---- timers ----
 
     @applies(Due)
     def due(self, command: Due, context: Context) -> None:
@@ -376,7 +380,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._end(key, context, state="SKIPPED", reason="misfire")
             self._settle(command.job, context)
 
-    # ---- looking ----
+    # ---- queries ----
 
     @answers(GetJob)
     def get_job(self, query: GetJob) -> JobInfo | None:
@@ -406,7 +410,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         return tuple(as_row(job, at, tick) for (job, at), tick in islice(rows, query.n))
 
     def _arm(self, job: str, row: JobRow, stand: Stand, context: Context) -> None:
-        """Store the stand, and set the timer for the next tick."""
+        """Store the job's progress, and set the timer for its next tick."""
         next_us = None if stand.is_paused else next_undecided(row, stand, stand.mark_us)
         self.stands[job] = replace(stand, next_us=next_us)
         if next_us is None:
@@ -415,12 +419,15 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             due_ns = (next_us + jitter_us(job, row, stand, next_us)) * 1_000
             context.schedule(f"due/{job}", min(due_ns, END), Due(job), clock="wall")
 
-    # ---- what becomes of a tick that is due ----
+    # ---- firing or skipping a due tick ----
 
     def _admit(
         self, job: str, row: JobRow, at: datetime, makes_up: bool, context: Context, reason: str | None = None
     ) -> None:
-        """Fire the tick, or skip it. ``makes_up``: it is one of several missed ticks that run one after another."""
+        """Fire a due tick, or skip it if the job's overlap or misfire policy says so.
+
+        ``makes_up`` means that it is one of several missed ticks that run one after another.
+        """
         if not self._is_open(job, at):
             return
         policy = row.policy
@@ -432,7 +439,8 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             and context.level >= _RUNS_WAITING_TICKS
             and self._is_there(job, policy.run_on)
         ):
-            # The process that will run the tick before is only between two ticks. So that one is not missed, but as good as running.
+            # The previous tick is pending only because its runner is between two ticks, so treat it as running rather
+            # than missed.
             if policy.overlap == "allow":
                 makes_up = True
             else:
@@ -445,7 +453,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
                 self._skip(job, at, "overlap", context)
                 return
         elif has_pending and not makes_up and policy.misfire != "all":
-            # The tick before still waits for a runner, so it counts as missed.
+            # The previous tick is still waiting for a runner, so it counts as missed.
             if policy.misfire == "earliest":
                 self._skip(job, at, "misfire", context)
                 return
@@ -463,7 +471,11 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             context.schedule(f"grace/{order}", ends_ns, GraceEnds(job, micros(at), order))
 
     def _is_open(self, job: str, at: datetime) -> bool:
-        """Whether this tick is still to be decided: it has no row, or was missed while the clock was ahead."""
+        """Return whether this tick can still be fired or skipped.
+
+        That is so if it has no row, or if it was skipped as a misfire while the clock was ahead. The old row is then
+        deleted.
+        """
         tick = self.ticks.get((job, at))
         if tick is None:
             return True
@@ -486,15 +498,15 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._end((job, at), context, state="LOST" if began else "SKIPPED", reason=reason)
 
     def _stop_all(self, job: str, context: Context) -> None:
-        """For ``overlap="replace"``: end all ticks of the job that run or wait."""
+        """End all of the job's running and pending ticks, for ``overlap="replace"``."""
         self._skip_pending(job, "overlap", context)
         for (_, _), at in list(self.live.under(job)):
             self._end((job, at), context, state="LOST", reason="replaced")
 
-    # ---- who gets it ----
+    # ---- assigning ticks to runners ----
 
     def _settle(self, job: str, context: Context) -> None:
-        """Give waiting ticks of the job to idle processes that may run them."""
+        """Assign the job's pending ticks to idle processes that may run them."""
         row = self.jobs.get(job)
         while row is not None:
             first = next(self.pending.under(job), None)
@@ -514,13 +526,14 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self.stuck.pop(job, None)
 
     def _settle_stuck(self, jobs: tuple[str, ...], context: Context) -> None:
-        """A process that runs these jobs came or went: settle those of them that waited for a runner."""
+        """Try again to assign the ticks of any of these jobs that were waiting for a runner."""
         for job in [job for job in jobs if job in self.stuck] if self.stuck else ():
             self._settle(job, context)
 
     def _settle_one(self, session: int, crew: int, context: Context) -> None:
-        """This process is idle now: settle stuck jobs that it runs, until it has a tick. It begins at another job each time, so that none of
-        them is always the last.
+        """Find a waiting tick for a process that has just become idle.
+
+        The search starts at a different job each time, so that no job starves.
         """
         jobs = self.crews[crew]
         first = jobs[context.revision % len(jobs)]
@@ -534,7 +547,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
                 low = job + "\0"
 
     def _choose(self, job: str, run_on: str, leader: str) -> int | None:
-        """The idle process that may run this tick and has waited the longest."""
+        """Return the session of the longest-idle process that may run the job, or None if there is none."""
         crews = [crew for (_, crew), _ in self.crews_of.under(job)]
         if run_on == "leader":
             found = self._first_idle(crews, f"peer/{leader}")
@@ -549,7 +562,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         return None if found is None else found[1]
 
     def _is_there(self, job: str, run_on: str) -> bool:
-        """Whether a process is registered that may run the job, idle or not."""
+        """Return whether any registered process may run the job, whether it is idle or busy."""
         place = ANYWHERE if run_on in ("leader", "any", "all") else f"group/{run_on}"
         return any(self._any_member(crew, place) for (_, crew), _ in self.crews_of.under(job))
 
@@ -557,7 +570,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         return next(self.members.under(crew, place), None) is not None
 
     def _give_to_all(self, job: str, order: int, at: datetime, context: Context) -> bool:
-        """Every process that is registered now gets one run of this tick."""
+        """Queue one run of this tick for every process registered for the job. Return False if there is none."""
         crews = [crew for (_, crew), _ in self.crews_of.under(job)]
         sessions = [session for crew in crews for (_, _, session), _ in self.members.under(crew, "")]
         if not sessions:
@@ -572,7 +585,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         return True
 
     def _pay(self, session: int, context: Context) -> None:
-        """If the process is idle, give it the next of the ticks that every process has to run."""
+        """If the process is idle, assign it the next ``run_on="all"`` tick that it still has to run."""
         first = next(self.owed.under(session), None)
         if first is not None and session in self.waiting:
             key, owed = first
@@ -634,7 +647,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
                 self._back(key, tick, context)
 
     def _give_back(self, token: int, context: Context) -> None:
-        """The function did not run: undo the assignment."""
+        """Undo the assignment of a run whose function was never called."""
         run = self._forget_run(token, context)
         key = run.job, run.at
         tick = self.ticks[key]
@@ -649,26 +662,26 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._part_ended(key, tick, context)
 
     def _drop_owed(self, session: int, context: Context) -> None:
-        """The process is gone: each tick that it still had to run has one run fewer."""
+        """Cancel the ``run_on="all"`` runs that a departed process had not started."""
         for place, owed in list(self.owed.under(session)):
             del self.owed[place]
             key = owed.job, owed.at
             self._part_ended(key, self.ticks[key], context)
 
     def _part_ended(self, key: Key, tick: Tick, context: Context) -> None:
-        """One run of a tick for all processes has ended. After the last one, the tick ends."""
+        """Record that one process's run of a ``run_on="all"`` tick has ended. End the tick after the last one."""
         tick = replace(tick, open_runs=tick.open_runs - 1)
         self.ticks[key] = tick
         if tick.open_runs:
             return
         if not (tick.attempts or tick.failures):
-            self._back(key, tick, context)  # all processes went before they began it
+            self._back(key, tick, context)  # every process left before it started the tick
             return
         self._end(key, context, state="FAILED" if tick.failures else "LOST" if tick.losses else "OK")
         self._settle(key[0], context)
 
     def _back(self, key: Key, tick: Tick, context: Context) -> None:
-        """The tick waits for a runner again, before all ticks that were fired later."""
+        """Return a tick to the pending queue, ahead of all ticks that were fired later."""
         job, at = key
         del self.live[job, tick.order]
         self.pending[job, tick.order] = at
@@ -727,7 +740,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         del self.ended[key[0], order]
         del self.ledger[order]
 
-    # ---- looked at from outside ----
+    # ---- metrics ----
 
     def measurements(self, context: QueryContext) -> Iterator[Sample]:
         for job in self.jobs:
@@ -755,7 +768,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             del self.members[runner.crew, place, session]
 
     def _unregister(self, session: int, runner: Runner) -> Ticket[Assigned] | None:
-        """Returns the ticket of its ``Serve``, if it waited for a tick."""
+        """Remove a runner. Return the ticket of its ``Serve`` command if it was waiting for a tick."""
         ticket = self._no_longer_idle(session) if session in self.waiting else None
         self._leave_places(session, runner)
         del self.runners[session]
@@ -788,7 +801,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             raise NotHolder(f"the run {token} is over, or another process's; nothing changed")
         return run
 
-    # ---- small ones ----
+    # ---- helpers ----
 
     def _known(self, job: str) -> tuple[JobRow, Stand]:
         row = self.jobs.get(job)
@@ -811,7 +824,10 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
 
 def _places(runner: Runner) -> Iterator[tuple[str, int]]:
-    """The places under which this runner is found, each with its rank there; the lowest rank is chosen first."""
+    """Yield the index keys under which ``run_on`` can select this runner, each with a rank.
+
+    Among the runners under one key, the lowest rank is chosen first.
+    """
     yield ANYWHERE, 0
     if runner.replica:
         yield f"peer/{runner.replica}", 0 if runner.is_own else 1

@@ -1,4 +1,4 @@
-"""Jobs in the console: when they run next, and how their last runs went."""
+"""The console page for cron, which shows when each job runs next and how its latest runs ended."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def _one(view: View) -> Sequence[Block]:
                     _seconds(tick["started"], tick["finished"]),
                     (tick["error"] if view.has_signed_in else "")
                     or tick["reason"]
-                    or "",  # an exception may have values in it
+                    or "",  # errors need a sign-in, since they may contain private data
                 )
                 for tick in ticks
             ],
@@ -98,7 +98,7 @@ async def _one(view: View) -> Sequence[Block]:
 
 
 def _declarer(job: Mapping[str, Any]) -> str:
-    """The process that declared the job as it is now, for people; empty: not known."""
+    """Describe the process that declared the job's current version, or return "" if it is unknown."""
     who = job.get("who")
     return str(Owner(**who)) if who and who["host"] else ""
 

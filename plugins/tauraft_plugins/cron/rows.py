@@ -1,4 +1,7 @@
-"""The rows of cron's tables besides ``Tick``. Names that end in ``_us`` are microseconds of the cluster's wall clock since 1970."""
+"""The row types of cron's tables, except ``Tick``, which clients can watch.
+
+Names that end in ``_us`` are microseconds since 1970 on the cluster's wall clock.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from tauraft_primitives.cron.messages import Policy, Schedule
 
 @dataclass(frozen=True, slots=True)
 class JobRow:
-    """What was declared. It is written only when that changes. ``who``: who declared this version, known from the cluster's level 2 on."""
+    """A job's declaration, which is rewritten only when it changes.
+
+    ``who`` is the process that declared this version, and is recorded from cluster level 2 on.
+    """
 
     schedule: Schedule
     policy: Policy
@@ -21,10 +27,11 @@ class JobRow:
 
 @dataclass(frozen=True, slots=True)
 class Stand:
-    """How far a job has come.
+    """A job's progress through its schedule.
 
-    All ticks up to ``mark_us`` are decided, unless the clock is set back. Then only those in the range (``since_us``, ``mark_us``] and in
-    ``islands``, further ranges of the same form, stay decided. Missed ticks are in none of them.
+    All ticks up to ``mark_us`` have been decided, that is, fired or skipped. If the clock is set back, only the ticks
+    in the range (``since_us``, ``mark_us``] and in ``islands``, which are further ranges of the same form, stay
+    decided. Missed ticks are in none of these ranges.
     """
 
     mark_us: int
@@ -36,7 +43,10 @@ class Stand:
 
 @dataclass(frozen=True, slots=True)
 class Runner:
-    """A process that registered. ``replica``: the node that it uses; ``is_own``: it runs that node itself."""
+    """A process that has registered to run jobs.
+
+    ``replica`` is the node that it uses, and ``is_own`` says whether it runs that node itself.
+    """
 
     owner: Owner
     crew: int
@@ -46,8 +56,11 @@ class Runner:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One process runs one tick. ``sequence``: of the ``Serve`` that was answered with it. ``failures``: how often it failed here
-    before."""
+    """One attempt by one process to run a tick.
+
+    ``sequence`` identifies the ``Serve`` command that received the tick. ``failures`` counts the tick's earlier
+    failures in this process.
+    """
 
     job: str
     at: datetime
@@ -61,7 +74,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Owed:
-    """A tick for all processes that one of them still has to run."""
+    """A tick of a ``run_on="all"`` job that one particular process still has to run."""
 
     job: str
     at: datetime

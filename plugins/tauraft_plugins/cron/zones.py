@@ -1,10 +1,11 @@
-"""A time zone made of its rules, a TZif file (RFC 9636), by code that does not believe them.
+"""A defensive parser for time zone rules in TZif format (RFC 9636).
 
-The rules come from clients, and every replica reads them at the same entry, again at each start.  ``zoneinfo`` is not for that: one
-transition to a type that is not there ends the process (CPython 3.11.2 to 3.13.0), and versions of Python may differ, where replicas must
-not.  So this accepts what compilers of zones write, refuses the rest, and answers the one thing that schedules ask: the offset from UTC.
+The rules come from clients, and every replica parses them when it applies the entry and again after each restart.
+``zoneinfo`` is not safe for this. A transition to a nonexistent type crashes the process (CPython 3.11.2 to 3.13.0),
+and its behaviour may differ between Python versions, whereas replicas must agree. This parser accepts what zone
+compilers produce and rejects everything else. It computes only what schedules need, which is the offset from UTC.
 
-All moments are seconds since 1970, of UTC or of the clock on the wall.
+All times are seconds since 1970, either in UTC or on the local wall clock.
 """
 
 from __future__ import annotations
@@ -17,15 +18,16 @@ from struct import Struct
 from typing import Final
 
 HEADER: Final = Struct(">4sc15x6L")
-TYPE: Final = Struct(">lbb")  # offset from UTC, whether it is summer time, where its abbreviation begins
-# The most that any zone has today is 310, with all of its history. Each may be a day without the tick that is looked for.
+TYPE: Final = Struct(">lbb")  # the UTC offset, the daylight saving flag, and the index of the abbreviation
+# No real zone has more than 310 transitions. The limit bounds the search for a tick, which each transition may extend
+# by a day.
 MAX_TRANSITIONS: Final = 1_000
 MINUTE_S: Final = 60
 HOUR_S: Final = 3_600
 DAY_S: Final = 86_400
 EPOCH: Final = datetime(1970, 1, 1)
 EPOCH_DAY: Final = EPOCH.toordinal()
-LATEST_S: Final = 1 << 59  # what compilers write for "before all time" is its negative
+LATEST_S: Final = 1 << 59  # zone compilers write the negative of this for "the beginning of time"
 TWO_O_CLOCK_S: Final = 2 * HOUR_S
 
 _NAME: Final = r"(?:[A-Za-z]{3,10}|<[A-Za-z0-9+-]{3,10}>)"
@@ -34,16 +36,16 @@ _DAY: Final = (
     r"(M(?:1[0-2]|0?[1-9])\.[1-5]\.[0-6]|J(?:[12]\d\d|3[0-5]\d|36[0-5]|[1-9]\d?)|[12]\d\d|3[0-5]\d|36[0-5]|\d\d?)"
 )
 _TIME: Final = r"(?:/([+-]?(?:16[0-7]|1[0-5]\d|\d?\d)(?::[0-5]\d){0,2}))?"
-# What holds after the last transition, as the variable TZ of POSIX says it.
+# The footer is a POSIX TZ string, which gives the rule that applies after the last transition.
 FOOTER: Final = re.compile(rf"\n(?:{_NAME}{_OFFSET}(?:{_NAME}{_OFFSET}?,{_DAY}{_TIME},{_DAY}{_TIME})?)?\n")
 
 
 class Zone(tzinfo):
-    """Raises ``ValueError`` where the rules are none: what is wrong with them."""
+    """A time zone parsed from TZif data. Raises ``ValueError``, with the reason, if the data is invalid."""
 
     def __init__(self, rules: bytes) -> None:
         counts = _counts(rules, 0)
-        place = HEADER.size + _size(counts, 4)  # after the same in 32 bits, for old readers
+        place = HEADER.size + _size(counts, 4)  # skip the 32-bit copy of the data, which is for old readers
         counts = _counts(rules, place)
         ut_count, standard_count, leap_count, transition_count, type_count, _ = counts
         if leap_count or ut_count not in (0, type_count) or standard_count not in (0, type_count):
@@ -66,9 +68,10 @@ class Zone(tzinfo):
             raise ValueError("a transition is to a type that is not there")
         if any(abs(offset_s) >= DAY_S for offset_s in types):
             raise ValueError("an offset from UTC is a day or more")
-        # Before the first transition, and after each.
+        # The UTC offset before the first transition, and after each transition.
         self._offsets = [types[0], *(types[number] for number in rules[place : place + transition_count])]
-        # When the clock on the wall has passed each: the moments of a gap or a repeat are before it, with fold=1 after it.
+        # The local time of each transition, for fold=0 and fold=1. A time in a gap or a repeat counts as before the
+        # transition with fold=0, and as after it with fold=1.
         changes = list(zip(self._times, pairwise(self._offsets), strict=True))
         self._walls = (
             [time + max(offsets) for time, offsets in changes],
@@ -103,11 +106,11 @@ class Zone(tzinfo):
 
 
 class _Yearly:
-    """The footer: the same two transitions each year, or none."""
+    """The rule in a TZif footer: either a fixed UTC offset, or two daylight saving transitions every year."""
 
     def __init__(self, footer: re.Match[str]) -> None:
         standard, summer, begin, begin_time, end, end_time = footer.groups()
-        self._standard_s = self._summer_s = -_clock_s(standard)  # POSIX counts to the west
+        self._standard_s = self._summer_s = -_clock_s(standard)  # POSIX offsets are positive west of UTC
         self._begin, self._begin_s = begin, _clock_s(begin_time) if begin_time else TWO_O_CLOCK_S
         self._end, self._end_s = end, _clock_s(end_time) if end_time else TWO_O_CLOCK_S
         if begin:
@@ -124,7 +127,9 @@ class _Yearly:
         return self._at(utc_s, year, 0)
 
     def _at(self, moment_s: int, year: int, offset_s: int) -> int:
-        """``offset_s``: of the clock that shows ``moment_s``, while it is changed."""
+        """Return the UTC offset at ``moment_s``, a time on a clock that is ``offset_s`` ahead of UTC at the
+        transitions.
+        """
         if self._begin is None:
             return self._standard_s
         begin_s = _day_s(self._begin, year) + self._begin_s - self._standard_s + offset_s
@@ -134,7 +139,11 @@ class _Yearly:
 
 
 def _day_s(day: str, year: int) -> int:
-    """Midnight of ``M3.5.0`` (month, which, weekday; 5: the last), ``J60`` (1 to 365, without 29 February) or ``59`` (0 to 365)."""
+    """Return midnight of a POSIX TZ date in the given year, in seconds since 1970.
+
+    The forms are ``M3.5.0`` (month, week and weekday, where week 5 is the last), ``J60`` (day 1 to 365, not counting 29
+    February) and ``59`` (day 0 to 365).
+    """
     if day[0] != "M":
         number = date(year, 1, 1).toordinal() + int(day.removeprefix("J"))
         if day[0] == "J":
@@ -142,14 +151,14 @@ def _day_s(day: str, year: int) -> int:
             number -= 0 if is_leap_year and int(day[1:]) >= 60 else 1
         return (number - EPOCH_DAY) * DAY_S
     month, which, weekday = map(int, day[1:].split("."))
-    first = date(year, month, 1).toordinal()  # a Sunday's is a multiple of 7
+    first = date(year, month, 1).toordinal()  # the ordinal of a Sunday is a multiple of 7
     number = first + (weekday - first) % 7 + 7 * (which - 1)
     following = first + 31 if month == 12 else date(year, month + 1, 1).toordinal()
     return ((number if number < following else number - 7) - EPOCH_DAY) * DAY_S
 
 
 def _clock_s(text: str) -> int:
-    """Of ``-3:30``: hours, minutes, seconds."""
+    """Convert a time in the form ``[+-]hh[:mm[:ss]]`` to seconds."""
     parts = [int(part) for part in text.lstrip("+-").split(":")]
     seconds = sum(part * unit for part, unit in zip(parts, (HOUR_S, MINUTE_S, 1), strict=False))
     return -seconds if text[0] == "-" else seconds

@@ -1,11 +1,12 @@
-"""The state machine of elections: at most one leader for each name, and an ordered queue of candidates.
+"""The state machine for elections. Each name has at most one leader and an ordered queue of candidates.
 
-Candidates are ordered by priority (higher first), then by the order of their commands. When the leader goes, the first candidate is elected
-by the same command, so a change of leader is one commit. Each term has its own token, greater than all before.
+Candidates are ordered by priority, highest first, and then by arrival. The command that ends a term also elects the
+first candidate, so a change of leader takes one commit. Each term has a fencing token that is greater than all earlier
+ones.
 
-A term ends by ``Resign``, by ``Transfer`` to a candidate, with its session, or when a caller gave up before it learned that it was elected.
-The next election waits until the ``min_tenure`` of that term has passed, so leadership does not change too often, however fast processes
-come and go. Only a transfer does not wait.
+A term ends on ``Resign``, on ``Transfer``, with its session, or when its caller gave up before it learned that it was
+elected. The next election waits until the term's ``min_tenure`` has passed, which limits how often leadership changes
+however fast processes come and go. Only a transfer skips that wait.
 """
 
 from __future__ import annotations
@@ -63,11 +64,11 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
     standing_by: Table[
         tuple[str, int, int, int], None
     ]  # (name, session, -priority, revision): to find the candidate of a transfer
-    tokens: Table[int, str]  # of all terms
+    tokens: Table[int, str]  # the token of each current term -> name
     by_session: Table[tuple[int, str], int]  # (session, name) -> token
-    cooling: Table[str, int]  # until when, in cluster time
+    cooling: Table[str, int]  # name -> the cluster time at which ``min_tenure`` allows the next election
 
-    # ---- standing ----
+    # ---- campaigning ----
 
     @applies(Campaign)
     def campaign(self, command: Campaign, context: Context) -> Grant | Ticket[Grant]:
@@ -137,10 +138,10 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
             self._end(name, self.terms[name], context)
         return has_more
 
-    # ---- looking ----
+    # ---- queries ----
 
     def is_held(self, token: int) -> bool:
-        """Return whether the term with that token is in force."""
+        """Return whether this fencing token belongs to a current leader."""
         return token in self.tokens
 
     @answers(GetLeader)
@@ -181,7 +182,7 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
         candidates = tuple(candidate.owner for _, candidate in self.candidates.under(name))
         return ElectionInfo(name, self.leader(GetLeader(name)), candidates)
 
-    # ---- the story of a term ----
+    # ---- starting and ending terms ----
 
     def _elect(self, name: str, candidate: Candidate, context: Context, *, waited: bool = False) -> Grant:
         token, session = context.new_revision(), candidate.ticket.session

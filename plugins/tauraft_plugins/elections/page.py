@@ -1,4 +1,4 @@
-"""Elections in the console: who leads, and who would follow."""
+"""The console page for elections, which shows each leader and the candidates waiting behind it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``CheckHold(token)`` fails unless the hold with that token is in force. In a transaction, it fences the other parts.
+"""The state machine for ``CheckHold(token)``, which aborts its transaction unless the fencing token is still valid.
 
 This state machine has no state. ``context.is_held`` asks every state machine that inherits from
 ``tauraft.fsm.holds.IssuesTokens``, bundled or not.

@@ -104,7 +104,7 @@ def partitions(client: Client, name: str) -> Output:
 
 
 class MemberLines:
-    """The lines for a watch of a group."""
+    """Formats the changes to a group as the output lines of `tauraft group watch`."""
 
     def __init__(self, name: str) -> None:
         self._name = name

@@ -1,6 +1,7 @@
-"""The state machine of groups: their members, each with metadata.
+"""The state machine for groups, which stores their members and each member's metadata.
 
-A member is a row by group and id, with a token. It goes when it leaves, or with its session. All members of a session go in one revision.
+A member is a row keyed by group and id, with a fencing token. It is removed when it leaves or its session ends. The
+members of an ended session are removed together, in batches if there are many.
 """
 
 from __future__ import annotations
@@ -83,10 +84,10 @@ class Groups(IssuesTokens, FSM, name=GROUPS, version=1):
             self._drop(group, id_)
         return has_more
 
-    # ---- looking ----
+    # ---- queries ----
 
     def is_held(self, token: int) -> bool:
-        """Return whether the member with that token is still there."""
+        """Return whether this fencing token belongs to a current member."""
         return token in self.tokens
 
     @answers(ListMembers)
@@ -106,7 +107,7 @@ class Groups(IssuesTokens, FSM, name=GROUPS, version=1):
         row = self.members.get((query.group, query.id))
         return row is not None and row.token == query.token
 
-    # ---- small ones ----
+    # ---- helpers ----
 
     def _drop(self, group: str, id_: str) -> None:
         row = self.members.pop((group, id_))

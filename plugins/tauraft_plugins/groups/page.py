@@ -1,4 +1,4 @@
-"""Groups in the console: who is there, and who has which partition."""
+"""The console page for groups, which shows their members and the worker that holds each partition."""
 
 from __future__ import annotations
 

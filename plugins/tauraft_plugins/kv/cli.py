@@ -136,4 +136,4 @@ def watch(target: Target, prefix: str, key: str | None, since: int | None) -> No
                     line["previous_revision"] = event.previous.revision
                 say(**line)
         except KeyboardInterrupt:
-            pass  # the way to end it
+            pass  # Ctrl-C is the normal way to stop watching

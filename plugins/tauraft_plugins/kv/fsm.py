@@ -1,15 +1,15 @@
-"""The state machine of keys and values, and of the leases to which keys can be attached.
+"""The state machine for the key-value store, and for the leases that keys can be attached to.
 
-Each write has a revision. As in etcd, ``created_revision`` is the revision at which the key was created, and ``version`` counts its writes
-since then. A key with a ttl has one timer, which carries the revision of that write; so the timer does nothing if the key was written
-again.
+Each write has a revision. As in etcd, ``created_revision`` is the revision at which the key was created, and
+``version`` counts its writes since then. A key with a ttl has one timer. The timer carries the revision of the write,
+so it does nothing if the key has been written again.
 
-A *lease* belongs to a session and has a ttl. Its id never changes, but it gets a new token when it goes to another session, so that the
-former holder is fenced. When it is revoked, runs out, or its session ends, the keys attached to it are deleted in the same revision. Keys
-can be attached to a session as well. Ids of leases and of sessions are revisions, so they are all different. Writing a key without
-``attach`` detaches it.
+A *lease* belongs to a session and has a ttl. Its id never changes, but a transfer to another session gives it a new
+token, which fences off the former holder. When a lease is revoked, expires, or loses its session, its keys are deleted
+in the same revision. Keys can also be attached directly to a session. Lease ids and session ids are both revisions, so
+they never collide. Writing a key without ``attach`` detaches it.
 
-All pages of a listing have the state of one revision, that of the first page, which is in the cursor (``context.at``).
+All pages of a listing are read at the revision of the first page, which is stored in the cursor (``context.at``).
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ from tauraft_primitives.kv.messages import (
 )
 
 MAX_PAGE = 10_000
-MAX_DELETED = 50_000  # by one command: this takes each replica half a second, in which it does nothing else
+MAX_DELETED = 50_000  # The limit for one command. Deleting this many keys blocks each replica for half a second.
 LAST = "\U0010ffff"
 
 
@@ -188,7 +188,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     @withdraws(GrantLease)
     def ungrant(self, command: GrantLease, ticket: Ticket[LeaseGrant], context: Context) -> None:
         lease = self.leases.get(ticket.revision)
-        if lease is not None and lease.token == ticket.revision:  # otherwise it belongs to another session by now
+        if lease is not None and lease.token == ticket.revision:  # otherwise it has been transferred
             self._end(ticket.revision, context)
 
     @applies(AdoptLease)
@@ -289,7 +289,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         return lease
 
     def _hand_over(self, lease_id: int, lease: Lease, context: Context) -> None:
-        """Store ``lease`` under this id, and start its ttl anew."""
+        """Store ``lease`` under this id, and restart its ttl."""
         self.leases[lease_id] = lease
         self.tokens[lease.token] = lease_id
         self.session_leases[lease.session, lease_id] = None
@@ -334,11 +334,11 @@ _COMPARED: dict[str, Callable[[Any, Any], bool]] = {
 
 
 def after_prefix(prefix: str) -> str | None:
-    """The first text after all that start with ``prefix``; None if there is none."""
+    """Return the smallest string that sorts after every key with this prefix, or None if there is none."""
     while prefix and prefix[-1] == LAST:
         prefix = prefix[:-1]
     if not prefix:
         return None
     following = ord(prefix[-1]) + 1
-    # UTF-8 has no surrogates.
+    # Skip the surrogates, which UTF-8 cannot encode.
     return prefix[:-1] + chr(0xE000 if following == 0xD800 else following)

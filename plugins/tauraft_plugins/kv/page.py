@@ -1,4 +1,4 @@
-"""Keys and values in the console."""
+"""The console page for the key-value store."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tauraft_primitives.locks._blocking import Lock
 
 
-SAY_AFTER_S = 1.0  # seconds after which ``break`` says whose answer it waits for
+SAY_AFTER_S = 1.0  # after this long, `lock break` prints that it is waiting for the holder
 
 
 @click.group()
@@ -99,7 +99,8 @@ def break_(target: Target, name: str, reason: str) -> int:
             was_held = lock.break_(reason, timeout=SAY_AFTER_S)
         except WaitTimeout as waits:
             print_notice(f"tauraft: {waits}")
-            broken = lock.info().last_break  # to break it once more could take it from the next holder
+            # Wait instead of breaking again, which could take the lock from its next holder.
+            broken = lock.info().last_break
             if broken is not None:
                 client.submit(AwaitEnd(name, broken.token), timeout=target.wait_timeout)
             was_held = True

@@ -1,11 +1,11 @@
-"""Finds deadlocks: cycles of requests that wait for each other.
+"""Detects deadlocks, which are cycles of lock requests that wait for each other.
 
-A request is known by the revision of its command. An ``Edge`` leads from a request to another one that must end first; ``via`` is the lock
-between them. ``is_reserved``: nobody holds that lock, but it is kept for the other request, which is first in its queue and needs further
-locks at the same time.
+A request is identified by the revision of its command. An ``Edge`` leads from a request to another one that must finish
+first, and ``via`` is the lock between them. ``is_reserved`` means that the lock is free but reserved for the other
+request, which is first in its queue and is waiting for further locks.
 
-The search is a function of ``edges`` alone. It goes depth first with a list as its stack, since a handler must not run out of Python's own.
-It gives up after ``MAX_STEPS``; longer cycles end by the callers' timeouts.
+The search depends only on ``edges``. It is depth-first with an explicit stack, because a handler must not hit Python's
+recursion limit. It stops after ``MAX_STEPS``, so longer cycles are resolved only by the callers' timeouts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Edge:
 
 
 def find_cycle(start: int, edges: Callable[[int], Iterator[Edge]]) -> list[Edge] | None:
-    """The edges of a cycle that begins and ends with ``start``; None if there is none."""
+    """Return the edges of a cycle that begins and ends at ``start``, or None if none is found."""
     path: list[Edge] = []
     branches = [edges(start)]
     seen = {start}

@@ -1,21 +1,22 @@
-"""The state machine of locks.
+"""The state machine for distributed locks.
 
-A lock is free, held, or cooling down after a hold was *lost* (``lock_delay``). Requests wait in the queue of each lock that they want,
-higher priority first, then in the order of their commands. The command that frees a lock also grants it to the first request, so a
-hand-over is one commit. A request for several locks is granted when it is first in all their queues and all of them are free. Until then it
-holds nothing, and a free lock for which it is first is *reserved* for it, so that it does not starve. Each hold has its own token, greater
-than all before.
+A lock is free, held, or in its ``lock_delay`` after a hold was lost. A request waits in the queue of each lock that it
+wants, ordered by priority and then by arrival. The command that frees a lock also grants it to the first request, so a
+handover takes one commit. Each hold has a fencing token that is greater than all earlier ones.
 
-A hold ends by release, by its ttl, with its session, or when its caller gave up before it learned of the grant. Only the ttl and the end of
-the session count as lost.
+A request for several locks is granted when all of them are free and it is first in all their queues. Until then it
+holds none of them. A free lock for which it is first in line is *reserved* for it, so that it does not starve.
 
-An operator's ``Break`` makes the token invalid at once and tells the holder (``AwaitRecall``). The lock is free when the holder gives it
-back, or when its ttl, which cannot be renewed any more, or its session has ended (SAFETY 46).
+A hold ends when it is released, when its ttl or session expires, or when its caller gave up before it learned of the
+grant. Only the two kinds of expiry count as *lost*.
 
-Deadlocks (``deadlock.py``) are looked for whenever a request begins to wait, or waits for something new. In a cycle of holds the youngest
-request is refused, with the names of the locks. If a cycle goes through a reserved lock, nobody is refused: the request that waits for the
-reserved lock gets it, because the other one cannot go on before that. A hold whose ttl is not renewed ends by itself, so it is part of no
-cycle.
+An operator's ``Break`` invalidates the token at once and notifies the holder (``AwaitRecall``). The ttl can no longer
+be renewed. The lock is free when the holder releases it, or when its ttl or session expires (SAFETY 46).
+
+Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or what it waits for changes. In a cycle of
+held locks, the most recent request is refused with the names of the locks. If the cycle includes a reserved lock, no
+request is refused. The request that waits for the reserved lock gets it instead, because the other one could not
+proceed anyway. A hold whose ttl is not renewed expires by itself, so it is never part of a cycle.
 """
 
 from __future__ import annotations
@@ -56,26 +57,26 @@ from tauraft_primitives.locks.messages import (
 )
 
 NANOSECONDS = 1_000_000_000
-MAX_OTHER_WAITS = 16  # of one party, that are looked at after it was granted something
-MAX_BREAKS = 1_000  # the newest breaks that are kept here; the history has all
+MAX_OTHER_WAITS = 16  # how many of a party's other waits are checked for deadlocks after a grant
+MAX_BREAKS = 1_000  # how many recent breaks are kept here; older ones are in the history
 
 
 class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
     teardown: ClassVar[int] = 10
     holds: Table[str, Hold]
-    requests: Table[int, Request]  # those that wait, by the revision of their command
+    requests: Table[int, Request]  # the waiting requests, by the revision of their command
     queues: Table[tuple[str, int, int], None]  # (name, -priority, revision)
     waits: Table[tuple[int, int, int], None]  # (session, party, revision)
-    cooling: Table[str, int]  # until when
-    tokens: Table[int, str]  # of all holds
+    cooling: Table[str, int]  # name -> the cluster time at which its ``lock_delay`` ends
+    tokens: Table[int, str]  # the token of each current hold -> name
     by_session: Table[tuple[int, str], int]  # (session, name) -> token
-    watchers: Table[tuple[int, int], Ticket[None]]  # (token, revision): those who wait for the end of that hold
-    listeners: Table[int, Ticket[tuple[int, ...]]]  # by session: told when one of its holds is broken
-    breaks: Table[str, LockBreak]  # the last one of each name
+    watchers: Table[tuple[int, int], Ticket[None]]  # (token, revision): callers waiting for that hold to end
+    listeners: Table[int, Ticket[tuple[int, ...]]]  # by session: answered when one of its locks is broken
+    breaks: Table[str, LockBreak]  # the latest break of each lock
     broken: Table[int, str]  # the names in ``breaks``, by the revision of the break
     sql_views: ClassVar[Mapping[str, str]] = {"locks": "SELECT key AS name, token, session FROM tauraft_locks_holds"}
 
-    # ---- taking ----
+    # ---- acquiring ----
 
     @applies(Acquire)
     def acquire(self, command: Acquire, context: Context) -> Grant | Ticket[Grant]:
@@ -104,7 +105,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
     def withdraw_all(self, command: AcquireAll, ticket: Ticket[Grant], context: Context) -> None:
         self._withdraw(command.names, ticket, context)
 
-    # ---- giving back ----
+    # ---- releasing, renewing and breaking ----
 
     @applies(Release)
     def release(self, command: Release, context: Context) -> None:
@@ -200,10 +201,10 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
             self._free(name, self.holds[name], context, lost=True)
         return has_more
 
-    # ---- looking ----
+    # ---- queries ----
 
     def is_held(self, token: int) -> bool:
-        """Return whether the hold with that token is in force."""
+        """Return whether this fencing token belongs to a current hold that has not been broken."""
         name = self.tokens.get(token)
         return name is not None and not self.holds[name].is_broken
 
@@ -282,7 +283,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         yield Sample("tauraft_lock_waiters", "gauge", float(len(self.requests)))
         yield Sample("tauraft_lock_wait_seconds", "gauge", waited_ns / NANOSECONDS)
 
-    # ---- the story of a request ----
+    # ---- queueing, granting and freeing ----
 
     def _ask(self, request: Request, is_a_try: bool, context: Context) -> Grant | Ticket[Grant]:
         if self._are_free(request.names) and all(self._head(name) is None for name in request.names):
@@ -346,12 +347,13 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
             return
         self._settle(context, name)
 
-    # ---- what follows from a change ----
+    # ---- handovers and deadlock detection ----
 
     def _settle(self, context: Context, *changed: str | int) -> None:
-        """Grant the locks ``changed`` (names) that are free now, and break the cycles of the requests ``changed`` (revisions).
+        """Grant locks and resolve deadlocks after a change.
 
-        Whatever follows from that is appended to a list, so that long chains need no deep recursion.
+        Each item of ``changed`` is either the name of a lock that may now be granted, or the revision of a request that
+        may now be in a cycle. Follow-up work goes into a queue, so that long chains need no deep recursion.
         """
         to_do = deque(changed)
         while to_do:
@@ -362,7 +364,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
                 self._untangle(item, to_do, context)
 
     def _advance(self, name: str, to_do: deque[str | int], context: Context) -> None:
-        """Grant the first request for ``name``, if all locks that it wants are free for it."""
+        """Grant the first request in the queue of ``name``, if all the locks that it wants are available to it."""
         first = self._head(name)
         if first is None or not self._are_free((name,)):
             return
@@ -373,7 +375,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
             to_do.append(first)
 
     def _untangle(self, revision: int, to_do: deque[str | int], context: Context) -> None:
-        """Break every cycle that this request is part of."""
+        """Resolve every deadlock cycle that this request is part of."""
         while revision in self.requests:
             cycle = find_cycle(revision, self._edges)
             if cycle is None:
@@ -421,7 +423,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
                 if first is not None and first != revision:
                     yield Edge(revision, first, name, is_reserved=True)
 
-    # ---- small ones ----
+    # ---- helpers ----
 
     def _are_free(self, names: tuple[str, ...]) -> bool:
         return not any(name in self.holds or name in self.cooling for name in names)

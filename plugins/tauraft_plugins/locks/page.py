@@ -1,4 +1,4 @@
-"""Locks in the console: who holds which, who waits, and who held one before."""
+"""The console page for locks, which shows their holders, waiters and previous holders."""
 
 from __future__ import annotations
 
@@ -117,7 +117,8 @@ async def _one(view: View) -> Sequence[Block]:
                 )
             )
         else:
-            seen = {"name": view.name, "token": str(hold["token"])}  # while a reason is written, another may get it
+            # Send the token, because the lock may change hands while the operator types a reason.
+            seen = {"name": view.name, "token": str(hold["token"])}
             form = Form("break", "Break this lock", [Field("reason", "Reason")], seen, is_grave=True)
             blocks.append(form)
     blocks += [Heading("Waiting, in this order"), _waits([request for request in requests if request is not None])]
@@ -127,7 +128,10 @@ async def _one(view: View) -> Sequence[Block]:
 
 
 async def _history(view: View) -> Sequence[Block]:
-    """A hold is a row that came, and was removed or replaced by the next holder's."""
+    """Show a lock's previous holders.
+
+    Each hold lasts from when its row was written until it was deleted or replaced.
+    """
     changes = await view.sql(
         "SELECT at, value ->> '$.token', value ->> '$.request.owner', value ->> '$.request.reason' FROM history "
         f"WHERE view = 'tauraft_locks_holds' AND key = ? ORDER BY revision DESC LIMIT {MOST_HISTORY}",

@@ -1,8 +1,8 @@
-"""The state machine of ``once``: work that is done once in the life of the cluster.
+"""The state machine for ``once``: work that is completed only once in the life of the cluster.
 
-It is not begun, or somebody runs it and has a token, or it is done and its result is kept. Others who want the result wait in order; the
-commit that ends the work tells it to all of them. If the runner gives up, is lost, or never learned that it was its turn, the next one in
-the queue runs it.
+The work is either not started, running under a fencing token, or done with a stored result. Other callers wait in a
+queue, and the commit that finishes the work sends the result to all of them. If the runner gives up, loses its session,
+or never learned that it had the turn, the next waiter runs the work.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Waiter:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Instants are of the wall clock."""
+    """The stored state of work that is running or done. ``since_ns`` and ``finished_ns`` are wall-clock times."""
 
     state: Literal["running", "done"]
     token: int
@@ -52,12 +52,12 @@ class Run:
 
 
 class Once(IssuesTokens, FSM, name=ONCE, version=1):
-    teardown: ClassVar[int] = 20  # as for claims of queues
+    teardown: ClassVar[int] = 20  # turns are cleaned up at the same stage as queue claims
     sql_views: ClassVar[Mapping[str, str]] = {"once": "SELECT key AS name, state, token, result FROM tauraft_once_runs"}
     runs: Table[str, Run]
     waiters: Table[tuple[str, int], Waiter]  # (name, revision)
-    tokens: Table[int, str]  # of those that run
-    by_session: Table[tuple[int, str], int]  # (session, name) -> token, of those that run
+    tokens: Table[int, str]  # token -> name, for work that is running
+    by_session: Table[tuple[int, str], int]  # (session, name) -> token, for work that is running
 
     @applies(Begin)
     def begin(self, command: Begin, context: Context) -> Begun | Ticket[Begun]:
@@ -120,10 +120,10 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
             self._make_way(name, self.runs[name], context)
         return has_more
 
-    # ---- looking ----
+    # ---- queries ----
 
     def is_held(self, token: int) -> bool:
-        """Return whether the turn with that token is in force."""
+        """Return whether this fencing token belongs to a process that is running the work now."""
         return token in self.tokens
 
     @answers(HasTurn)
@@ -141,7 +141,7 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
             return OnceInfo(query.name, "running", run.owner, run.token, since, None, None, waiters)
         return OnceInfo(query.name, "done", run.owner, run.token, since, instant(run.finished_ns), run.result, waiters)
 
-    # ---- the story of a turn ----
+    # ---- granting and ending turns ----
 
     def _grant(self, name: str, waiter: Waiter, context: Context) -> Begun:
         token = context.new_revision()

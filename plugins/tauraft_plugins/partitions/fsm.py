@@ -1,11 +1,14 @@
-"""The state machine of partitioners: a number of partitions, shared among the workers that are there.
+"""The state machine for partitioners, which divide a fixed number of partitions among the current workers.
 
-Each partition is *assigned* to one worker (``target``), and *held* by one or none, with a token of its own. A worker takes partitions that
-are assigned to it and that nobody holds. When workers come or go, as few partitions as possible are assigned anew. If a partition is
-assigned to another worker than its holder, the holder is told (``AwaitCall``), finishes its work and releases it. Only then can the other
-worker take it. A holder that does not release it keeps it until its session ends: a delay does less harm than two workers on one partition.
+Each partition is *assigned* to one worker (``target``) and *held* by at most one, with its own fencing token. A worker
+acquires the partitions that are assigned to it and not held. When workers join or leave, as few partitions as possible
+are reassigned.
 
-Each command takes O(log n), except when workers come or go: that looks at every partition.
+When a held partition is reassigned, its holder is notified (``AwaitCall``), finishes its work and releases it. Only
+then can the new worker acquire it. A holder that never releases keeps the partition until its session ends, because a
+delay does less harm than two workers on one partition.
+
+Each command takes O(log n) time, except that joining and leaving visit every partition.
 """
 
 from __future__ import annotations
@@ -50,7 +53,11 @@ class Taker:
 
 @dataclass(frozen=True, slots=True)
 class PartitionRow:
-    """``target``: the worker that it is assigned to. ``holder``: the one that holds it, 0 for none. ``token``: of that hold."""
+    """The stored state of a partition.
+
+    ``target`` is the worker that it is assigned to. ``holder`` is the worker that holds it, or 0 if none does.
+    ``token`` is the holder's fencing token.
+    """
 
     target: int
     holder: int = 0
@@ -65,15 +72,15 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
     sql_views: ClassVar[Mapping[str, str]] = {
         "partitions": "SELECT key_0 AS name, key_1 AS number, target, holder, token FROM tauraft_partitions_assigned"
     }
-    counts: Table[str, int]  # how many partitions
+    counts: Table[str, int]  # name -> number of partitions
     workers: Table[tuple[str, int], Worker]  # (name, worker)
     assigned: Table[tuple[str, int], PartitionRow]  # (name, partition)
     free: Table[tuple[str, int, int], None]  # (name, target, partition): held by nobody
     takers: Table[tuple[str, int, int], Taker]  # (name, worker, revision)
-    callers: Table[int, Ticket[None]]  # by the token of the hold: to tell the holder that another worker is to have it
+    callers: Table[int, Ticket[None]]  # by token: answered when the partition is reassigned
     tokens: Table[int, tuple[str, int]]
     by_session: Table[tuple[int, str, int], None]  # (session, name, worker)
-    taken: Table[tuple[int, str, int], None]  # (session, name, partition), of those that are held
+    taken: Table[tuple[int, str, int], None]  # (session, name, partition), for held partitions
 
     # ---- workers ----
 
@@ -177,10 +184,10 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         if self.callers.get(command.token) == ticket:
             del self.callers[command.token]
 
-    # ---- looking ----
+    # ---- queries ----
 
     def is_held(self, token: int) -> bool:
-        """Return whether the hold with that token is in force."""
+        """Return whether this fencing token belongs to the current holder of a partition."""
         return token in self.tokens
 
     @answers(HoldsPartition)
@@ -204,10 +211,10 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         )
         return PartitionsInfo(name, tuple(owners.values()), partitions)
 
-    # ---- who is to have what ----
+    # ---- assigning partitions ----
 
     def _share(self, name: str, context: Context) -> None:
-        """Assign every partition to a present worker, with as few changes as possible."""
+        """Spread the partitions evenly over the current workers, with as few reassignments as possible."""
         workers = [key[1] for key, _ in self._workers_of(name)]
         count = self.counts[name]
         rows = dict.fromkeys(range(count), PartitionRow(0)) | {key[1]: row for key, row in self._partitions_of(name)}
@@ -226,10 +233,10 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
             elif has[target] > quota[target]:
                 has[target] -= 1
                 homeless.append(partition)
-        in_need = workers[::-1]  # the first one last
+        in_need = workers[::-1]  # reversed, so that the oldest worker is at the top of the stack
         for partition in reversed(homeless):
             row = rows[partition]
-            # A worker that was told to release it, but still holds it, may keep it.
+            # A worker that was asked to release the partition but still holds it may keep it, if it is below its quota.
             keeps = row.holder in has and has[row.holder] < quota[row.holder]
             while not keeps and has[in_need[-1]] >= quota[in_need[-1]]:
                 in_need.pop()

@@ -160,7 +160,7 @@ def watch(target: Target, name: str, since: int | None) -> None:
 
 
 class ItemLines:
-    """The lines for a watch of a queue."""
+    """Formats the changes to a queue's items as the output lines of `tauraft queue watch`."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -186,9 +186,12 @@ class ItemLines:
 
 
 def what_became(old: ItemRow | None, new: ItemRow | None) -> list[str]:
-    """The events between two rows of an item. One command may cause several: an item may be claimed as soon as it is put."""
+    """Return the events that turned an item's ``old`` row into its ``new`` one.
+
+    One command can cause several events, for example when an item is claimed as soon as it is put.
+    """
     if new is None:
-        return []  # an item that ended long ago is forgotten
+        return []  # the record of a long-finished item was deleted
     events = []
     was = None if old is None else old.state
     if old is None or old.order != new.order:  # another item with the same id

@@ -1,19 +1,21 @@
-"""The state machine of queues: each item has exactly one state, and each change of state takes O(log n).
+"""The state machine for work queues. Each item is in exactly one state, and each transition takes O(log n) time.
 
-An item is *ready*, *delayed*, *claimed* or *dead*; or it has ended as *acked*, *expired* or *purged*, and is only remembered in the ledger.
-It is one row of ``items``, by queue and id, from its put until the ledger forgets it (docs/internals/queues-and-cron.md). Other tables are indexes:
+An item is *ready*, *delayed*, *claimed* or *dead* (dead-lettered), or it has finished as *acked*, *expired* or
+*purged*. Finished items are recorded in a bounded *ledger*. An item is one row of ``items``, keyed by queue and id,
+from its put until the ledger evicts it (docs/internals/queues-and-cron.md). The main indexes are:
 
-    line      all items that are ready, delayed or claimed, in put order; the first is the oldest
-    lanes     the same for each group. Only the first of a group can be claimed, so a group is worked on in order, one item at a time
-    ready     what can be claimed now, best first: ready items without a group, and ready first items of groups
-    claims    token -> item;  ``by_session``: the claims of a session, and of one command
-    waiters   claims that found nothing;  ``wanted``: the same by group ("" for any)
+    line                 the ready, delayed and claimed items, oldest first
+    lanes                the same per group; only a group's first item can be claimed, which keeps the group in order
+    ready                the items that can be claimed now, in the order of delivery
+    claims, by_session   the claimed items, by token and by the session and command that claimed them
+    waiters, wanted      the blocked claim requests, by queue and by the group that they want ("" for any)
 
-No claim waits while an item for it is in ``ready``: a command that makes an item claimable also offers it to the first claim that wants it.
-Each claim of an item has its own token (``new_revision``), as one command may give out many.
+No request stays blocked while ``ready`` has an item for it, because a command that makes an item claimable also offers
+it to the first matching request. Each claim gets its own token (``new_revision``), since one command may create many
+claims.
 
-An item has at most one timer for its delay or its claim (``at/ORDER``), and one for its ttl (``ttl/ORDER``). Claimed items do not expire;
-an item whose ttl is over expires when it is returned.
+An item has at most one timer for its delay or its claim (``at/ORDER``), and one for its ttl (``ttl/ORDER``). A claimed
+item does not expire. If its ttl has passed, it expires when it is returned to the queue.
 """
 
 from __future__ import annotations
@@ -66,14 +68,14 @@ from tauraft_primitives.queues.messages import (
 )
 
 NANOSECONDS: Final = 1_000_000_000
-MAX_LEDGER: Final = 10_000  # ended items that are remembered, of all queues
-# Items that one command purges or redrives, some 15 ms, so that it does not delay others for long.
+MAX_LEDGER: Final = 10_000  # finished items that are remembered, across all queues
+# How many items one command purges or redrives. This takes about 15 ms, so other commands are not delayed for long.
 MAX_SWEPT: Final = 100
-MAX_SWEPT_BEFORE: Final = 1_000  # below that level:
+MAX_SWEPT_BEFORE: Final = 1_000  # the batch size below the cluster level ``SWEEPS_LITTLE``
 SWEEPS_LITTLE: Final = 2
 MAX_HISTORY: Final = 8
 MAX_ATTEMPTS: Final = "max-attempts"
-DEFAULT_ATTEMPTS: Final = 20  # where nobody has declared a limit, from this level of the cluster on:
+DEFAULT_ATTEMPTS: Final = 20  # the default ``max_attempts``, from the cluster level ``LIMITS_ATTEMPTS`` on
 LIMITS_ATTEMPTS: Final = 2
 COUNTED: Final = ("ready", "delayed", "claimed", "dead")
 NOTHING: Final = QueueRow()
@@ -93,17 +95,17 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     lanes: Table[tuple[str, str, int], str]  # (queue, group, order) -> id
     ready: Table[Place, str]
     dead: Table[tuple[str, int], str]  # (queue, order) -> id
-    ledger: Table[tuple[int, int], Key]  # (ended, order): the order in which they are forgotten
+    ledger: Table[tuple[int, int], Key]  # (ended, order): the order of eviction
     claims: Table[int, Key]
     by_session: Table[tuple[int, int, int], Key]  # (session, sequence, token)
     waiters: Table[tuple[str, int], Waiter]  # (queue, revision of the claim)
     wanted: Table[tuple[str, str, int], None]  # (queue, group, revision of the claim)
 
     def is_held(self, token: int) -> bool:
-        """Return whether the claim with that token is in force."""
+        """Return whether this fencing token belongs to a current claim."""
         return token in self.claims
 
-    # ---- into the queue ----
+    # ---- putting ----
 
     @applies(Enqueue)
     def enqueue(self, command: Enqueue, context: Context) -> Enqueued:
@@ -113,7 +115,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         if known is not None:
             if known.ended is None:
                 return Enqueued(id_, True, known.order)
-            del self.ledger[known.ended, known.order]  # only the last item with an id is remembered
+            del self.ledger[known.ended, known.order]  # the new item replaces the record of the finished one
         row = ItemRow(
             "delayed" if command.delay else "ready",
             order,
@@ -143,7 +145,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         taken, freed = self._take(queue, waiter, context)
         self._offer(queue, freed, context)
         if taken or not command.wait:
-            return taken  # even if empty: a refusal would undo the burials of items without attempts left
+            # Return even an empty result. Raising would roll back the dead-lettering of items with no attempts left.
+            return taken
         self.waiters[queue, ticket.revision] = waiter
         for group in groups or ("",):
             self.wanted[queue, group, ticket.revision] = None
@@ -156,7 +159,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             self._dismiss(command.queue, waiter)
             return
         if context.session is None:
-            return  # it may have got the item before it was lost: ``return_claims`` counts the attempt
+            return  # The lost session may have received the items, so ``return_claims`` counts the attempt.
         # The caller gave up before it learned of its claims: return them, without counting the attempt.
         self._return_all(self.by_session.under(ticket.session, ticket.sequence), context, counts=False)
 
@@ -212,7 +215,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         self._return_all(claims, context, note="session lost")
         return has_more
 
-    # ---- time ----
+    # ---- timers ----
 
     @applies(Due)
     def due(self, command: Due, context: Context) -> None:
@@ -266,7 +269,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         for (_, order), id_ in step:
             key, row = (queue, id_), self.items[queue, id_]
             del self.dead[queue, order]
-            # It is put anew, at the end: later items of its group may be claimed by now.
+            # Requeue the item at the end, because later items of its group may have been claimed by now.
             again = replace(
                 row, state="ready", order=context.new_revision(), put_ns=context.now_ns, attempts=0, reason=None
             )
@@ -285,7 +288,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         purged: Counter[ItemState] = Counter()
         for _, id_ in step:
             key, row = (queue, id_), self.items[queue, id_]
-            if row.state != "claimed":  # claimed items are left to those who claimed them
+            if row.state != "claimed":  # claimed items stay with their workers
                 freed += self._end(key, row, "purged", context)
                 purged[row.state] += 1
         for state, count in purged.items():
@@ -344,10 +347,14 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             after = order
         return DeadItems(tuple(found), None)
 
-    # ---- what is claimed next, and by whom ----
+    # ---- matching items with claim requests ----
 
     def _take(self, queue: str, waiter: Waiter, context: Context) -> tuple[tuple[Claimed, ...], list[Place]]:
-        """Claim what there is for ``waiter``. Returns the claims, and places that became claimable meanwhile and must be offered."""
+        """Claim the available items for a request.
+
+        Return the claims, and the positions of any items that became claimable as a result. The caller must pass those
+        positions to ``_offer``.
+        """
         taken: list[Claimed] = []
         freed: list[Place] = []
         size = 0
@@ -376,7 +383,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _next(
         self, queue: str, groups: tuple[str, ...] | None, freed: list[Place], context: Context
     ) -> tuple[Key, ItemRow] | None:
-        """The next item to claim. Items without attempts left are buried on the way."""
+        """Return the next item to claim, or None. Dead-letter any items before it that have no attempts left."""
         settings = self.queues.get(queue, NOTHING)
         if settings.is_paused:
             return None
@@ -390,7 +397,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return None
 
     def _limit(self, queue: str, context: Context) -> int | None:
-        """How often an item may be claimed; None: without end."""
+        """Return how many times an item of this queue may be claimed, or None if there is no limit."""
         limit = self.queues.get(queue, NOTHING).max_attempts
         return DEFAULT_ATTEMPTS if limit is None and context.level >= LIMITS_ATTEMPTS else limit
 
@@ -402,12 +409,12 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return min((place for place in heads if place is not None and place in self.ready), default=None)
 
     def _head(self, queue: str, group: str) -> Place | None:
-        """The place of the first item of a group, whether it can be claimed or not."""
+        """Return the position of a group's first item, whether or not it can be claimed, or None if it has none."""
         first = next(self.lanes.under(queue, group), None)
         return None if first is None else _place(queue, self.items[queue, first[1]])
 
     def _offer(self, queue: str, places: Iterable[Place], context: Context) -> None:
-        """Give items that became claimable to waiting claims: the best item first, to the claim that has waited the longest."""
+        """Deliver newly claimable items to blocked requests, in delivery order and longest waiter first."""
         if self.queues.get(queue, NOTHING).is_paused:
             return
         waiting = list(places)
@@ -416,14 +423,15 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             place = heappop(waiting)
             id_ = self.ready.get(place)
             if id_ is None:
-                continue  # claimed or gone meanwhile
+                continue  # the item was claimed or removed in the meantime
             waiter = self._first_waiter(queue, self.items[queue, id_].group)
             if waiter is None:
                 continue
             for freed in self._serve(queue, waiter, context):
                 heappush(waiting, freed)
             if place in self.ready and (queue, waiter.ticket.revision) not in self.waiters:
-                heappush(waiting, place)  # the claim got a better item that became claimable meanwhile
+                # The request took a better item that had just become claimable, so offer this one again.
+                heappush(waiting, place)
 
     def _serve(self, queue: str, waiter: Waiter, context: Context) -> list[Place]:
         taken, freed = self._take(queue, waiter, context)
@@ -446,7 +454,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         for group in waiter.groups or ("",):
             del self.wanted[queue, group, revision]
 
-    # ---- from state to state; each returns the places that can be claimed because of it ----
+    # ---- state transitions, each of which returns the positions of the items that it made claimable ----
 
     def _enter(self, key: Key, row: ItemRow, *, was: ItemState | None) -> list[Place]:
         queue, id_ = key
@@ -461,7 +469,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return self._open(key, self._change(key, row, "ready", due_ns=None, **changes))
 
     def _open(self, key: Key, row: ItemRow) -> list[Place]:
-        """Make a ready item claimable, unless an earlier one of its group is still there."""
+        """Make a ready item claimable, unless an earlier item of its group is still in the queue."""
         queue, id_ = key
         place = _place(queue, row)
         if row.group is not None and self._head(queue, row.group) != place:
@@ -474,7 +482,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         if key is None:
             return None
         row = self.items[key]
-        # Timers fire before commands, but only a limited number in one entry. So look at the deadline as well.
+        # Timers fire before commands, but only a limited number per log entry, so check the deadline as well.
         return (key, row) if row.due_ns is not None and context.now_ns < row.due_ns else None
 
     def _held(self, token: int, context: Context) -> tuple[Key, ItemRow]:
@@ -484,7 +492,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return found
 
     def _end_claim(self, row: ItemRow) -> dict[str, Any]:
-        """End the claim of this item. Returns what is to change in its row."""
+        """Remove an item's claim from the indexes, and return the changes to apply to its row."""
         if row.token is not None and row.session is not None:
             del self.claims[row.token]
             del self.by_session[row.session, row.sequence, row.token]
@@ -493,9 +501,9 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _return(
         self, key: Key, row: ItemRow, context: Context, *, note: str = "", delay_ns: int = 0, counts: bool = True
     ) -> list[Place]:
-        """A claimed item goes back to its place."""
+        """Return a claimed item to its position in the queue. ``counts`` says whether the attempt is counted."""
         if context.level >= LIMITS_ATTEMPTS and row.attempts >= (self._limit(key[0], context) or MAX_PRIORITY):
-            delay_ns = 0  # the next claim finds that it is dead: there is nothing to wait for
+            delay_ns = 0  # the next claim will dead-letter the item, so a delay is pointless
         changes = self._end_claim(row)
         if note:
             changes["history"] = (*row.history, note)[-MAX_HISTORY:]
@@ -514,7 +522,10 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _return_all(
         self, claims: Iterable[tuple[Any, Key]], context: Context, *, note: str = "", counts: bool = True
     ) -> None:
-        """Return all items before any is offered, so that the best one goes to the first claim."""
+        """Return several claimed items to their queues, and only then offer them to blocked requests.
+
+        This way the longest waiter gets the item that is first in delivery order.
+        """
         freed: dict[str, list[Place]] = {}
         for _, key in list(claims):
             freed.setdefault(key[0], []).extend(self._return(key, self.items[key], context, note=note, counts=counts))
@@ -524,18 +535,21 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _die(self, key: Key, row: ItemRow, reason: str, context: Context) -> list[Place]:
         opened = self._leave(key, row, context)
         changes = self._end_claim(row)
-        # A dead item does not expire: it waits for an operator.
+        # A dead-lettered item never expires, so that an operator can inspect it.
         self._change(key, row, "dead", due_ns=None, expires_ns=None, reason=reason, **changes)
         self.dead[key[0], row.order] = key[1]
         return opened
 
     def _finish(self, key: Key, row: ItemRow, state: ItemState, context: Context) -> list[Place]:
-        """Give the item its final state. It goes to the ledger; an acknowledged one only after its ``dedupe_for``."""
+        """Give an item its final state, and update the queue's counts.
+
+        The item moves to the ledger at once or, if it was acknowledged, after its ``dedupe_for`` period.
+        """
         self._count(key[0], row.state, state)
         return self._end(key, row, state, context)
 
     def _end(self, key: Key, row: ItemRow, state: ItemState, context: Context) -> list[Place]:
-        """As ``_finish``, for callers that count the items by themselves."""
+        """Give an item its final state like ``_finish``, but leave updating the queue's counts to the caller."""
         opened = self._leave(key, row, context)
         del self.contents[key]
         changes = self._end_claim(row)

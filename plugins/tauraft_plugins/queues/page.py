@@ -1,4 +1,4 @@
-"""Queues in the console: what is in them, who works on it, and what died."""
+"""The console page for queues, which shows their item counts, claims and dead letters."""
 
 from __future__ import annotations
 
@@ -78,13 +78,13 @@ async def _one(view: View) -> Sequence[Block]:
         if item is not None:
             told = (_why(item), await _body(view, name, place["value"])) if view.has_signed_in else ()
             rows.append((place["value"], item["attempts"], *told))
-    # A reason is often an exception, with values in it.
+    # Reasons need a sign-in, because they are often exception messages that contain private data.
     columns = ("item", "attempts", "reason", "body") if view.has_signed_in else ("item", "attempts")
     return [*blocks, Grid(columns, rows, more=dead.more, empty="There are no dead letters.")]
 
 
 async def _claims(view: View) -> Grid:
-    """Claims are sorted by token, over all queues: of the newest ones, those of this queue."""
+    """List this queue's claims. Claims are indexed by token across all queues, so only the newest are searched."""
     claims = await view.rows("tauraft_queues_claims", limit=MOST_CLAIMS, reverse=True, from_start=True)
     rows: list[Sequence[Cell]] = []
     for claim in claims:
@@ -122,5 +122,5 @@ PAGE: Final = ConsolePage(
 
 
 def _why(item: Mapping[str, Any]) -> str:
-    """The reason, and how the last attempt ended."""
+    """Describe why an item was dead-lettered, and how its last attempt ended."""
     return "; ".join([item["reason"] or "", *list(item["history"] or ())[-1:]])

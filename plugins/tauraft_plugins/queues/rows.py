@@ -1,4 +1,4 @@
-"""The rows of the queues' tables besides those that are in ``messages``. Times are cluster time in nanoseconds."""
+"""The row types of the queue tables that clients do not watch. Times are cluster time in nanoseconds."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from tauraft.records import dataclass
 from tauraft_primitives.queues.messages import Claimed
 
 Key: TypeAlias = tuple[str, str]  # queue, id
-Place: TypeAlias = tuple[str, int, int]  # queue, -priority, order: the order of claims
+Place: TypeAlias = tuple[str, int, int]  # queue, -priority, order: sorts items in delivery order
 
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """A row of its own, so that changes of an item's state do not write its body again."""
+    """An item's body and headers. They have their own row so that a state change does not rewrite them."""
 
     body: bytes
     headers: tuple[tuple[str, str], ...]
@@ -22,7 +22,7 @@ class Content:
 
 @dataclass(frozen=True, slots=True)
 class Waiter:
-    """A claim that waits for an item. ``groups`` None: of any group, or none."""
+    """A claim request that is waiting for an item. If ``groups`` is None, it accepts any item."""
 
     ticket: Ticket[tuple[Claimed, ...]]
     count: int

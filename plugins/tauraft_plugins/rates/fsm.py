@@ -1,12 +1,12 @@
-"""The state machine of rate limits: token buckets in cluster time.
+"""The state machine for rate limits, which are token buckets that refill in cluster time.
 
-A bucket is one number, the time at which it is full again (``full_ns``). Each ``period_ns`` between now and then is one missing token.
-Taking ``n`` tokens adds ``n`` periods, and is allowed if ``full_ns`` is then at most ``burst`` periods away. All numbers are whole
-nanoseconds, so all replicas round alike.
+A bucket's level is stored as one number, the time at which it will be full again (``full_ns``). Each ``period_ns``
+between now and then is one missing token. Consuming ``n`` tokens adds ``n`` periods, and is allowed if ``full_ns`` is
+then at most ``burst`` periods away. All values are whole nanoseconds, so all replicas round the same way.
 
-Waiting callers are served in order; one timer is set for the moment at which the first can be served. A full bucket that nobody waits for
-is forgotten, as a new one would be the same; each command forgets two at most, those that were full first. So a limit for each user costs
-nothing for users that do nothing. Buckets that were retuned are kept.
+Waiters are served in order, with one timer set for when the first of them can be served. A full bucket with no waiters
+is the same as a new one, so it is deleted. Each request for tokens deletes at most two such buckets, oldest first. A
+limit per user therefore costs nothing for inactive users. Retuned buckets are never deleted.
 """
 
 from __future__ import annotations
@@ -24,12 +24,15 @@ from tauraft.types import Owner
 from tauraft_primitives.rates.messages import RATES, AskRate, RateInfo, Retune, TakeTokens, TokensDue, TryTokens
 
 NANOSECONDS = 1_000_000_000
-MAX_FORGOTTEN = 2  # with each command
+MAX_FORGOTTEN = 2  # full buckets deleted per command
 
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """``made_with``: rate and burst before it was retuned. ``born``: the revision at which it was made."""
+    """The stored state of a token bucket.
+
+    ``made_with`` is its rate and burst before any retuning, and ``born`` is the revision at which it was created.
+    """
 
     rate: float
     burst: int
@@ -54,7 +57,7 @@ class Rates(FSM, name=RATES, version=1):
         "rate_limits": "SELECT key AS name, rate, burst, full_ns FROM tauraft_rates_buckets"
     }
     buckets: Table[str, Bucket]
-    full: Table[tuple[int, str], None]  # (full_ns, name): the order in which they are forgotten
+    full: Table[tuple[int, str], None]  # (full_ns, name): the order in which buckets are deleted
     waiters: Table[tuple[str, int], Waiter]  # (name, revision)
 
     @applies(TakeTokens)
@@ -126,7 +129,7 @@ class Rates(FSM, name=RATES, version=1):
         waiters = self.waiters.count((query.name, 0), (query.name + "\0", 0))
         return RateInfo(query.name, bucket.rate, bucket.burst, available, missing_ns / NANOSECONDS, waiters)
 
-    # ---- the story of a bucket ----
+    # ---- helpers ----
 
     def _bucket(self, command: TakeTokens | TryTokens, context: Context) -> Bucket:
         wanted = (command.rate, command.burst)

@@ -1,11 +1,13 @@
-"""The state machine of locks for readers and writers: many readers, or one writer.
+"""The state machine for read-write locks, which allow many readers or one writer.
 
-There is one queue, first come, first served. A reader that comes while a writer waits is placed behind it, so neither writers nor readers
-starve. When it is the readers' turn, all readers up to the next writer get the lock in one command.
+Readers and writers share one first-come, first-served queue. A reader that arrives while a writer is waiting goes
+behind it, so neither side starves. When a reader reaches the front, one command grants the lock to all readers up to
+the next writer.
 
-A party (a task or thread, see ``tauraft_primitives.locks.messages``) that reads may read again at once, past those who wait. If it asks to
-write, it would wait for itself: ``UpgradeRefused``. A writer that asks again without a timeout would as well: ``Deadlock``. ``Downgrade``
-turns a writer into a reader.
+A party (a task or thread, see ``tauraft_primitives.locks.messages``) that holds the read lock can acquire it again at
+once, ahead of the queue. If it asks for the write lock, it would wait for itself, so it gets ``UpgradeRefused``. For
+the same reason, a writer that asks again without a timeout gets ``Deadlock``. ``Downgrade`` turns a writer into a
+reader.
 """
 
 from __future__ import annotations
@@ -98,7 +100,7 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
         self.holds[command.name, command.token] = replace(hold, mode="read")
         self._advance(command.name, context)
 
-    # ---- looking ----
+    # ---- queries ----
 
     @answers(RwInfo)
     def info(self, query: RwInfo) -> RwLockInfo:
@@ -117,7 +119,7 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
     def position(self, query: RwStanding) -> QueuePosition | None:
         return self._position(query.name, query.session, query.attempt)
 
-    # ---- the story of a hold ----
+    # ---- granting and freeing ----
 
     def _has_room(self, name: str, asked: RwAsked) -> bool:
         held = self._oldest(name)

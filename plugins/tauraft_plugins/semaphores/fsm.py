@@ -1,10 +1,12 @@
-"""The state machine of semaphores: permits, given out first come, first served.
+"""The state machine for semaphores, which grant permits first come, first served.
 
-The first use of a semaphore creates its pool, with the number of permits that this caller names. Later callers must name the same number,
-or the one to which it was resized (``Mismatch``). If a request is for more than is left, it waits, and so do those behind it, so that large
-requests do not starve. Permits come back by release, with their holder's session, or when a caller gave up before it learned of its grant.
+The first use of a semaphore creates its pool with the caller's number of permits. Later callers must pass that number
+or the current size, and otherwise get ``Mismatch``. A request for more permits than are available waits and blocks the
+requests behind it, so that large requests do not starve. Permits return to the pool when they are released, when their
+holder's session ends, or when the caller gave up before it learned of the grant.
 
-A pool remains when nobody uses it, because its size is state. Of the unused pools the ``MAX_IDLE`` used last are kept.
+An unused pool is kept, because its size must be remembered. Only the ``MAX_IDLE`` most recently used idle pools are
+kept.
 """
 
 from __future__ import annotations
@@ -35,7 +37,11 @@ MAX_IDLE = 10_000
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """``made_with``: the size before it was resized. ``used``: permits given out. ``idle_since``: a revision; 0 while it is used."""
+    """The stored state of a semaphore.
+
+    ``made_with`` is its size before any resizing, and ``used`` counts the permits that are held. ``idle_since`` is the
+    revision at which it became unused, or 0 while it is in use.
+    """
 
     permits: int
     made_with: int
@@ -67,7 +73,7 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
     waiters: Table[tuple[str, int], Asked]  # (name, revision)
     tokens: Table[int, str]
     by_session: Table[tuple[int, int], str]  # (session, token) -> name
-    idle: Table[int, str]  # by the revision since when
+    idle: Table[int, str]  # ``idle_since`` -> name
 
     @applies(AcquirePermits)
     def acquire(self, command: AcquirePermits, context: Context) -> Grant | Ticket[Grant]:
@@ -121,7 +127,7 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
                 )
         self._advance(command.name, context)
 
-    # ---- looking ----
+    # ---- queries ----
 
     @answers(PermitsInfo)
     def info(self, query: PermitsInfo) -> SemaphoreInfo | None:
@@ -140,7 +146,7 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
     def position(self, query: PermitsStanding) -> QueuePosition | None:
         return self._position(query.name, query.session, query.attempt)
 
-    # ---- the story of a permit ----
+    # ---- granting and freeing ----
 
     def _has_room(self, name: str, asked: Asked) -> bool:
         pool = self.pools[name]
