@@ -91,7 +91,10 @@ from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT
 GRACE_NS: Final = SECOND_NS  # How long a caller whose wait has timed out waits for the withdrawal to be confirmed.
 RETRY_NS: Final = SECOND_NS // 4  # The delay before resending a command that an overloaded replica refused.
 # How long an answer waits for a command to carry its acknowledgement before one is sent just for that.
-ACKNOWLEDGE_AFTER_NS: Final = SECOND_NS // 4
+ACKNOWLEDGE_AFTER_NS: Final = SECOND_NS // 5
+# That command covers only answers that were taken at least this long ago, because a caller that is interrupted right
+# after taking its answer must still be able to withdraw it.
+SETTLE_NS: Final = SECOND_NS // 20
 # How long ``close`` waits for callers to take or abandon the answers that have arrived, and how often it checks.
 TAKE_WITHIN_NS: Final = SECOND_NS // 2
 TAKE_POLL_NS: Final = SECOND_NS // 200
@@ -153,6 +156,9 @@ class Session:
         self._acknowledge_at_ns = NEVER
         self._acknowledgement: Submission | None = None  # The unanswered command that only acknowledges, if any.
         self._finished_count = 0  # The number of finished commands that the last such command covered.
+        self._to_acknowledge: tuple[int, tuple[int, ...]] = (0, ())  # That command's ``acked_below`` and ``kept``.
+        # What the next such command will cover: the sequences below a number, except those in a set.
+        self._finished: tuple[int, frozenset[int]] | None = None
         self._take_by_ns = NEVER
         self._is_close_due = False  # Everything is acknowledged, so ``Close`` may be sent.
         self._post = post
@@ -528,7 +534,7 @@ class Session:
         elif submission.step is Step.SENT:
             submission.times_sent += 1
             if submission is self._acknowledgement:
-                below, kept = self._acknowledged.all_before(sequence, self._outstanding)
+                below, kept = self._to_acknowledge
             else:
                 below, kept = self._acknowledged.with_command(sequence, self._outstanding, self._next_sequence)
             message = Submit(self.id, sequence, below, submission.wait_ns, submission.payload, kept)
@@ -673,25 +679,36 @@ class Session:
         if self.state not in (State.OPEN, State.CLOSING) or self._acknowledgement is not None or self._is_close_due:
             return
         is_closing = self.state is State.CLOSING
-        if any(submission.step is Step.ANSWERED for submission in self._outstanding.values()):
-            if not is_closing:
+        has_untaken = any(submission.step is Step.ANSWERED for submission in self._outstanding.values())
+        has_news = self._next_sequence - 1 - len(self._outstanding) != self._finished_count
+        if not is_closing:
+            if self._finished is not None:
+                self._send_acknowledgement(*self._finished)
+            elif has_news:
+                self._finished = self._next_sequence, frozenset(self._outstanding)
+                self._acknowledge_in(SETTLE_NS)
+            elif has_untaken:
                 self._acknowledge_in(ACKNOWLEDGE_AFTER_NS)
-            elif self._clock() < self._take_by_ns:
-                self._acknowledge_in(TAKE_POLL_NS)
-                return
-        finished_count = self._next_sequence - 1 - len(self._outstanding)
-        if finished_count != self._finished_count:
-            self._finished_count = finished_count + 1  # The acknowledgement itself needs none.
-            self._acknowledgement = Submission(ACKNOWLEDGEMENT, False, 0, NEVER, self._acknowledgement_ended)
-            self._acknowledgement.is_unwatched = True
-            self._send_first(self._acknowledgement)
-        elif is_closing:
+        elif has_untaken and self._clock() < self._take_by_ns:
+            self._acknowledge_in(TAKE_POLL_NS)
+        elif has_news:
+            self._send_acknowledgement(self._next_sequence, frozenset())
+        else:
             self._is_close_due = True
             for submission in self._outstanding.values():
                 if submission.step is Step.ANSWERED:
                     submission.step = Step.DONE  # It is too late to withdraw it; the end of the session does that.
             if self._attached and self._link is not None:
                 self._link.send(Close(self.id))
+
+    def _send_acknowledgement(self, end: int, unfinished: frozenset[int]) -> None:
+        """Acknowledge the sequences below ``end``, except those in ``unfinished`` and those that are outstanding."""
+        self._finished = None
+        self._to_acknowledge = _, kept = self._acknowledged.all_before(end, unfinished.union(self._outstanding))
+        self._finished_count = end - len(kept)  # This includes the new command, which needs no acknowledgement.
+        self._acknowledgement = Submission(ACKNOWLEDGEMENT, False, 0, NEVER, self._acknowledgement_ended)
+        self._acknowledgement.is_unwatched = True
+        self._send_first(self._acknowledgement)
 
     def _acknowledgement_ended(self, data: bytes | None, error: BaseException | None) -> None:
         self._acknowledgement = None

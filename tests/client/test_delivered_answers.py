@@ -258,3 +258,17 @@ def test_a_client_that_closes_while_it_moves_to_another_member_keeps_its_answers
         client.close()
         cluster.advance(30)
         assert dict(cluster.client().query(Outcomes())) == dict.fromkeys(range(3), "")
+
+
+def test_a_caller_that_is_interrupted_right_after_taking_its_answer_can_still_withdraw_it() -> None:
+    async def story(shop: Shop) -> None:
+        for seat in range(30):  # The acknowledgement timer fires at another moment each time.
+            result = await shop.answered(seat)
+            await trio.sleep(seat / 100)
+            shop.session.taken(result.submission)
+            await trio.sleep(0.02)
+            shop.session.abandon(result.submission)
+            await trio.sleep(1)
+        assert shop.seats == dict.fromkeys(range(30), GAVE_UP)
+
+    play(story)
