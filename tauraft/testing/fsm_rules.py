@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from tauraft.fsm import FSM, Ticket
+from tauraft.fsm.attributes import check_assignment
 from tauraft.machine import Registry
 from tauraft.protocol import AnswerKind
 from tauraft.testing.fsm_player import Effects, Player, Replica, Step, Upgrade
@@ -202,13 +203,14 @@ def _rule_against(called: Any) -> str | None:
 def _is_exempt(caller: types.FrameType) -> bool:
     """Check whether a call comes from the machine, which may time handlers, or from an import inside a handler.
 
-    An import reads files, also through hooks such as pytest's, but yields the same module on every replica.
+    An import reads files, also through hooks such as pytest's, but yields the same module on every replica. The
+    warning that tauraft logs when a handler sets an attribute is exempt too, so that the rule ``state`` reports it.
     """
     if caller.f_globals.get("__name__", "").startswith("tauraft.machine."):
         return True
     frame: types.FrameType | None = caller
     while frame is not None and frame.f_code is not Referee.play.__code__:
-        if frame.f_code.co_filename.startswith("<frozen importlib"):
+        if frame.f_code.co_filename.startswith("<frozen importlib") or frame.f_code is check_assignment.__code__:
             return True
         frame = frame.f_back
     return False
