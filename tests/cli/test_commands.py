@@ -71,7 +71,7 @@ def test_an_empty_prefix_deletes_nothing(capsys: pytest.CaptureFixture[str]) -> 
     """``--prefix "$UNSET"`` emptied the cluster."""
     with pytest.raises(SystemExit, match="2"):
         main(["-n", "/raft/nobody", "kv", "delete", "--prefix", ""])
-    assert "nothing was deleted: --all does that" in capsys.readouterr().err
+    assert "nothing was deleted; to delete every key, use --all" in capsys.readouterr().err
 
 
 def test_a_wrong_command_is_told_where_to_find_the_right_ones(capsys: pytest.CaptureFixture[str]) -> None:

@@ -64,7 +64,7 @@ def test_jobs_are_put_seen_triggered_watched_paused_and_deleted(shell: Shell) ->
 def test_a_bad_spec_is_wrong_usage_and_an_unknown_job_is_refused(shell: Shell) -> None:
     wrong = shell.run("cron", "put", "bad", "61 * * * *")
     assert wrong.returncode == 2
-    assert "the minute 61 cannot be read" in wrong.stderr
+    assert "the minute 61 is invalid" in wrong.stderr
     unknown = shell.run("--json", "cron", "trigger", "nowhere")
     assert unknown.returncode == 1
     assert json.loads(unknown.stderr)["error"]["code"] == "unknown-job"

@@ -42,7 +42,7 @@ def test_a_command_runs_while_it_leads_and_all_can_see_who_does(shell: Shell) ->
         found = shell.json("election", "info", "boss")["leader"]
         assert isinstance(found, dict)
         assert (found["value"], found["value_base64"], found["token"]) == ("one", "b25l", token)
-        assert "1 standing" in shell.run("election", "info", "boss").stdout
+        assert "1 waiting" in shell.run("election", "info", "boss").stdout
         assert shell.run("--timeout", "1.5", "election", "run", "boss", "--", "true").returncode == 124
         listed = shell.json("election", "list")["elections"]
         assert isinstance(listed, list) and [one["name"] for one in listed] == ["boss"]
@@ -52,7 +52,7 @@ def test_a_command_runs_while_it_leads_and_all_can_see_who_does(shell: Shell) ->
         stands.communicate()
         said = [json.loads(watcher.stdout.readline()) for _ in range(3)]
         assert [one["leader"] and one["leader"]["value"] for one in said] == ["one", "", None]
-        assert shell.run("election", "list").stdout.strip() == "nobody leads anything"
+        assert shell.run("election", "list").stdout.strip() == "no election has a leader"
         again = started(shell, "--json", "election", "watch", "boss", "--since", str(said[0]["revision"]))
         assert again.stdout is not None
         assert [json.loads(again.stdout.readline()) for _ in range(2)] == said[1:], "what came after that revision"

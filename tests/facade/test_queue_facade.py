@@ -380,9 +380,9 @@ def test_max_attempts_is_declared_by_the_first_use_and_the_last_one_holds(
 
 def test_a_process_that_changes_max_attempts_says_so(cluster: Primitives, caplog: pytest.LogCaptureFixture) -> None:
     for max_attempts in (5, 5, 3):
-        assert "is changed" not in caplog.text
+        assert "changed max_attempts" not in caplog.text
         cluster.queue("q", max_attempts=max_attempts).put(b"x")
-    assert "'q' is changed by this process: its items are dead after 3 claims, no longer after 5" in caplog.text
+    assert "this process changed max_attempts of queue 'q' to 3 from 5" in caplog.text
 
 
 def test_max_attempts_can_be_declared_without_the_right_to_watch() -> None:

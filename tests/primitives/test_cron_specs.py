@@ -35,11 +35,11 @@ def test_it_means_the_same_as_the_clean_form(typed: str, clean: str) -> None:
         ("0 22-2 * * *", "the hour 22-2 goes backwards"),
         ("0 3 * * SAT, SUN", "there is a space inside one of its fields"),
         ("0 3 * * * 2027", "a cron line has no year"),
-        ("0 3 * * Mondy", "the day-of-week Mondy cannot be read"),
-        ("0 61 3 * * *", "the minute 61 cannot be read"),
-        ("@every 5", "not like '@every 30s'"),
-        ("@every5s", "not like '@every 30s'"),
-        ("@every s", "not like '@every 30s'"),
+        ("0 3 * * Mondy", "the day-of-week Mondy is invalid"),
+        ("0 61 3 * * *", "the minute 61 is invalid"),
+        ("@every 5", "expected a form like '@every 30s'"),
+        ("@every5s", "expected a form like '@every 30s'"),
+        ("@every s", "expected a form like '@every 30s'"),
     ],
 )
 def test_what_can_mean_something_else_is_refused_and_the_error_says_why(typed: str, said: str) -> None:

@@ -94,7 +94,7 @@ def abort(client: Client, name: str) -> Output:
         client.submit(Abort(name, found.parties))
     return (
         {"name": name, "aborted": found is not None},
-        f"{name} is {'broken' if found else 'not there'}",
+        f"{name} is broken" if found else f"{name} does not exist",
         int(found is None),
     )
 
@@ -112,7 +112,11 @@ def reset(client: Client, name: str, latch: bool) -> Output:
     else:
         was_there = client.query(AskCyclic(name)) is not None
         client.submit(Reset(name))
-    return {"name": name, "reset": was_there}, f"{name} is {'new' if was_there else 'not there'}", int(not was_there)
+    return (
+        {"name": name, "reset": was_there},
+        f"{name} was reset" if was_there else f"{name} does not exist",
+        int(not was_there),
+    )
 
 
 @barrier.command()
@@ -148,7 +152,7 @@ def _row_in_words(kind: str, row: Any) -> str:
     if kind == "gate":
         return "closed" if row is None else "open"
     if row is None:
-        return "nobody is there"
+        return "not in use"
     if kind == "latch":
         return f"{row.left} of {row.count} left"
     if row.is_broken:

@@ -64,7 +64,9 @@ def console(client: Client, read_only: bool, no_browser: bool) -> Output:
     is_reached = answering is not None
     address = f"http://{answering or addresses[0]}/console/enter?code={code}"
     has_opened = is_reached and not no_browser and webbrowser.open(address)
-    advice = "" if is_reached else f"\nNobody answers there from here. Perhaps through SSH: {_tunnel(served[0])}"
+    advice = (
+        "" if is_reached else f"\nThat address is not reachable from this host. Try an SSH tunnel: {_tunnel(served[0])}"
+    )
     return {"address": address, "may_change": is_operator, "opened": has_opened}, address + advice
 
 

@@ -105,7 +105,9 @@ def next_(client: Client, name: str, n: int) -> Output:
 def history(client: Client, name: str, limit: int) -> Output:
     """Show the latest runs of the job NAME, newest first."""
     rows = client.schedules.history(name, limit)
-    return {"ticks": [to_json(row) for row in rows]}, "\n".join(map(tick_in_words, rows)) or "there were no ticks"
+    return {"ticks": [to_json(row) for row in rows]}, "\n".join(
+        map(tick_in_words, rows)
+    ) or "the job has no recorded runs"
 
 
 @cron.command()
@@ -132,7 +134,7 @@ def pause(client: Client, name: str) -> Output:
 def resume(client: Client, name: str) -> Output:
     """Resume the job NAME. Runs that it missed are skipped."""
     client.schedules.resume(name)
-    return {"name": name, "paused": False}, f"{name} goes on"
+    return {"name": name, "paused": False}, f"{name} is resumed"
 
 
 @cron.command()
@@ -183,7 +185,7 @@ def job_in_words(job: JobInfo) -> str:
 def tick_in_words(row: TickRow) -> str:
     parts = [f"{_at(row.scheduled_at)} {row.state}"]
     if row.until is not None:
-        parts.append(f"as all until {_at(row.until)}")
+        parts.append(f"(every run until {_at(row.until)})")
     if row.reason is not None:
         parts.append(f"({row.reason})")
     if row.started is not None and row.finished is not None:

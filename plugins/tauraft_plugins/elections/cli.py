@@ -75,7 +75,7 @@ def list_(client: Client) -> Listing[ElectionInfo]:
         page = client.query(ListElections(after, most))
         return page.elections, page.after
 
-    return Listing("elections", fetch, shown, in_words, "nobody leads anything")
+    return Listing("elections", fetch, shown, in_words, "no election has a leader")
 
 
 @election.command()
@@ -112,7 +112,7 @@ def leader_shown(leader: Leader | None) -> dict[str, Any] | None:
 def in_words(info: ElectionInfo) -> str:
     from tauraft.handle import how_long_since
 
-    standing = f"; {len(info.candidates)} standing" if info.candidates else ""
+    standing = f"; {len(info.candidates)} waiting" if info.candidates else ""
     if info.leader is None:
         return f"nobody leads {info.name}{standing}"
     leader = info.leader

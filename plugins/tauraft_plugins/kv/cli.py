@@ -70,10 +70,10 @@ def delete(
 ) -> None:
     """Delete KEY, a prefix or a range, and print how many keys were deleted."""
     if prefix == "":  # usually a shell variable that is not set
-        raise click.UsageError("--prefix is empty, which is every key; nothing was deleted: --all does that")
+        raise click.UsageError("--prefix is empty, so nothing was deleted; to delete every key, use --all")
     if everything:
         if prefix is not None:
-            raise click.UsageError("give --prefix or --all; nothing was deleted")
+            raise click.UsageError("pass either --prefix or --all, not both; nothing was deleted")
         prefix = ""
     with target.client() as client:
         deleted = client.kv.delete(key, prefix=prefix, range=bounds, in_parts=in_parts)

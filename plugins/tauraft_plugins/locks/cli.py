@@ -152,7 +152,9 @@ def explain(client: Client, name: str) -> Output:
     if found.ttl is not None and found.expires is not None:
         lines.append(f"  ttl {found.ttl:g} s, runs out {clock(found.expires)} unless it is renewed")
     if found.lock_delay:
-        lines.append(f"  when lost, not when released, it cools down for {found.lock_delay:g} s")
+        lines.append(
+            f"  if the hold is lost rather than released, the lock stays unavailable for {found.lock_delay:g} s"
+        )
     for place, wait in enumerate(found.waits, start=1):
         line = f"  {place}. {wait.owner} waits for {how_long_since(wait.since)}"
         if wait.priority:

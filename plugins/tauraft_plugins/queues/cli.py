@@ -50,7 +50,7 @@ def queue() -> None:
 def put(client: Client, /, name: str, body: str, **options: Any) -> Output:
     """Put BODY into the queue NAME."""
     done = client.queue(name).put(body, **options)
-    return asdict(done), f"{done.id} {'is there already' if done.duplicate else f'at revision {done.revision}'}"
+    return asdict(done), f"{done.id} {'is already in the queue' if done.duplicate else f'at revision {done.revision}'}"
 
 
 @queue.command("list")
@@ -137,7 +137,7 @@ def pause(client: Client, name: str) -> Output:
 def resume(client: Client, name: str) -> Output:
     """Resume the queue NAME."""
     client.queue(name).resume()
-    return {"queue": name, "paused": False}, f"{name} goes on"
+    return {"queue": name, "paused": False}, f"{name} is resumed"
 
 
 @queue.command()

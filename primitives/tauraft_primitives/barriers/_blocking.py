@@ -179,7 +179,9 @@ class DoubleBarrier:
     def _leave(self, place: int | None, wait_timeout: float | None) -> None:
         if place is None:
             self._holder.now()  # raises ``ForkedProcess`` in a forked child
-            raise errors.NotHolder(f"double barrier {self.name!r} was not entered here; nothing changed")
+            raise errors.NotHolder(
+                f"double barrier {self.name!r} was not entered in this task or thread; call enter() before leave()"
+            )
         try:
             wait_for(self._holder, Leave(self.name, place, wait_timeout), wait_timeout)
         except BaseException as error:

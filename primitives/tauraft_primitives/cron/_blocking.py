@@ -104,7 +104,8 @@ class Tick:
         """
         if self._tenure.is_lost:
             raise errors.LockLost(
-                f"the run {self.token} of job {self.job!r} no longer counts: another may run by now; stop",
+                f"the run {self.token} of job {self.job!r} was lost, timed out or replaced; stop working, because "
+                "another run may have started",
                 token=self.token,
             )
 
@@ -249,7 +250,7 @@ class Cron(BackgroundWork):
         name = check_name(name)
         if spec is None and (policy != Policy() or timezone != "UTC"):
             raise errors.InvalidArgument(
-                f"job {name!r} is declared elsewhere (spec=None), and so are its options; nothing was sent",
+                f"job {name!r} has spec=None, so its options are declared elsewhere; remove the options or pass a spec",
                 option="spec",
             )
         declare = None if spec is None else Declare(name, read_spec(spec, timezone), policy)
@@ -257,10 +258,13 @@ class Cron(BackgroundWork):
         def decorate(function: F) -> F:
             Calls.check(function, takes=["tick"])
             if name in self._functions:
-                raise errors.InvalidArgument(f"this process has a function for job {name!r} already", option="name")
+                raise errors.InvalidArgument(
+                    f"job {name!r} already has a function in this process; use a different name", option="name"
+                )
             if len(self._functions) == MAX_JOBS:
                 raise errors.TooLarge(
-                    f"job {name!r} would be number {MAX_JOBS + 1:,} of this cluster object, and it runs {MAX_JOBS:,} at most: let one function do "
+                    f"job {name!r} would be number {MAX_JOBS + 1:,} in this cluster object, which can run "
+                    f"{MAX_JOBS:,} jobs at most; let one function do "
                     "the work of several jobs, or run some in another process",
                     option="name",
                 )
@@ -319,8 +323,8 @@ class Cron(BackgroundWork):
             job, old = holder.submit(declare), before.get(declare.job)
             if old is not None and job.version != old.version:
                 logger.warning(
-                    "job %r is changed by this process, which declares it otherwise than it was: from %s (%s) to %s (%s), version %d. Processes "
-                    "with other versions of the code each do this at their start",
+                    "this process changed the declaration of job %r from %s (%s) to %s (%s), version %d. Processes "
+                    "that run different versions of the code overwrite each other's declaration when they start",
                     job.name, old.spec, old.timezone, job.spec, job.timezone, job.version,
                 )  # fmt: skip
         jobs: tuple[str, ...] = ()
@@ -349,7 +353,7 @@ class Cron(BackgroundWork):
                 if self._is_closing:
                     return
                 has_joined = False
-                logger.warning("cannot ask for ticks at this moment: %s", error)
+                logger.warning("could not request cron jobs to run, and will retry: %s", error)
                 self.tasks.pause(RETRY_S)
                 continue
             self._runs.start(self._run, assigned)
@@ -375,7 +379,9 @@ class Cron(BackgroundWork):
             return  # another process has it by now
         except errors.TauraftError as error:
             # ``Start`` may have been committed, in which case the cluster thinks that the function is running.
-            logger.warning("a tick of job %r is given back, not run: %s", assigned.job, error)
+            logger.warning(
+                "could not confirm the start of job %r, so its run is returned to the cluster: %s", assigned.job, error
+            )
             holder.submit_soon(GiveBack(token))
             return
         except BaseException:
@@ -418,7 +424,7 @@ class Cron(BackgroundWork):
         try:
             self.holder.submit(finish)
         except errors.Refused as refused:
-            logger.warning("how a run of job %r ended does not count: %s", assigned.job, refused)
+            logger.warning("the cluster rejected the result of a run of job %r: %s", assigned.job, refused)
         except errors.SessionLost:
             pass  # the cluster has ended the run
         except errors.Shutdown:

@@ -53,11 +53,11 @@ def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
     assert isinstance(timezone, str)
     if isinstance(spec, datetime):
         if spec.tzinfo is None:
-            raise _invalid("spec", f"{spec.isoformat()} has no time zone: give one, for example tzinfo=UTC")
+            raise _invalid("spec", f"{spec.isoformat()} has no time zone: pass one, for example tzinfo=UTC")
         at_us = (spec - EPOCH) // timedelta(microseconds=1)
         return Schedule(spec.isoformat(), at_us=at_us, timezone=timezone)
     if not isinstance(spec, str):
-        raise TypeError(f"spec is a str or a datetime, not {type(spec).__name__}")
+        raise TypeError(f"spec must be a str or a datetime, not {type(spec).__name__}")
     check_name(spec, "spec")
     text = clean_text(spec)
     if text.lower().startswith("@every"):
@@ -67,9 +67,9 @@ def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
         line = ALIASES.get(text.lower(), "")
         if not line:
             reason = (
-                "there is no @reboot here: do it when the process starts"
+                "@reboot is not supported: call the function when the process starts instead"
                 if text.lower() == "@reboot"
-                else f"{text!r} is none of {', '.join(ALIASES)}, @every 30s"
+                else f"unknown schedule {text!r}: expected one of {', '.join(ALIASES)}, @every 30s"
             )
             raise _invalid("spec", reason)
     return Schedule(text, calendar=_calendar(line), timezone=timezone, zone=rules, zone_version=version)
@@ -81,13 +81,13 @@ def read_zone(timezone: object) -> tuple[bytes, str]:
     Both are empty for UTC. Raises ``InvalidSpec`` for an unknown zone, and ``TypeError`` if the name is not a str.
     """
     if not isinstance(timezone, str):
-        raise TypeError(f"timezone is the name of a zone, a str, not {type(timezone).__name__}")
+        raise TypeError(f"timezone must be a str such as 'Europe/Berlin', not {type(timezone).__name__}")
     if timezone == "UTC":
         return b"", ""
     known = _zones()
     if timezone not in known:
         near = get_close_matches(timezone, known, 1)
-        hint = f": did you mean {near[0]!r}?" if near else "; names are like 'Europe/Berlin'"
+        hint = f": did you mean {near[0]!r}?" if near else "; use an IANA name such as 'Europe/Berlin'"
         raise _invalid("timezone", f"there is no time zone {timezone!r}{hint}", option="timezone")
     return _rules(timezone)
 
@@ -106,10 +106,12 @@ def _rules(timezone: str) -> tuple[bytes, str]:
 def _interval(text: str) -> int:
     try:
         if text[-1] not in ascii_letters or not text[len("@every")].isspace():
-            raise ValueError("no unit, or no blank")
+            raise ValueError("expected a space after @every and a unit after the number")
         interval = round(parse_seconds(text[len("@every") :]) * SECOND_US)
     except (ValueError, OverflowError, IndexError):
-        raise _invalid("every", f"{text!r} is not like '@every 30s', '@every 1h30m', '@every 1d'") from None
+        raise _invalid(
+            "every", f"invalid interval {text!r}: expected a form like '@every 30s', '@every 1h30m' or '@every 1d'"
+        ) from None
     if interval < SECOND_US:
         raise _invalid("every", f"{text!r}: the shortest interval is 1 s")
     return interval
@@ -128,7 +130,7 @@ def _calendar(line: str) -> Calendar:
             ) from None
         raise _invalid(field, f"{line!r}: {_what_is_wrong(line.split(), field)}") from None
     except (ValueError, TypeError, AssertionError) as error:
-        raise _invalid("spec", f"{line!r} cannot be read") from error
+        raise _invalid("spec", f"{line!r} is not a valid cron expression") from error
     special = {CronSim.LAST: LAST, CronSim.LAST_WEEKDAY: LAST_WEEKDAY}
     calendar = Calendar(
         seconds=tuple(sorted(read.seconds)),
@@ -143,7 +145,7 @@ def _calendar(line: str) -> Calendar:
     try:
         next(read)
     except StopIteration:
-        raise _invalid("day-of-month", f"{line!r} names no day that ever comes") from None
+        raise _invalid("day-of-month", f"{line!r} never matches any date: check its day and month fields") from None
     return calendar
 
 
@@ -156,12 +158,12 @@ def _what_is_wrong(parts: list[str], field: str) -> str:
     if any(part.startswith((",", "-", "/")) or part.endswith((",", "-", "/")) for part in parts):
         return "there is a space inside one of its fields; lists are written like SAT,SUN"
     if len(parts) == 6 and re.fullmatch(r"(19|20)\d\d", parts[-1]):
-        return f"a cron line has no year, as {parts[-1]} seems to be; for one moment give a datetime"
+        return f"{parts[-1]} looks like a year, but a cron line has no year field; for a single run, pass a datetime"
     text = parts[FIELDS.index(field) - 6]
     backwards = re.fullmatch(r"(\d+)-(\d+)", text)
     if backwards and int(backwards[1]) > int(backwards[2]):
-        return f"the {field} {text} goes backwards; write two ranges, as 22-23,0-2 for 22-2"
-    return f"the {field} {text} cannot be read, or never comes"
+        return f"the {field} {text} goes backwards; split it into two ranges, for example 22-23,0-2 instead of 22-2"
+    return f"the {field} {text} is invalid or never matches"
 
 
 def _weekday(item: int | tuple[int, int], last: int) -> tuple[int, int]:

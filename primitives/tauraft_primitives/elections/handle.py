@@ -136,11 +136,14 @@ class AsyncTerm(AsyncHold):
 
     def _must_lead(self) -> None:
         if self._tenure.is_lost or self._is_released:
-            raise errors.NotHolder(f"token {self.token} does not lead {self.name!r} any more; nothing changed")
+            raise errors.NotHolder(
+                f"the leadership of {self.name!r} with token {self.token} has ended; campaign again to lead"
+            )
 
     def _lost(self) -> errors.LockLost:
         return errors.LeadershipLost(
-            f"the leadership of {self.name!r} with token {self.token} is lost: another may lead now; stop what it stands for",
+            f"the leadership of {self.name!r} with token {self.token} is lost; stop acting as the leader, because "
+            "another process may lead now",
             token=self.token,
         )
 
@@ -331,7 +334,7 @@ class AsyncElection:
         for term in reversed(self._terms):
             return term
         self._holder.now()  # raises ``ForkedProcess`` in a forked child
-        raise errors.NotHolder(f"this handle does not lead {self.name!r}; nothing changed")
+        raise errors.NotHolder(f"this handle is not the leader of {self.name!r}; call campaign() first")
 
     def _ended(self, term: AsyncTerm) -> None:
         if term in self._terms:

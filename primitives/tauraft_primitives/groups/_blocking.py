@@ -97,7 +97,9 @@ class Membership(Hold):
         """Replace this member's ``metadata``. Raises ``NotHolder`` if the membership has ended."""
         data = check_value(as_bytes(metadata, "metadata"), "metadata", MAX_METADATA_BYTES)
         if self._tenure.is_lost or self._is_released:
-            raise errors.NotHolder(f"{self.id!r} is no member of {self.name!r} any more; nothing changed")
+            raise errors.NotHolder(
+                f"{self.id!r} is no longer a member of group {self.name!r}; its metadata was not updated"
+            )
         self._holder.submit(UpdateMember(self.name, self.id, self.token, data))
         self.metadata = data
 
@@ -201,7 +203,11 @@ class Group:
                         return False
                     since = how_long_since(members[0].since)
                     logger.warning(
-                        "still waiting to join %r as %r: %s is that for %s", self.name, id_, members[0].owner, since
+                        "still waiting to join %r as %r: %s has had that id for %s",
+                        self.name,
+                        id_,
+                        members[0].owner,
+                        since,
                     )
                     remind_at = math.inf
         return True

@@ -173,7 +173,7 @@ class AsyncKV:
         """
         timeout_s = check_timeout(timeout)
         if [key, prefix, range].count(None) != 2:
-            raise errors.InvalidArgument("give one of key, prefix and range; nothing was sent", option="key")
+            raise errors.InvalidArgument("pass exactly one of key, prefix and range; nothing was sent", option="key")
         if key is not None:
             return await self._cluster.submit(Delete(key), timeout=timeout_s)
         if prefix is not None:
@@ -281,7 +281,7 @@ class AsyncKV:
         - ``since_revision``: Start after this revision. By default, the watch starts when the block is entered.
         """
         if key is not None and prefix is not None:
-            raise errors.InvalidArgument("give a key or a prefix; nothing was sent", option="key")
+            raise errors.InvalidArgument("pass either key or prefix, not both; nothing was sent", option="key")
         if key is not None:
             return self._cluster.watch(KEYS, key=check_name(key, "key"), since_revision=since_revision).map(_events_of)
         start = _check_prefix("" if prefix is None else prefix)
@@ -322,11 +322,14 @@ class Batch:
         if write.value is not None:
             check_value(write.value)
         if self._is_over:
-            raise errors.InvalidArgument("this batch has ended; nothing was added", option="batch")
+            raise errors.InvalidArgument(
+                "cannot add a write after the batch's `with` block has exited; start a new kv.batch()", option="batch"
+            )
         size = self._bytes + len(write.value or b"")
         if len(self._writes) == MAX_BATCH_WRITES or size > MAX_BATCH_BYTES:
             raise errors.TooLarge(
-                f"a batch takes {MAX_BATCH_WRITES} writes and {MAX_BATCH_BYTES} bytes; this write was not added",
+                f"a batch is limited to {MAX_BATCH_WRITES} writes and {MAX_BATCH_BYTES} bytes; put this write in "
+                "another batch",
                 option="batch",
             )
         self._bytes = size
@@ -344,7 +347,9 @@ class AsyncBatching:
 
     async def __aenter__(self) -> Batch:
         if self._is_entered:
-            raise errors.InvalidArgument("a batch can be entered once; nothing was sent", option="batch")
+            raise errors.InvalidArgument(
+                "a batch can be entered only once; call kv.batch() again for a new one", option="batch"
+            )
         self._is_entered = True
         return self._batch
 
@@ -403,7 +408,7 @@ def _check_prefix(prefix: object) -> str:
 
 def _check_range(found: object) -> tuple[str, str]:
     if not isinstance(found, tuple) or len(found) != 2 or not all(isinstance(end, str) for end in found):
-        raise TypeError("range must be a tuple of two keys, (low, high); high is not in it")
+        raise TypeError("range must be a tuple of two keys, (low, high), where high is exclusive")
     if found[0] >= found[1]:
         raise errors.InvalidArgument("range must be (low, high) with low < high; nothing was sent", option="range")
     return found

@@ -29,7 +29,7 @@ class Transaction:
     ) -> None:
         for compare in when:
             if not isinstance(compare, Compare):
-                raise TypeError(f"when takes Compares, not {type(compare).__name__}")
+                raise TypeError(f"each item of when must be a Compare, not {type(compare).__name__}")
         self._then, self._otherwise = tuple(then), tuple(otherwise)
         self.command = Transact(tuple(when), *[tuple(map(_part, parts)) for parts in (self._then, self._otherwise)])
 
@@ -44,7 +44,9 @@ def _part(given: Command[Any] | Query[Any] | Transaction) -> bytes:
     if isinstance(given, Transaction):
         return encode_part(given.command)
     if not isinstance(given, Command | Query):
-        raise TypeError(f"a transaction takes Commands and Queries, not {type(given).__name__}")
+        raise TypeError(
+            f"each operation of a transaction must be a Command, Query or Transaction, not {type(given).__name__}"
+        )
     return encode_part(given)
 
 

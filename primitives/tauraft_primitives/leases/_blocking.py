@@ -150,6 +150,7 @@ class Lease:
 
     def _lost(self) -> errors.LockLost:
         return errors.LockLost(
-            f"lease {self.id} with token {self.token} is lost, and the keys attached to it are going; stop what it protects",
+            f"lease {self.id} with token {self.token} is lost, and its attached keys will be deleted; stop the work "
+            "that it protects",
             token=self.token,
         )

@@ -71,7 +71,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
             raise TypeError(f"renew must be bool, not {type(renew).__name__}")
         if reentrant not in (None, "task", "thread", "session"):
             raise errors.InvalidArgument(
-                f"reentrant is {reentrant!r}; it is task, thread or session", option="reentrant"
+                f"reentrant must be 'task', 'thread', 'session' or None, got {reentrant!r}", option="reentrant"
             )
         renews = ttl is not None and renew
         self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)
@@ -104,7 +104,8 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
                 return
         self._holder.now()  # raises ``ForkedProcess`` in a forked child
         raise errors.NotHolder(
-            f"lock {self.name!r} was not taken in this thread or task; nothing changed: another one releases what acquire() returned"
+            f"lock {self.name!r} was not acquired in this thread or task; to release it from another one, call "
+            "release() on the hold that acquire() returned"
         )
 
     async def locked(self) -> bool:
@@ -133,8 +134,9 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
             await self._holder.submit(AwaitEnd(self.name, token), timeout=wait_timeout)
         except errors.WaitTimeout:
             raise errors.WaitTimeout(
-                f"the lock {self.name!r} is broken, but its holder has not answered yet: the next has it when that was told, "
-                "or when its ttl or session is over"
+                f"the lock {self.name!r} is broken, but its holder has not answered yet; the next waiter gets the "
+                "lock when the holder releases it, "
+                "or when the holder's ttl or session expires"
             ) from None
         return True
 

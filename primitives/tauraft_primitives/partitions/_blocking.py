@@ -143,7 +143,10 @@ class Partitioner:
 
     def __enter__(self) -> Partitioner:
         if self._worker:
-            raise errors.InvalidArgument("this worker has joined already; make another one", option="partitioner")
+            raise errors.InvalidArgument(
+                "this partitioner is already in use; call cluster.partitioner() again for another worker",
+                option="partitioner",
+            )
         self._place = [0]
         self._work = self._holder.begin_work()  # makes ``close`` wait for this worker to leave
         try:
@@ -203,7 +206,10 @@ class Partitioner:
         """
         wait_timeout = check_patience(timeout)
         if not self._worker:
-            raise errors.InvalidArgument("use `with` (`with`) to join the workers first", option="partitioner")
+            raise errors.InvalidArgument(
+                "this partitioner has not joined its group; enter its `with` block before asking for partitions",
+                option="partitioner",
+            )
         while True:
             worker = self._worker
             try:

@@ -204,8 +204,8 @@ class Claim:
 
     def _stale(self) -> errors.StaleClaim:
         return errors.StaleClaim(
-            f"the claim {self.token} of item {self.id!r} in queue {self._queue.name!r} is not in force any more; "
-            "another may have the item"
+            f"the claim {self.token} of item {self.id!r} in queue {self._queue.name!r} has ended or expired; "
+            "another worker may have the item"
         )
 
 
@@ -265,7 +265,7 @@ class Queue:
         """Atomically add one item for each of ``bodies``, waiting up to ``timeout`` seconds for the cluster."""
         timeout_s = check_timeout(timeout)
         if isinstance(bodies, bytes | str) or not isinstance(bodies, Sequence):
-            raise TypeError(f"bodies is a sequence of bytes or str, not {type(bodies).__name__}")
+            raise TypeError(f"bodies must be a sequence of bytes or str, not {type(bodies).__name__}")
         commands = [Enqueue(self.name, as_bytes(body, "bodies")) for body in bodies]
         if not commands:
             return []
@@ -392,7 +392,7 @@ class Queue:
 
     def _take(self, visibility: float, n: int, groups: Sequence[str] | None, wait_timeout: float | None) -> TakeItems:
         if isinstance(groups, str):
-            raise TypeError("groups is a sequence of str, not str")
+            raise TypeError("groups must be a sequence of str, not a single str")
         wanted = None if groups is None else tuple(groups)
         return TakeItems(self.name, visibility, n, wanted, wait=wait_timeout != 0)
 
@@ -461,8 +461,8 @@ class Queue:
         self._undeclared = None
         if before not in (None, declaration.max_attempts):
             logger.warning(
-                "queue %r is changed by this process: its items are dead after %d claims, no longer after %d. Processes that declare another "
-                "max_attempts each do this when they first use the queue",
+                "this process changed max_attempts of queue %r to %d from %d. Processes that pass different values "
+                "overwrite each other's setting when they first use the queue",
                 self.name, declaration.max_attempts, before,
             )  # fmt: skip
 
@@ -479,7 +479,7 @@ class Queue:
         return next((row.max_attempts for _, row in found.rows), None) if isinstance(found, State) else None
 
     def _empty(self) -> errors.QueueEmpty:
-        return errors.QueueEmpty(f"queue {self.name!r} has no item to give; nothing is held")
+        return errors.QueueEmpty(f"queue {self.name!r} has no item available")
 
 
 def _traced(command: Enqueue) -> Enqueue:

@@ -34,7 +34,7 @@ class AsyncRwHold(AsyncHold):
         The token stays the same. Raises ``NotHolder`` if the lock is no longer held.
         """
         if self._tenure.is_lost or self._is_released:
-            raise errors.NotHolder(f"{self.name!r} is not held with token {self.token} any more; nothing changed")
+            raise errors.NotHolder(f"cannot downgrade lock {self.name!r}: it is no longer held with token {self.token}")
         await self._holder.submit(Downgrade(self.name, self.token))
 
 
