@@ -45,10 +45,10 @@ def weigh_value(value: Any) -> int:
     if kind is FrozenMap:
         return sum(map(weigh_value, value.items()))
     fields = getattr(kind, "__dataclass_fields__", None)
-    custom = registered(kind)
-    if custom is not None:
-        return len(codec_of(custom).encode_accepted(value))
     if fields is None:
+        custom = None if value is None or kind is int else registered(kind)
+        if custom is not None:
+            return len(codec_of(custom).encode_accepted(value))
         return _weigh_decimal(value) if kind.__name__ == "Decimal" else 8
     total = 0
     for name in fields:

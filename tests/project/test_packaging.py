@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tauraft.plugin_finder import OWN_PLUGINS
+
 ROOT = Path(__file__).parent.parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 LOCK = (ROOT / "requirements.lock").read_text(encoding="utf-8")
@@ -65,15 +67,16 @@ def test_the_lock_names_no_machine_and_no_index() -> None:
     assert re.findall(r"https?://|file:|^-|(?<!\w)/\w+/", LOCK, flags=re.MULTILINE) == []
 
 
-def test_bundled_plugins_are_entry_points() -> None:
+def test_every_bundled_plugin_is_listed_and_the_released_entry_points_remain() -> None:
     folders = (ROOT / "plugins" / "tauraft_plugins").glob("*/__init__.py")
-    # Others, such as semaphores, are brought along by a neighbour.
+    # Others, such as partitions, are brought along by a neighbour.
     plugins = {path.parent.name for path in folders if "@hookimpl" in path.read_text(encoding="utf-8")}
     of_integrations = {name: f"tauraft_integrations.{name}" for name in ("windows", "znodes")}
-    assert PROJECT["project"]["entry-points"]["tauraft"] == {
-        **{name: f"tauraft_plugins.{name}" for name in plugins},
-        **of_integrations,
-    }
+    listed = {**{name: f"tauraft_plugins.{name}" for name in plugins}, **of_integrations}
+    assert listed == OWN_PLUGINS
+    # These two were part of the locks plugin. An earlier release in the same environment could not load them.
+    del listed["rwlocks"], listed["semaphores"]
+    assert PROJECT["project"]["entry-points"]["tauraft"] == listed
 
 
 def test_rooms_that_may_use_clocks_and_threads_are_there() -> None:

@@ -218,13 +218,15 @@ def test_a_snapshot_that_is_installed_tells_the_state_to_whoever_watches_there()
             roamer.stays_with = absent.peer_id
             await writer.submit(Pin("before", "x"))
             await trio.sleep(1)
+            assert absent.replica is not None
+            has_own_snapshot = absent.replica._log.snapshot.index > 0  # Loading it is a restart, too.
             await absent.kill()
             for number in range(700):  # more than a leader keeps at hand
                 last = await writer.submit(Pin(f"{number:03}", "y"), timeout_s=30)
             absent.start()
             await trio.sleep(20)
             assert absent.replica is not None
-            assert absent.replica.machine.change_log.restarts == 1
+            assert absent.replica.machine.change_log.restarts == 1 + has_own_snapshot
             later = await writer.submit(Pin("later", "x"))
             await trio.sleep(2)
             watched.read()
