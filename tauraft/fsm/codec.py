@@ -50,6 +50,9 @@ from tauraft.fsm.union_codec import union_codec
 from tauraft.fsm.unions import stored_value
 from tauraft.fsm.value_codec import ValueCodec as ValueCodec
 
+# What a plugin's code raises for a value that it cannot handle. Any other exception must reach the caller as it is,
+# because it may come from a signal handler, such as a task's time limit.
+BAD_VALUE: Final = (TypeError, ValueError, AttributeError, ArithmeticError, LookupError, AssertionError)
 _PLAIN: Final = (type(None), bool, int, str, bytes)
 
 
@@ -265,9 +268,7 @@ def _custom(schema: Custom, stored: ValueCodec) -> ValueCodec:
             packed = pack_accepted(value)
             again = unpack(packed)
             is_equal = again == value if has_equality else pack_bytes(pack_accepted(again)) == pack_bytes(packed)
-        except (MemoryError, RecursionError):
-            raise
-        except Exception as error:
+        except BAD_VALUE as error:
             raise TypeError(f"cannot convert {kind.__name__}: {type(error).__name__}: {error}") from error
         if not is_equal or not isinstance(again, kind):
             raise TypeError(

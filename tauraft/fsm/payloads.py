@@ -14,7 +14,7 @@ from typing import Any, cast
 from tauraft import errors
 from tauraft.fsm import Message, answer_schema
 from tauraft.fsm.checks import plain
-from tauraft.fsm.codec import ValueCodec, codec_of, message_codec, message_schema
+from tauraft.fsm.codec import BAD_VALUE, ValueCodec, codec_of, message_codec, message_schema
 from tauraft.fsm.legacy import BELOW_LEVEL_3
 from tauraft.fsm.packing import is_same, pack_bytes
 from tauraft.fsm.schema import HAS_CUSTOM, HAS_ENUM, MAY_ALTER
@@ -67,9 +67,7 @@ def _check_arrives_unchanged(kind: type, fields: dict[str, Any]) -> None:
     remedy = "make __post_init__ idempotent, or convert the value before creating the message; nothing was sent"
     try:
         arrived = codec.pack(codec.unpack(fields))
-    except (MemoryError, RecursionError):
-        raise
-    except Exception as error:
+    except BAD_VALUE as error:
         raise TypeError(f"{kind.__name__} cannot be rebuilt from its own fields ({error!r}); {remedy}") from error
     if arrived != fields:
         for name in (*fields, *arrived):
