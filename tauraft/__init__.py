@@ -7,8 +7,9 @@
         with cluster.lock("nightly-report", timeout=30) as hold:
             print("I alone, with token", hold.token)
 
-``help(tauraft.Cluster)`` lists what a cluster has. ``AsyncCluster`` is the same for asyncio and trio, ``Client`` is never a replica,
-``tauraft.testing`` has clusters for tests, ``tauraft.fsm`` is for state machines of your own.
+``help(tauraft.Cluster)`` lists the available methods. ``AsyncCluster`` offers the same for asyncio and trio, and
+``Client`` connects to a cluster without storing a replica. ``tauraft.testing`` provides clusters for tests, and
+``tauraft.fsm`` lets you write your own state machines.
 
 For those who change tauraft: importing this package is cheap, because libp2p, DuckDB, trio and cryptography are imported only when they are
 needed. A name is imported from its module when it is first used (PEP 562); ``_EXPORTS`` says which module has it. ``_exported.pyi`` tells
@@ -22,7 +23,7 @@ import sys
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-# Module -> the names that it has.
+# Maps each module to the names that are exported from it.
 _EXPORTS: Final = {
     "tauraft.facade._blocking.cluster": ("Client", "Cluster", "Node"),
     "tauraft.facade._blocking.primitives": ("Past", "Primitives", "Session"),
@@ -141,9 +142,11 @@ _MODULE_OF: Final = MappingProxyType({name: module for module, names in _EXPORTS
 
 
 def _whole(module: str) -> Any:
-    """Import it where no signal's handler can interrupt that: one that uses the cluster too would find half of the module.
+    """Import a module in a way that a signal handler cannot interrupt, and return it.
 
-    Handlers run in the main thread, so another one imports. Not while a module of tauraft is being imported: the two would wait for each other.
+    A handler that uses the cluster would otherwise see a partly initialized module. Handlers run in the main thread, so
+    the import runs in another thread. The exception is when a tauraft module is already being imported, because the two
+    threads would then deadlock.
     """
     found = sys.modules.get(module)
     if found is None and not any(_is_partial(name) for name in list(sys.modules) if name.startswith("tauraft")):

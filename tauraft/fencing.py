@@ -1,15 +1,14 @@
-"""Protects a resource against a former holder of its lock: it accepts a token that is as great as any it has seen, and refuses a smaller
-one.
+"""Fencing tokens: protect a resource from a former lock holder by rejecting tokens lower than the greatest seen.
 
-A holder whose process was suspended may wake up when somebody else has the lock, and write before it checks. Nothing in that process can
-prevent this (SAFETY 17), but the resource can: the new holder's token is greater, and once the resource has seen it, it refuses the old
-one.
+A paused process may resume after its lock has passed to another, and write before it notices. Nothing in that process
+can prevent this (SAFETY 17), but the resource can. The new holder's token is greater, so once the resource has seen it,
+the resource rejects the old token.
 
-- ``FencedResource``: for a resource within one process.
-- ``POSTGRES``, ``SQLITE``, ``DUCKDB``, ``MYSQL``: statements for a database. ``admit`` belongs into the same transaction as the write, before it.
-  It returns one row, or none for a stale token: then the transaction must be rolled back. If each row has a fence column of its own,
-  ``conditional_update`` does both at once. ``MYSQL`` needs ``remember`` before ``admit``.
-- In the cluster's own keys and values: ``cluster.fenced(token)``, which also checks that the lock is still held.
+- For a resource within one process, use ``FencedResource``.
+- For a database, use the statements in ``POSTGRES``, ``SQLITE``, ``DUCKDB`` or ``MYSQL``. Run ``admit`` before the
+  write, in the same transaction. If it returns no row, the token is stale and you must roll back. With ``MYSQL``, run
+  ``remember`` before ``admit``. If each row has its own fence column, ``conditional_update`` checks and writes at once.
+- For the cluster's own key-value store, use ``cluster.fenced(token)``, which also checks that the lock is still held.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ __all__ = ["DUCKDB", "MYSQL", "POSTGRES", "SQLITE", "FencedResource", "FencingSQ
 
 
 class FencedResource:
-    """Remembers the greatest token that it has seen. Threads may share it.
+    """Rejects stale fencing tokens by remembering the greatest token seen. It is thread-safe.
 
     >>> resource = FencedResource()
     >>> resource.check(7)
@@ -42,11 +41,11 @@ class FencedResource:
 
     @property
     def greatest(self) -> int:
-        """The greatest token seen; 0 if there was none."""
+        """The greatest token seen so far, or 0 if there was none."""
         return self._greatest
 
     def check(self, token: int) -> None:
-        """Raises ``StaleToken`` unless ``token`` is at least the greatest one seen."""
+        """Accept and remember ``token``, or raise ``StaleToken`` if a greater token has been seen."""
         _number(token)
         with self._lock:
             greatest = self._greatest
@@ -61,8 +60,11 @@ class FencedResource:
 
 @dataclass(frozen=True, slots=True)
 class FencingSQL:
-    """Statements for one database. ``create``: run it once. ``admit``: takes the parameters ``resource`` and ``token``; if it returns no
-    row, the token is stale. ``remember``: if there is one, run it before ``admit``, with the same parameters.
+    """The SQL statements that check fencing tokens in one kind of database.
+
+    Run ``create`` once to create the table. Run ``admit`` with the parameters ``resource`` and ``token`` before each
+    write, in the same transaction. If it returns no row, the token is stale. If ``remember`` is not empty, run it
+    before ``admit`` with the same parameters.
     """
 
     create: str
@@ -72,7 +74,7 @@ class FencingSQL:
     _returning: str = " RETURNING {}"
 
     def for_sqlalchemy(self) -> FencingSQL:
-        """The same for ``sqlalchemy.text``, whose parameters are named ``:name``."""
+        """Return these statements with ``:name`` placeholders, for use with ``sqlalchemy.text``."""
 
         def renamed(statement: str) -> str:
             for name in ("resource", "token"):
@@ -82,11 +84,14 @@ class FencingSQL:
         return replace(self, admit=renamed(self.admit), remember=renamed(self.remember), _parameter=":{}")
 
     def conditional_update(self, table: str, assignments: str, where: str, fence: str = "fence") -> str:
-        """An UPDATE that changes a row only if its column ``fence`` is at most the parameter ``token``, and stores the token there.
+        """Build an UPDATE that changes a row only if its ``fence`` column is at most the ``token`` parameter.
 
-        The names and expressions are inserted as they are, so never take them from users. If it returns no row, the token is stale, or
-        there is no such row. MySQL and MariaDB return none in any case: there ``cursor.rowcount`` is 1 or 0. Connect with
-        ``client_flag=CLIENT.FOUND_ROWS``, as SQLAlchemy does, or it is also 0 if nothing had to be changed.
+        The statement also stores the token in that column. The arguments are inserted without escaping, so never take
+        them from user input. If the statement returns no row, the token is stale or the row does not exist.
+
+        MySQL and MariaDB never return a row, so check that ``cursor.rowcount`` is 1 instead. Connect with
+        ``client_flag=CLIENT.FOUND_ROWS``, as SQLAlchemy does. Otherwise the count is also 0 if the row already had the
+        new values.
         """
         token = self._parameter.format("token")
         return (
@@ -115,8 +120,8 @@ DUCKDB: Final = FencingSQL(_CREATE, _admit("$resource", "$token"), "${}")
 SQLITE: Final = FencingSQL(_CREATE, _admit(":resource", ":token"), ":{}")
 """For sqlite3, from SQLite 3.35 on: parameters are named ``:name``."""
 
-# Neither MySQL nor MariaDB has ``ON CONFLICT ... WHERE``. ``FOR UPDATE`` reads what is committed now: another reads it as it was when the
-# transaction began, and would take a stale token.
+# Neither MySQL nor MariaDB has ``ON CONFLICT ... WHERE``. ``FOR UPDATE`` reads the latest committed row. A plain SELECT
+# would read the transaction's snapshot and could accept a stale token.
 MYSQL: Final = FencingSQL(
     "CREATE TABLE IF NOT EXISTS tauraft_fences (resource VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin PRIMARY KEY, "
     "greatest BIGINT NOT NULL) ENGINE = InnoDB",

@@ -1,12 +1,12 @@
-"""Generates the sync version of an async module: ``tauraft twin SRC`` (``tauraft.cli.twin``) for anybody's handles.
+"""Generates the blocking version (the "twin") of an async module. Plugin authors run it as ``tauraft twin SRC``.
 
-The async code is the source, because it shows where a caller may be suspended; the twin is the same code without ``async`` and ``await``.
-It works on tokens, so comments, layout and types stay the same: ``async`` and ``await`` are removed, ``AsyncX`` becomes ``X``,
-``__aenter__`` becomes ``__enter__``, ``StopAsyncIteration`` becomes ``StopIteration``, and an imported module that has a twin is replaced
-by that. A handle that awaits only what ``tauraft.handle`` offers needs nothing else. Imports of ``asyncio``, ``anyio`` or ``trio`` have no
-blocking form, and are refused.
+The async code is the source, because it shows where a caller may be suspended. The conversion works on tokens, so
+comments, layout and types are preserved. It removes ``async`` and ``await``, and renames ``AsyncX`` to ``X``,
+``__aenter__`` to ``__enter__`` and ``StopAsyncIteration`` to ``StopIteration``. An import of a module that has a twin
+is replaced by an import of that twin. This suffices for any handle that awaits only what ``tauraft.handle`` provides.
+Uses of ``asyncio``, ``anyio`` or ``trio`` have no blocking equivalent and are rejected.
 
-``python -m tauraft.twin --check`` compares the committed twins with what their sources give now; ``--write`` writes them again.
+``python -m tauraft.twin --check`` verifies that tauraft's own twins are up to date, and ``--write`` regenerates them.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ RENAMED: Final = {
 _ROOT: Final = Path(__file__).parent.parent
 _SOURCES: Final = _ROOT / "primitives" if (_ROOT / "primitives" / "tauraft_primitives").is_dir() else _ROOT
 _PRIMITIVES: Final = sorted(path.parent.name for path in _SOURCES.glob("tauraft_primitives/*/handle.py"))
-# Our modules that have a twin, and where it is. Those who generate twins of their own modules name these themselves.
+# Pairs of tauraft's async modules and their twins. Plugins pass their own pairs to ``blocking``.
 TWINS: Final = (
     ("tauraft.facade.background", "tauraft.facade._blocking.background"),
     ("tauraft.facade.caller", "tauraft.facade._blocking.caller"),
@@ -50,16 +50,17 @@ _WORDS: Final = re.compile(r"\b(async|await) +(?=\S)")
 
 
 class NoTwin(Exception):
-    """The source uses something that has no blocking form. ``args[0]`` says where."""
+    """Raised when async source code uses something that has no blocking equivalent. The message gives the line."""
 
 
 def blocking(
     source: str, origin: str, *, command: str = "python -m tauraft.twin", twins: Sequence[tuple[str, str]] = ()
 ) -> str:
-    """The text of the twin. Its first line names ``origin`` and ``command``. ``twins``: further modules with a twin that the source
-    imports.
+    """Convert async source code to its blocking equivalent (its twin), and return the new source.
 
-    Raises ``NoTwin``; ``SyntaxError`` if ``source`` is not Python.
+    The first line of the result says that ``command`` generated it from ``origin``. ``twins`` lists additional (async
+    module, blocking module) pairs whose imports are to be replaced. Raises ``NoTwin`` if the code cannot be converted,
+    and ``SyntaxError`` if ``source`` is not valid Python.
     """
     edits: list[tuple[tuple[int, int], tuple[int, int], str]] = []
     try:
@@ -103,7 +104,7 @@ def _edited(source: str, edits: Sequence[tuple[tuple[int, int], tuple[int, int],
 
 
 def exported() -> str:
-    """The names that ``tauraft`` imports when they are first used, for type checkers."""
+    """Return the text of the stub file that shows type checkers the lazily imported names of ``tauraft``."""
     names = [
         f"from {package} import {name} as {name}\n" for package, names in tauraft._EXPORTS.items() for name in names
     ]
@@ -113,13 +114,13 @@ def exported() -> str:
 
 
 def _path_of(module: str) -> Path:
-    """The file of one of our modules: in the source tree, or where the packages are installed."""
+    """Return the file path of a tauraft module, either in the source tree or in the installed package."""
     path = Path(_SOURCES if module.startswith("tauraft_primitives.") else _ROOT, *module.split("."))
     return path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
 
 
 def drift(*, write: bool) -> list[str]:
-    """The committed files that differ from what their sources give now; with ``write``, they are written again."""
+    """Return a message for each generated file that is out of date. If ``write`` is true, also regenerate the files."""
     wanted = {_path_of("tauraft._exported").with_suffix(".pyi"): exported()}
     for module, twin in TWINS:
         wanted[_path_of(twin)] = blocking(_path_of(module).read_text(encoding="utf-8"), module)

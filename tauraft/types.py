@@ -30,19 +30,22 @@ Bytes: TypeAlias = bytes | str  # str is stored as UTF-8; results are always byt
 _NAME: Final = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 
 
-@lru_cache  # the same few are asked about again and again
+@lru_cache  # the same few names are checked repeatedly
 def _is_name(text: str) -> bool:
     return _NAME.fullmatch(text) is not None
 
 
 def instant(wall_ns: int) -> datetime:
-    """The datetime of a time on the cluster's wall clock."""
+    """Convert a cluster wall-clock time, in nanoseconds since 1970, to a datetime in UTC."""
     return _EPOCH + timedelta(microseconds=wall_ns // 1_000)
 
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """Whose session it is, 0 where that is not known. ``label``: the name that its process gave itself."""
+    """Identifies the session and process that holds or waits for something, such as a lock.
+
+    ``session`` is 0 if it is unknown. ``label`` is the name that the process chose for itself.
+    """
 
     session: int = 0
     peer_id: str = ""
@@ -51,7 +54,7 @@ class Owner:
     label: str | None = None
 
     def __str__(self) -> str:
-        """For a person to read: worker-3@host2 pid 812."""
+        """Return a readable description, such as ``worker-3@host2 pid 812``."""
         return f"{self.label or f'session {self.session}'}@{self.host} pid {self.pid}"
 
 
@@ -60,7 +63,11 @@ NOBODY: Final = Owner()
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A node of the cluster. ``host``: its host's name; ``addresses``: can be given to ``peers=``; ``label``: that of the program that runs it."""
+    """A member of the cluster.
+
+    ``host`` is its host name, and its ``addresses`` can be passed to ``peers=``. ``label`` is the name that the program
+    running it chose for itself.
+    """
 
     peer_id: str
     addresses: tuple[str, ...]
@@ -72,8 +79,9 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class MemberKeys:
-    """The shared keys that a member accepts, by their names (`tauraft key show`); it encrypts with the first. ``problem``: why it did not
-    say, else empty.
+    """The names of the shared keys that a member accepts, as `tauraft key show` prints them.
+
+    The member encrypts with the first key. ``problem`` explains why the member did not answer, and is empty if it did.
     """
 
     peer_id: str
@@ -84,8 +92,11 @@ class MemberKeys:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What a node knows of its cluster. ``hosts``, ``disks``: on how many the voters really are. ``plugins``: the active version of each state
-    machine. ``level``: what the log's entries mean; it rises when all members run a release that knows a higher one.
+    """One node's view of its cluster.
+
+    ``hosts`` and ``disks`` count the distinct hosts and disks that the voters use. ``plugins`` maps each state machine
+    to its active version. ``level`` is the cluster's feature level, which determines how log entries are applied. It
+    rises once all members run a release that supports a higher level.
     """
 
     namespace: str
@@ -107,16 +118,16 @@ class Status:
 
     @property
     def plugins_of_others(self) -> dict[str, int]:
-        """Those of ``plugins`` that tauraft does not bring, by name."""
+        """The third-party entries of ``plugins``, sorted by name."""
         return {name: version for name, version in sorted(self.plugins.items()) if not name.startswith("tauraft.")}
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A measurement, named as Prometheus names them. ``labels``: (name, value), sorted.
+    """One sample of a metric, in the Prometheus data model. ``labels`` holds sorted (name, value) pairs.
 
-    A histogram ``x`` consists of samples of that kind: ``x_bucket`` with the label ``le``, ``x_sum`` and ``x_count``. Raises ``ValueError``
-    if Prometheus would refuse it.
+    A histogram ``x`` consists of several samples of kind "histogram": ``x_bucket`` with the label ``le``, ``x_sum`` and
+    ``x_count``. Raises ``ValueError`` for a name or value that Prometheus would reject.
     """
 
     name: str
@@ -134,8 +145,10 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class TableInfo:
-    """A table of a state machine. ``name``: of its view in SQL, as ``cluster.browse`` takes it. ``columns``: (name, SQL's type). ``rows``: how
-    many there are now.
+    """Describes a table of the state machine ``fsm``.
+
+    ``name`` is the table's name in SQL and in ``cluster.browse``. ``columns`` holds (name, SQL type) pairs, and
+    ``rows`` is the current number of rows.
     """
 
     name: str
@@ -146,8 +159,10 @@ class TableInfo:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Something wrong with a cluster. ``is_urgent``: it does not work as it should, or soon will not. ``advice``: what to do, if ``text`` does
-    not say it.
+    """A problem found by a health check of the cluster.
+
+    ``is_urgent`` is true if the cluster is not working properly or soon will not be. ``advice`` says what to do, unless
+    ``text`` already does.
     """
 
     is_urgent: bool
@@ -157,8 +172,11 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class MemberHealth:
-    """What a member says of itself. ``error``: why it gave no answer. ``sync_ms``: how long its disk takes to make a small write durable; None
-    without a disk. ``clock_off_s``: by how much its clock is ahead of that of the member that was asked, or more.
+    """One member's answer to a health check.
+
+    ``error`` explains why the member did not answer. ``sync_ms`` is the time that its disk takes to make a small write
+    durable, or None if it has no disk. ``clock_off_s`` is how far its clock is ahead of the clock of the member that
+    ran the check; the true offset may be larger.
     """
 
     peer_id: str
@@ -174,7 +192,7 @@ class MemberHealth:
 
 @dataclass(frozen=True, slots=True)
 class Examination:
-    """All members, and what is wrong, the most pressing first."""
+    """The result of a cluster health check: each member's health, and the problems found, the most urgent first."""
 
     members: tuple[MemberHealth, ...]
     findings: tuple[Finding, ...]
@@ -182,8 +200,9 @@ class Examination:
 
 @dataclass(frozen=True, slots=True)
 class Page(Sequence[R], Generic[R]):
-    """A part of a listing; all of it is the state at ONE revision. ``cursor``: for the next page; None: this was the
-    last one.
+    """One page of a listing. All of its items were read at the same ``revision``.
+
+    Pass ``cursor`` to get the next page. It is None on the last page.
     """
 
     items: tuple[R, ...]
@@ -206,8 +225,9 @@ class Page(Sequence[R], Generic[R]):
 
 @dataclass(frozen=True, slots=True)
 class Rows(Sequence[tuple[Any, ...]]):
-    """The result of an SQL query. ``applied_index``: the state that was read has all entries up to this index. ``types``: DuckDB's type of
-    each column.
+    """The result of an SQL query, as a sequence of rows.
+
+    The query saw all log entries up to ``applied_index``. ``types`` holds the DuckDB type of each column.
     """
 
     columns: tuple[str, ...]
@@ -216,10 +236,9 @@ class Rows(Sequence[tuple[Any, ...]]):
     types: tuple[str, ...] = ()
 
     def to_arrow(self) -> pyarrow.Table:
-        """As an Arrow table, from which data frames can be made: ``to_arrow().to_pandas()``,
-        ``polars.from_arrow(...)``.
+        """Convert the rows to an Arrow table, for use with ``to_arrow().to_pandas()`` or ``polars.from_arrow(...)``.
 
-        Needs the extra ``tauraft[arrow]``, and raises ``ModuleNotFoundError`` without it. Times are in UTC.
+        Times are in UTC. Raises ``ModuleNotFoundError`` unless the extra ``tauraft[arrow]`` is installed.
         """
         from tauraft.arrow import table_of
 

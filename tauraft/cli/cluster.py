@@ -1,4 +1,4 @@
-"""`tauraft status`, `members`, `sql`, and commands for operators."""
+"""`tauraft status`, `members`, `metrics` and `sql`, and the commands that manage members, plugins and snapshots."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 def _ask_local_node(target: Target, method: str) -> Any:
-    """Call this host's node without starting a client. Return None if it does not answer or another node is meant."""
+    """Call this host's node without starting a client.
+
+    Return None if the node does not answer, or if the options name another node's address.
+    """
     from tauraft.client.one_call import ask_node
     from tauraft.config import client_options
     from tauraft.storage.data_dir import default_data_directory

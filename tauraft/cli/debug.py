@@ -1,7 +1,7 @@
-"""`tauraft debug`: what helps others to understand a fault, in one file that can be given away.
+"""`tauraft debug`: collects diagnostics into one archive that can be attached to a bug report.
 
-It has states, numbers, versions and findings. Names of hosts, queues and the like, and addresses, are replaced by others: the same one by the same
-each time, so it can still be seen what belongs together. No key, value or item is read.
+The archive holds status, metrics, versions and health findings. Addresses and the names of hosts, queues and so on are
+replaced by consistent pseudonyms, so related entries can still be matched. No stored key, value or item is read.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from tauraft.errors import Refused
 if TYPE_CHECKING:
     from tauraft import Client
 
-TOLD_LABELS: Final = ("state", "le")  # of measurements, whose values are no names of the user's
+TOLD_LABELS: Final = ("state", "le")  # metric labels that are kept, because their values are not chosen by the user
 _IP: Final = re.compile(r"\b(?!127\.)\d{1,3}(?:\.\d{1,3}){3}\b|(?<=/ip6/)[0-9a-f:.]+")
 PACKAGES: Final = ("tauraft", "libp2p", "trio", "anyio", "msgpack", "cryptography", "duckdb", "pluggy")
 
 
 class Disguise:
-    """Gives each name another one, always the same."""
+    """Anonymizes names by mapping each to a stable pseudonym, such as ``host-2``."""
 
     def __init__(self) -> None:
         self._known: dict[str, str] = {}
@@ -41,7 +41,10 @@ class Disguise:
         return self._known.setdefault(name, f"{kind}-{len(self._known) + 1}") if name else name
 
     def text(self, text: str) -> str:
-        """With all known names in it, and all addresses, replaced; the longest first, since one may be a part of another."""
+        """Replace all known names and IP addresses in ``text``.
+
+        Longer names go first, since one may contain another.
+        """
         for name in sorted(self._known, key=len, reverse=True):
             text = re.sub(rf"(?<![\w-]){re.escape(name)}(?![\w-])", self._known[name], text)
         return _IP.sub(lambda found: self.name(found[0], "address"), text)
@@ -75,7 +78,7 @@ def _collected(client: Client, disguise: Disguise) -> Iterator[tuple[str, str]]:
     disguise.name(status.namespace, "/raft/namespace")
     for member in status.members:
         disguise.name(member.peer_id, "peer")
-        disguise.name(member.peer_id[-6:], "peer-end")  # as warnings have it
+        disguise.name(member.peer_id[-6:], "peer-end")  # the short form that warnings use
         disguise.name(member.host, "host")
     yield (
         "versions.json",

@@ -1,11 +1,12 @@
-"""`tauraft demo`: three nodes on this machine, their leader killed with kill -9, and a verdict that is computed.
+"""`tauraft demo`: runs three nodes on this machine, kills the leader with SIGKILL, and checks that nothing was lost.
 
-Each node is a process with its own data directory, and they find each other. This process is only a client, over libp2p. One thread writes
-key after key and notes which writes were acknowledged; four others increment one number under a lock. The leader is killed, later started
-again, and then everything is read back and compared.
+Each node is a process with its own data directory, and the nodes discover each other. This process is only a client,
+connected over libp2p. One thread writes keys and records which writes were acknowledged, while four others increment a
+counter under a lock. The leader is killed and later restarted. Finally everything is read back and compared.
 
-The verdict is negative if an acknowledged write is missing, if the number does not match the increments, or if a token is not greater than
-the one before it. Increments of unknown outcome may count or not. All processes and directories are removed, also after an interruption.
+The demo fails if an acknowledged write is missing, if the counter does not match the increments, or if a fencing token
+is not greater than the one before it. An increment whose outcome is unknown may or may not count. All processes and
+directories are removed at the end, even after an interruption.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ NAMESPACE = "/raft/demo"
 NODES = 3
 WORKERS = 4
 START_TIMEOUT_S = 30.0
-# `tauraft`, which ends when its input does: a demo that is killed, or whose terminal is closed, leaves no node running.
+# Runs `tauraft` and exits when stdin closes, so that no node is left running if the demo is killed or its terminal is
+# closed.
 NODE_PROGRAM = """
 import os, threading
 from tauraft.cli.main import main
@@ -53,7 +55,7 @@ class Node:
     addresses: tuple[str, ...] = ()
 
     def start(self) -> None:
-        """Start the process. Returns when the node serves."""
+        """Start the node's process and wait until it is ready."""
         with open(self.log_path, "a") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-c", NODE_PROGRAM, "--json", "up", NAMESPACE, "--data-dir", self.data_dir,
@@ -69,7 +71,7 @@ class Node:
         self.peer_id, self.addresses = ready["peer_id"], tuple(ready["addresses"])
 
     def kill(self) -> None:
-        """kill -9."""
+        """Kill the node's process with SIGKILL and wait for it to exit."""
         if self.process is not None:
             self.process.send_signal(signal.SIGKILL)
             self.process.wait()
@@ -200,7 +202,7 @@ class Demo:
         return leader
 
     def _watch(self, client: Any, seconds: float) -> None:
-        """Print a line each second."""
+        """Print a progress line every second for the given number of seconds."""
         end = time.monotonic() + seconds
         before = len(self.record.acknowledged)
         while (now := time.monotonic()) < end:

@@ -1,4 +1,4 @@
-"""`tauraft doctor`: collects the findings of the members and of the plugins' checks, and prints them."""
+"""`tauraft doctor`: runs the health checks of the members and the plugins, and prints the problems found."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def doctor(client: Client) -> Output:
 
 
 def _examined(client: Client) -> Examination:
-    """Examine again if a finding is urgent: healthy members reconnect for some seconds after a start or a key change."""
+    """Run the cluster's health check, and repeat it once after a pause if it finds an urgent problem.
+
+    Healthy members take a few seconds to reconnect after a start or a key change, which would be a false alarm.
+    """
     found = client.examine()
     if any(finding.is_urgent for finding in found.findings):
         time.sleep(AGAIN_S)

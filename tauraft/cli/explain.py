@@ -1,4 +1,4 @@
-"""`tauraft explain`: a group that plugins fill with commands named ``"explain THING"``."""
+"""`tauraft explain`: a command group to which plugins add subcommands, by naming them ``"explain THING"``."""
 
 import click
 

@@ -1,4 +1,4 @@
-"""Files that commands write and read: on this host, stdout, or a URL that fsspec knows."""
+"""Opens the files that commands read and write: local paths, stdout (``-``), or URLs that fsspec supports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ import click
 
 @contextmanager
 def written(file: str) -> Iterator[BinaryIO]:
-    """Where to write. A file gets its name when the block ends without an error, and is durable then."""
+    """Open a path, a URL or ``-`` (stdout) for writing.
+
+    A file appears under its name only if the block exits without an error. A local file is also synced to disk.
+    """
     if file == "-":
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
@@ -41,7 +44,7 @@ def written(file: str) -> Iterator[BinaryIO]:
 
 @contextmanager
 def on_this_host(file: str) -> Iterator[str]:
-    """The path of ``file``, which is copied here first if it is a URL."""
+    """Yield a local path for ``file``. A URL is first downloaded to a temporary file."""
     if "://" not in file:
         yield file
         return
@@ -52,7 +55,7 @@ def on_this_host(file: str) -> Iterator[str]:
 
 
 def _elsewhere(url: str) -> tuple[Any, str]:
-    """The file system of a URL, and the path there."""
+    """Return the fsspec file system for a URL, and the path within it."""
     try:
         import fsspec
     except ImportError as missing:

@@ -113,7 +113,7 @@ class LazyGroup(click.Group):
             formatter.write_text(f"Some commands are missing: {problem}")
 
     def _plugin_commands(self, problems: list[TauraftError]) -> Iterator[tuple[str, _PluginCommand]]:
-        """Yield each name with its command. What keeps a command from being yielded is appended to ``problems``."""
+        """Yield (name, command) for each plugin command. Plugin failures and name clashes are added to ``problems``."""
         from tauraft.errors import InvalidOption
         from tauraft.plugin_finder import call_each
 

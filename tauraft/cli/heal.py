@@ -1,4 +1,4 @@
-"""`tauraft heal`: makes one cluster of two that both have data."""
+"""`tauraft heal`: resolves a split brain, in which two clusters with the same name both have data."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ def heal(target: Target, keep: str, import_missing_keys: bool) -> None:
 
 
 def _import_missing_keys(target: Target, kept: str) -> int:
-    """Add the keys of this host's newest archive that the cluster lacks. Keys that went with a lease or a session are left out."""
+    """Copy the keys that the cluster lacks from this host's newest archive, and return how many were added.
+
+    Keys that were tied to a lease or a session are skipped.
+    """
     from tauraft.errors import CompareFailed, Refused
     from tauraft.node.new_cluster import read_archive
     from tauraft.storage.data_dir import default_data_directory, newest_archive
@@ -76,7 +79,7 @@ def _import_missing_keys(target: Target, kept: str) -> int:
 
 
 def _wait_until_joined(target: Target, kept: str) -> None:
-    """The node that is asked may belong to the dissolved cluster, and be on its way."""
+    """Wait until the target node has joined the cluster ``kept``, since it may still be leaving the dissolved one."""
     from tauraft.errors import Unavailable
 
     give_up = time.monotonic() + max(target.timeout, 30.0)

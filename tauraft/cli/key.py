@@ -1,4 +1,4 @@
-"""`tauraft key`: makes keys for members, operators and clients, and says which of them are in use (docs/internals/connections.md)."""
+"""`tauraft key`: creates, rotates and inspects member, operator and client keys (docs/internals/connections.md)."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def revoke(client: Client, token: str) -> Output:
 
 
 def _replace(file: str, keys: tuple[Key, ...]) -> None:
-    """In one step, since it may be the only copy. It keeps its owner and mode."""
+    """Replace a key file atomically, since it may be the only copy. The file keeps its owner and mode."""
     path = os.path.realpath(file)
     partial, before = f"{path}.partial", os.stat(path)
     try:
@@ -177,7 +177,7 @@ def _replace(file: str, keys: tuple[Key, ...]) -> None:
 
 
 def read_keys(file: str) -> tuple[Key, ...]:
-    """Raises ``UsageError``."""
+    """Read the keys in a key file. Raises ``click.UsageError`` if the file is unreadable or invalid."""
     try:
         return read_key_file(file)
     except OSError as error:
@@ -187,7 +187,7 @@ def read_keys(file: str) -> tuple[Key, ...]:
 
 
 def _write(file: str, text: bytes) -> None:
-    """A file that is there may be the only copy of a key: it is never replaced."""
+    """Write a key to a new file, or to stdout for ``-``. Never overwrite a file, which may be a key's only copy."""
     if file == "-":
         click.echo(text)
         return

@@ -90,11 +90,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     before_command = arguments[: arguments.index("--")] if "--" in arguments else arguments
     as_json = "--json" in before_command
     logging.getLogger("tauraft").addHandler(logging.NullHandler())  # commands print their own errors
-    # Else Python looks through all modules for garbage as it ends, three times: a tenth of what `tauraft status` takes.
+    # Otherwise Python scans all modules for garbage three times at exit, which is a tenth of the run time of `tauraft
+    # status`.
     atexit.register(gc.freeze)
     try:
         code = root.main(arguments, prog_name="tauraft", standalone_mode=False)
-        if not isinstance(code, int | None):  # of a plugin's command; a coroutine has not run
+        if not isinstance(code, int | None):  # a plugin's async command returns a coroutine that never ran
             from tauraft.engine.background import must_have_run
 
             must_have_run(code)

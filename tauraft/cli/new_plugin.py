@@ -1,4 +1,4 @@
-"""`tauraft new-plugin NAME`: a package with a state machine, its handles, types, tests and entry point. Its tests pass at once."""
+"""`tauraft new-plugin NAME`: generates a plugin package with a state machine, handles and passing tests."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ def new_plugin(name: str, directory: Path | None) -> None:
 
 
 def names_of(name: str) -> dict[str, str]:
-    """What is called how. Raises ``click.BadParameter``."""
+    """Derive the package, class, state machine and view names from a plugin name such as ``acme-counter``.
+
+    Raises ``click.BadParameter`` if the name is invalid.
+    """
     parts = name.split("-")
     why = ""
     if len(parts) < 2:
@@ -61,7 +64,7 @@ def names_of(name: str) -> dict[str, str]:
 
 
 def rendered(names: dict[str, str]) -> dict[str, str]:
-    """Path -> text."""
+    """Fill in the templates with ``names``, and return the text of each file of the new package by its path."""
     from tauraft.twin import blocking
 
     templates = files("tauraft.cli") / "plugin_template"

@@ -1,4 +1,4 @@
-"""`--plugin`: plugins that a program gives as ``plugins=[...]``, for commands that run a node or read its disk."""
+"""The `--plugin` option, the equivalent of ``plugins=[...]`` for commands that run a node or read its disk."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ plugin_option = click.option(
 
 
 def loaded(names: Iterable[str]) -> list[Any]:
-    """Raises ``UsageError``. Modules are looked for in the working directory too, as by ``python -m``."""
+    """Import the plugins named by `--plugin`. Raises ``click.UsageError`` if one cannot be imported.
+
+    The working directory is searched too, as with ``python -m``.
+    """
     found = []
     for name in names:
         if os.getcwd() not in sys.path and "" not in sys.path:

@@ -1,10 +1,10 @@
-"""How SIGTERM and Ctrl-C end a command that runs until it is stopped: the first signal closes the node, the second ends the process at
-once.
+"""Handles SIGTERM and Ctrl-C in long-running commands: the first signal shuts down gracefully, the second exits.
 
-A node may wait for others for ever, when it starts and when it closes. So a signal must work at any moment.
+A node may wait indefinitely for other nodes while it starts or closes, so a signal must work at any moment.
 
-Python handles a signal in the main thread, between two steps of its program. If it comes just before that thread begins to wait, or if the
-system gives it to another thread, nothing happens until the wait ends. ``heard_while_waiting`` mends that.
+Python runs signal handlers in the main thread, between two bytecode instructions. If a signal arrives just before that
+thread blocks, or is delivered to another thread, the handler does not run until the blocking call returns.
+``heard_while_waiting`` works around this.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from typing import Final
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 NUDGE: Final = signal.SIGURG  # hardly any program uses it, and without a handler it does nothing
-NUDGES_AFTER_S: Final = (0.01, 0.1, 1.0)  # a busy machine may keep the main thread from its wait for a while
+NUDGES_AFTER_S: Final = (0.01, 0.1, 1.0)  # repeated, because on a busy machine the main thread may block late
 
 
 class _ToldToEnd(BaseException):
-    """Raised in the main thread by the first signal."""
+    """Raised in the main thread by the first SIGTERM or SIGINT, to begin a graceful shutdown."""
 
 
 @contextmanager
 def ended_by_signals() -> Iterator[None]:
-    """Leave the block at the first signal; its ``finally`` and ``with`` do their work. Main thread only."""
+    """Exit the ``with`` block on the first SIGTERM or SIGINT, running its cleanup code. Use in the main thread only."""
     for number in SIGNALS:
         signal.signal(number, _end)
     try:
@@ -40,7 +40,10 @@ def ended_by_signals() -> Iterator[None]:
 
 @contextmanager
 def heard_while_waiting() -> Iterator[None]:
-    """In this block, handlers of signals run soon, whatever the main thread waits for. Main thread only."""
+    """Make signal handlers run promptly within the block, even if the main thread is in a blocking call.
+
+    A helper thread notices each signal and interrupts the main thread with SIGURG. Use in the main thread only.
+    """
     reads, writes = os.pipe()
     os.set_blocking(writes, False)
     waiting, has_ended = threading.get_ident(), threading.Event()

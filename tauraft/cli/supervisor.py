@@ -1,6 +1,6 @@
-"""Tells systemd how a node is, as a unit with ``Type=notify`` and ``WatchdogSec=`` wants it (sd_notify(3)).
+"""Reports a node's readiness and liveness to systemd, for ``Type=notify`` and ``WatchdogSec=`` (sd_notify(3)).
 
-systemd names a socket in ``NOTIFY_SOCKET``. Without it, nothing here does anything.
+This module does nothing unless systemd has set ``NOTIFY_SOCKET``.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ _log = logging.getLogger("tauraft.cli")
 
 @contextmanager
 def supervised(check: Callable[[], object]) -> Iterator[None]:
-    """In this block the node serves. ``check`` returns if it turns, and raises a ``TauraftError`` if not: then systemd's watchdog is told
-    nothing, and systemd restarts the process.
+    """Notify systemd that the node is ready, and send watchdog keepalives until the block exits.
+
+    ``check`` is called before each keepalive and raises ``TauraftError`` if the node is unresponsive. The keepalive is
+    then skipped, so that systemd eventually restarts the process.
     """
     has_ended = threading.Event()
     watcher = threading.Thread(target=_feed_watchdog, args=(check, has_ended), name="tauraft-watchdog", daemon=True)
@@ -35,7 +37,7 @@ def supervised(check: Callable[[], object]) -> Iterator[None]:
 
 
 def _watchdog_s() -> float:
-    """Within how many seconds systemd wants to hear of this process; 0: it does not."""
+    """Return systemd's watchdog timeout for this process in seconds, or 0 if the watchdog is disabled."""
     is_for_us = os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
     return int(os.environ.get("WATCHDOG_USEC", "0")) / 1e6 if is_for_us else 0.0
 
@@ -54,7 +56,7 @@ def _tell(state: str) -> None:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
-    if address.startswith("@"):  # of Linux' abstract names
+    if address.startswith("@"):  # a socket in Linux's abstract namespace
         address = "\0" + address[1:]
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as way:

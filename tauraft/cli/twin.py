@@ -1,4 +1,4 @@
-"""`tauraft twin SOURCE [DESTINATION] [--check]`: the sync version of a handle, for whoever writes one."""
+"""`tauraft twin SOURCE [DESTINATION] [--check]`: generates the blocking version of a plugin's async module."""
 
 from __future__ import annotations
 

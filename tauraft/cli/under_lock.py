@@ -1,10 +1,10 @@
-"""Runs a command while a lock is held, and not longer, for `tauraft lock run`.
+"""Runs a child command for `tauraft lock run`, and makes sure that it does not outlive the lock.
 
-The command gets a process group of its own, to which signals are passed on. When the lock is lost, the group gets SIGTERM, and SIGKILL
-after a grace period. It has ended when no process of the group is left.
+The command gets its own process group, to which signals are forwarded. If the lock is lost, the group gets SIGTERM, and
+SIGKILL after a grace period. The command counts as finished when no process of the group is left.
 
-If this process itself is killed, somebody else has the lock within milliseconds, so the command must end as well. A small second process,
-the *guard*, notices it by a pipe that closes, and kills the group at once.
+If this process itself is killed, the lock passes to the next holder within milliseconds, so the command must stop too.
+A small second process, the *guard*, detects this when its pipe closes, and kills the group at once.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tauraft.cli.signals import heard_while_waiting
 from tauraft.storage.processes import states_of_group
 
 FORWARDED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-LOOK_AGAIN_S: Final = 0.02  # another process's child cannot be waited for, only looked for
+LOOK_AGAIN_S: Final = 0.02  # another process's child cannot be waited for, so it is polled
 
 # A process of its own, since a thread of this one would die with it.
 _GUARD: Final = """
@@ -37,7 +37,10 @@ if not sys.stdin.buffer.read():
 
 
 class CommandUnderLock:
-    """Call ``run`` once, in the main thread. ``lose`` may be called from any thread."""
+    """A child command that is terminated if its lock is lost.
+
+    Call ``run`` once, in the main thread. ``lose`` may be called from any thread.
+    """
 
     def __init__(self, command: Sequence[str], token: int, grace_s: float) -> None:
         self.is_lost = False
@@ -50,7 +53,10 @@ class CommandUnderLock:
         self._lock = threading.Lock()
 
     def run(self) -> int:
-        """The command's exit code, 128 + n where signal n ended it. Raises ``OSError`` where it cannot be started."""
+        """Run the command and return its exit code, or 128 + n if signal n killed it.
+
+        Raises ``OSError`` if the command cannot be started.
+        """
         # Before the command starts: a signal that ended this process would leave the command running without its lock.
         before = {number: signal.signal(number, self._forward) for number in FORWARDED}
         try:
@@ -79,13 +85,18 @@ class CommandUnderLock:
         return code if code >= 0 else 128 - code
 
     def _wait_for_group(self) -> None:
-        """What the command has started may still work, as a worker whose shell has ended."""
+        """Wait for the rest of the command's process group, such as a worker that outlives the shell that started
+        it.
+        """
         pause = threading.Event()
         while self._is_there() and self._works():
             pause.wait(10 * LOOK_AGAIN_S)
 
     def _works(self) -> bool:
-        """Is there more than processes that have ended? Nobody clears these away where a container has no init."""
+        """Return whether the group has any process that is not a zombie.
+
+        A container without an init never reaps those.
+        """
         assert self._process is not None
         group = self._process.pid
         with suppress(ChildProcessError):
@@ -95,7 +106,7 @@ class CommandUnderLock:
         return states is None or bool(states - {"Z", "X"})
 
     def lose(self) -> None:
-        """The lock is lost: end the group."""
+        """Start terminating the command's process group, because the lock was lost."""
         with self._lock:
             if not self.is_lost:
                 self.is_lost = True

@@ -1,6 +1,6 @@
-"""`tauraft up`: a node in a process of its own, until SIGTERM or SIGINT.
+"""`tauraft up`: runs a standalone node until it receives SIGTERM or SIGINT.
 
-If the node stops by itself, the process ends with an error, so that a supervisor starts it again.
+If the node stops by itself, the process exits with an error, so that a supervisor restarts it.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def up(
     """
     say_what_is_logged(target.as_json)
     give_back_freed_memory()
-    # Until it serves little is thrown away, and to look for that as often as usual takes a tenth of the start.
+    # Startup creates little garbage, and collecting at the usual rate would take a tenth of the startup time.
     gc.set_threshold(50_000)
     with ended_by_signals():
         import tauraft
@@ -112,18 +112,20 @@ def served(cluster: Cluster, address: str | None) -> AbstractContextManager[Serv
 
 
 def give_back_freed_memory() -> None:
-    """Let glibc return large blocks to the system when they are freed, as it does until it has seen the first of them: else it keeps
-    what lies between smaller ones, 15 to 20 MB of each node that has read its log.
+    """Configure glibc's malloc to return large freed blocks to the operating system.
+
+    By default, glibc raises its thresholds once the first large block is freed. It then retains 15 to 20 MB in each
+    node that has read its log.
     """
     libc = ctypes.CDLL(None)
     if hasattr(libc, "mallopt"):
         libc.mallopt(_M_TRIM_THRESHOLD, MIB)
         libc.mallopt(_M_MMAP_THRESHOLD, MIB)
-        libc.mallopt(_M_ARENA_MAX, 1)  # threads take turns here anyway, and one can use what another has freed
+        libc.mallopt(_M_ARENA_MAX, 1)  # the GIL serializes threads anyway, and one arena lets them reuse memory
 
 
 def give_back_what_the_start_freed() -> None:
-    """Also pages that lie between blocks in use, which glibc never returns by itself."""
+    """Return the memory freed during startup to the operating system, including pages that glibc would retain."""
     libc = ctypes.CDLL(None)
     if hasattr(libc, "malloc_trim"):
         libc.malloc_trim(0)
@@ -140,7 +142,7 @@ def say_what_is_logged(as_json: bool) -> None:
 
 
 class _JsonLines(logging.Formatter):
-    """With ``--json`` all of stderr is JSON, one object a line: ``{"log": {...}}`` or ``{"error": {...}}``."""
+    """Formats each log record as one line, ``{"log": {...}}``, because with ``--json`` all of stderr must be JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
         said = {

@@ -249,7 +249,7 @@ def adopt(target: Target) -> None:
     from tauraft.storage.data_dir import DataDirectory, default_data_directory, read_machine_id
 
     path = target.data_dir or default_data_directory(target.required_namespace())
-    with closing(DataDirectory.prepare(path, machine_id="")) as directory:  # "": whatever machine it was made on
+    with closing(DataDirectory.prepare(path, machine_id="")) as directory:  # "" skips the check of the machine id
         identity = directory.read_identity()
         if identity is None:
             raise DataDirectoryError(f"{directory.path} has no node yet, and nothing was done", path=directory.path)

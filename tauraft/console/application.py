@@ -1,7 +1,8 @@
-"""The console as a web application: who may see what, the frame around each page, and news for those who look.
+"""The console's web application: routing, access control, and live updates of open pages.
 
-Everybody who reaches it may see the pages that show no values. A cookie says who has signed in (``tauraft_primitives.console``). Each answer
-forbids scripts and styles that are not the console's own, and to be shown inside another page.
+Pages that show no stored values are visible to anyone who can connect. The others need a sign-in, which a cookie
+identifies (``tauraft_primitives.console``). Response headers forbid scripts and styles from other origins, and forbid
+embedding the console in another page.
 """
 
 from __future__ import annotations
@@ -36,10 +37,11 @@ from tauraft_primitives.console.messages import Enter, IsAdmitted, Leave, Visito
 
 _log: Final = logging.getLogger(__name__)  # noqa: TID251 - never used on the engine's thread
 VISIT_S: Final = 12 * 3_600
-LOOK_EVERY_S: Final = 1.0  # for changes, while a page is open
+LOOK_EVERY_S: Final = 1.0  # how often to poll for changes while a page is open
 SILENCE_S: Final = 15.0
 MOST_READERS: Final = 64
-MOST_AT_THE_DOOR: Final = 4  # who sign in or out at once: they may wait for a leader, and all others need not
+# threads for signing in and out, which may wait for a leader and must not block other requests
+MOST_AT_THE_DOOR: Final = 4
 MOST_FORM_BYTES: Final = 1 << 20
 HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self' data:; connect-src 'self'; "
@@ -51,19 +53,23 @@ HEADERS: Final = {
 
 
 class Console:
-    """``numbers``: somebody else fills them. ``clock``: gives seconds since 1970."""
+    """Serves the console of one cluster as the Starlette app ``application``.
+
+    The caller records metric samples in ``numbers``. ``clock`` returns the Unix time in seconds.
+    """
 
     def __init__(self, cluster: Any, numbers: Numbers, clock: Callable[[], float]) -> None:
         self._reach, self._numbers, self._clock = Reach(cluster), numbers, clock
         self._door = Reach(cluster, MOST_AT_THE_DOOR)
         self._namespace: str = cluster.namespace
-        self._cookie = f"tauraft-{sha256(self._namespace.encode()).hexdigest()[:8]}"  # browsers do not tell ports apart
+        # browsers share cookies across ports
+        self._cookie = f"tauraft-{sha256(self._namespace.encode()).hexdigest()[:8]}"
         # Plugins are loaded now, as the node does, because other packages may be installed while this process runs.
         plugins = getattr(getattr(cluster, "options", None), "plugins", ())
         self._pages = pages_of(plugins, self._log_plugin_error)
         numbers.keep(plotted_metrics_of(plugins, self._log_plugin_error))
-        self._readers = {False: 0, True: 0}  # by whether they have signed in: the others leave room for them
-        self.has_ended = False  # readers are told nothing any more
+        self._readers = {False: 0, True: 0}  # open event streams; visitors who signed in (True) have their own limit
+        self.has_ended = False  # set at shutdown to end the event streams
         self.application = Starlette(
             routes=[
                 Route("/", self._page),
@@ -115,7 +121,7 @@ class Console:
         return HTMLResponse(body.encode(errors="replace"), code, HEADERS)
 
     def _error_note(self, error: BaseException, what: str, visitor: Visitor | None) -> Note:
-        """Log it; a visitor who has not signed in does not see the text, which may have values in it."""
+        """Log an error and return a note about it. The error's text may contain data, so it needs a sign-in to see."""
         _log.error("%s: %s of the console failed", self._namespace, what, exc_info=error)
         told = "" if visitor is None else f": {described(error)}"
         return Note(f"{what} failed{told}", "bad", "The node that serves the console has logged the traceback.")
@@ -149,7 +155,7 @@ class Console:
         )
         return HTMLResponse(body, error.status_code, HEADERS)
 
-    # ---- who looks ----
+    # ---- signing in and out ----
 
     async def _visitor(self, request: Request) -> Visitor | None:
         secret = request.cookies.get(self._cookie)
@@ -219,10 +225,10 @@ class Console:
             told, code = self._error_note(error, f"The action {request.path_params['action']}", visitor), 500
         return await self._answer(request, page, parameters, [told], code)
 
-    # ---- news ----
+    # ---- live updates ----
 
     async def _live(self, request: Request) -> Response:
-        """Tells a reader's script whenever the page may have changed."""
+        """Stream a server-sent event to the browser whenever the page may have changed."""
         has_signed_in = await self._visitor(request) is not None
         if self._readers[has_signed_in] >= MOST_READERS:
             raise HTTPException(503, "Too many pages are open.")
@@ -244,8 +250,8 @@ class Console:
                     yield f"data: {sha256(news.encode()).hexdigest()[:16]}\n\n"
                 elif silent_s >= SILENCE_S:
                     silent_s = 0.0
-                    yield ":\n\n"  # finds out whether the reader is still there
-                for _ in range(4):  # to end soon when the server does
+                    yield ":\n\n"  # a keepalive, which detects a closed connection
+                for _ in range(4):  # sleep in short steps to notice a shutdown quickly
                     if self.has_ended:
                         return
                     await anyio.sleep(LOOK_EVERY_S / 4)
@@ -263,7 +269,7 @@ def _must_sign_in(namespace: str) -> Note:
 
 
 def _must_be_ours(request: Request) -> None:
-    """A page of another site could send a form, with the reader's cookie. Browsers say where a form comes from."""
+    """Reject a form submitted from another site (cross-site request forgery), based on the browser's origin headers."""
     if request.headers.get("Sec-Fetch-Site") == "same-origin":
         return  # a proxy may have changed the host
     origin = request.headers.get("Origin")

@@ -1,4 +1,4 @@
-"""What a page of the console consists of. Data; ``html.py`` makes HTML of it."""
+"""The data classes from which a console page is built. ``html.py`` renders them as HTML."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ Tone: TypeAlias = Literal["plain", "good", "warning", "bad"]
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """To another page of the console: ``Link("nightly", "locks", {"name": "nightly"})``. A view of the past stays there."""
+    """A link to another console page, such as ``Link("nightly", "locks", {"name": "nightly"})``.
+
+    If the current page shows a past moment, the linked page shows the same moment.
+    """
 
     text: str
     page: str
@@ -25,7 +28,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Badge:
-    """A word that should catch the eye."""
+    """A short highlighted label, coloured according to ``tone``."""
 
     text: str
     tone: Tone = "plain"
@@ -33,14 +36,14 @@ class Badge:
 
 @dataclass(frozen=True, slots=True)
 class Since:
-    """A moment, shown as the time that has passed since; it goes on counting. In the future: the time until then."""
+    """A timestamp, displayed as a running count of the time since then (or until then, if it is in the future)."""
 
     moment: datetime
 
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """Something to fill in."""
+    """An input field of a ``Form``."""
 
     name: str
     label: str
@@ -50,9 +53,10 @@ class Field:
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """A button that changes something: the page's action with that name is called. Only operators see it.
+    """A form whose button calls the page's action named ``action``. Only operators see it.
 
-    ``hidden``: sent with what is filled in. ``is_grave``: it takes something from somebody.
+    The ``hidden`` values are submitted along with the ``fields``. Set ``is_grave`` to style the button as destructive,
+    for example if it takes a lock from its holder.
     """
 
     action: str
@@ -91,7 +95,7 @@ class Heading:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A sentence. ``advice``: what to do about it."""
+    """A message for the reader, with optional ``advice`` on what to do about it."""
 
     text: str
     tone: Tone = "plain"
@@ -100,14 +104,17 @@ class Note:
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """Names and values of one thing."""
+    """A list of (label, value) pairs that describe one object."""
 
     items: Sequence[tuple[str, Cell]]
 
 
 @dataclass(frozen=True, slots=True)
 class Grid:
-    """Rows with the same columns. ``more``: the cursor of the next page, as ``Listing.more`` has it. ``empty``: said when there are none."""
+    """A table of rows.
+
+    ``more`` is the cursor of the next page, usually ``Listing.more``. ``empty`` is shown if there are no rows.
+    """
 
     columns: Sequence[str]
     rows: Sequence[Sequence[Cell]]
@@ -117,7 +124,10 @@ class Grid:
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """Something to ask the page for: by default the beginning of a name, which it gets as ``view.search``. ``is_long``: several lines."""
+    """A search box, whose text is sent as the query parameter ``parameter``.
+
+    By default the page reads the text as ``view.search``, usually a name prefix. ``is_long`` makes the box multi-line.
+    """
 
     label: str
     parameter: str = "search"
@@ -126,7 +136,7 @@ class Search:
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """Lines over time: for each label its points, in order."""
+    """A line chart over time. ``lines`` maps each line's label to its (time, value) points in chronological order."""
 
     title: str
     lines: Mapping[str, Sequence[tuple[datetime, float]]]
@@ -134,7 +144,7 @@ class Plot:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """A bar of a timeline. ``end`` None: it goes on."""
+    """One bar of a ``Timeline``. ``end`` is None if the interval has not ended yet."""
 
     label: str
     start: datetime
@@ -144,14 +154,17 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """Who had something, and when."""
+    """A chart of time intervals with one row per label, for example to show who held a lock and when."""
 
     spans: Sequence[Span]
 
 
 @dataclass(frozen=True, slots=True)
 class Later:
-    """A part of the page that takes long. It is asked for once the rest is there: the page's function gets its name as ``view.part``."""
+    """A slow section of a page, which the browser loads after the rest.
+
+    To render it, the page's function is called again with ``view.part`` set to ``part``.
+    """
 
     title: str
     part: str

@@ -1,4 +1,4 @@
-"""Collects what plugins add to the console. A plugin that fails is reported and costs only its own pages or plots."""
+"""Collects the pages and plots that plugins add to the console. A failing plugin is reported and left out."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is around each page: who leads, the moment that is shown, who has signed in, and the way to the other pages."""
+"""Renders the layout around every console page: the leader, the time selector, the signed-in user and the menu."""
 
 from __future__ import annotations
 
@@ -57,18 +57,21 @@ _DOOR: Final = Markup("""<!doctype html>
 
 @cache
 def contents() -> dict[str, bytes]:
-    """The files that pages need."""
+    """Return the contents of the console's static files (styles, scripts and icon) by file name."""
     return {name: files("tauraft.console").joinpath("files", name).read_bytes() for name in FILES}
 
 
 @cache
 def _version() -> str:
-    """Part of their addresses, so that browsers keep them until another release has others."""
+    """Return a hash of the static files. It is part of their URLs, so browsers can cache them until they change."""
     return sha256(b"".join(contents().values())).hexdigest()[:12]
 
 
 def door(namespace: str, code: str) -> Markup:
-    """Signs in whoever opens it in a browser. A program that only fetches it, such as a chat that previews links, does not use the code up."""
+    """Render the sign-in page, which submits the one-time ``code`` when a browser opens it.
+
+    A program that merely fetches the page, such as a chat application that previews links, does not use up the code.
+    """
     return _DOOR.format(namespace=namespace, root=ROOT, files=_version(), code=hidden({"code": code}))
 
 
@@ -83,7 +86,11 @@ def framed(
     body: Markup,
     told: Markup,
 ) -> Markup:
-    """``oldest``: how far back history goes. ``told``: what an action answered, which stays while the page follows changes."""
+    """Render a complete HTML page: ``body`` inside the console's header and menu.
+
+    ``oldest`` is the earliest time for which there is history. ``told`` is the result message of an action, which stays
+    visible while the page refreshes.
+    """
     links = [
         Markup('<a href="{}"{}>{}</a>').format(
             place.address(one.name), Markup(' aria-current="page"') if one is page else "", one.title
@@ -120,13 +127,13 @@ def _leader(status: Status | None) -> Markup:
 
 
 def _without_page(status: Status | None, pages: Sequence[ConsolePage]) -> list[str]:
-    """State machines of others that brought no page: their tables are shown."""
+    """Return the third-party state machines that have no console page. The menu links to their tables instead."""
     known = {page.name for page in pages}
     return [] if status is None else [name for name in status.plugins_of_others if name not in known]
 
 
 def moment_of(text: str | None) -> datetime | None:
-    """Seconds since 1970, as the slider has them, or a time without a zone, which is UTC."""
+    """Parse the past moment to show: Unix seconds from the slider, or an ISO time (UTC if it has no zone)."""
     if not text:
         return None
     try:

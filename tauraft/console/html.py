@@ -1,6 +1,7 @@
-"""HTML of pages and their blocks.
+"""Renders the blocks of a console page as HTML.
 
-All text passes through ``Markup.format``, which escapes it. Styles and scripts are in files of their own, since the page allows no others.
+All text passes through ``Markup.format``, which escapes it. Styles and scripts are in separate files, because the
+content security policy forbids inline ones.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ _COLOURS: Final = 6  # classes c0 to c5 in the styles
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where the reader is: links keep the moment, and forms say where they belong. ``now``: of the node that serves."""
+    """The page and query parameters being rendered, from which the URLs of links and forms are built.
+
+    ``now`` is the current time on the node that serves the page.
+    """
 
     page: str
     parameters: Mapping[str, str]
@@ -57,7 +61,7 @@ class Place:
     now: datetime
 
     def address(self, page: str | None = None, parameters: Mapping[str, str] | None = None) -> str:
-        """Of another page, or of this one with other parameters."""
+        """Build the URL of another page, or of this page with other parameters. The selected past moment is kept."""
         kept = {"at": self.parameters["at"]} if "at" in self.parameters else {}
         told = kept | dict({} if parameters is None else parameters)
         told = {name: value for name, value in told.items() if value}
@@ -70,7 +74,7 @@ def joined(parts: Iterable[Markup]) -> Markup:
 
 
 class Writer:
-    """Writes blocks for one reader."""
+    """Renders blocks as HTML for one request."""
 
     def __init__(self, place: Place) -> None:
         self.place = place
@@ -282,7 +286,7 @@ def _exact(moment: datetime) -> str:
 
 
 def _passed(seconds: float) -> str:
-    """As the script says it, too."""
+    """Format elapsed seconds as rounded text, in the same way as ``console.js``. Negative values are in the future."""
     size = abs(int(seconds))
     for unit, name in _UNITS:
         if size >= unit:

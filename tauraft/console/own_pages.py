@@ -1,4 +1,4 @@
-"""The pages that belong to no state machine: the cluster itself, all tables, and SQL."""
+"""The console's built-in pages: the cluster overview, the table browser and the SQL page."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def have_lead(change: Change) -> str:
 
 async def _health(view: View) -> Sequence[Block]:
     found: Examination = await view.reach("examine")
-    told = set((await view.reach("status")).warnings)  # they are above
+    told = set((await view.reach("status")).warnings)  # already shown at the top of the page
     news = [one for one in found.findings if one.advice or one.text not in told]
     return [
         *(Note(one.text, "bad" if one.is_urgent else "warning", one.advice) for one in news),
@@ -115,7 +115,7 @@ def _counted(count: int, what: str) -> str:
 
 
 async def show_tables(view: View) -> Sequence[Block]:
-    """All tables; those of one state machine; or the rows of one."""
+    """Show the rows of the table ``view.name``, or else list the tables of that state machine, or all tables."""
     tables = await view.tables()
     table = next((one for one in tables if one.name == view.name), None)
     if table is None:
@@ -173,7 +173,7 @@ async def show_sql(view: View) -> Sequence[Block]:
     try:
         rows = await view.sql(query)
     except TauraftError as error:
-        return [*blocks, Note(str(error), "bad")]  # with the query, to be mended
+        return [*blocks, Note(str(error), "bad")]  # keep the query on the page so that it can be corrected
     plot = _plotted(rows.columns, rows.rows)
     more = len(rows) - MOST_SQL_ROWS
     return [
@@ -185,7 +185,7 @@ async def show_sql(view: View) -> Sequence[Block]:
 
 
 def _plotted(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Plot | None:
-    """The columns with numbers over the first one, if that has times."""
+    """Plot a query's numeric columns against its first column, if that holds timestamps. Otherwise return None."""
     if len(rows) < 2 or not all(isinstance(row[0], datetime) for row in rows):
         return None
     ordered = sorted(rows, key=lambda row: row[0])  # type: ignore[arg-type,return-value]

@@ -1,4 +1,4 @@
-"""What the author of a page has: a ``View`` to read with, and a ``Change`` for its actions."""
+"""The API for writing console pages: a page reads through a ``View``, and its actions receive a ``Change``."""
 
 from __future__ import annotations
 
@@ -23,27 +23,28 @@ from tauraft.types import Owner, Rows, TableInfo
 
 R = TypeVar("R")
 PAGE_ROWS: Final = 50
-LONGEST: Final = 200  # of a text in a listing
-_DIGITS: Final = 9  # of a cursor in the past
+LONGEST: Final = 200  # longer text in a listing is truncated
+_DIGITS: Final = 9  # the most digits of a cursor when paging through a past state
 _KEY: Final = re.compile(r"key(_\d+)?")
 
 
 def person(owner: Mapping[str, Any]) -> str:
-    """A column with an ``Owner``, in short: whoever holds or wants something."""
+    """Format a column that holds an ``Owner`` as short text, such as ``worker-3@host2 pid 812``."""
     return str(Owner(**owner))
 
 
 class Answers(dict[str, str]):
-    """A form that was sent. What it lacks is the sender's mistake."""
+    """The fields of a submitted form. Looking up a missing field raises ``InvalidArgument``."""
 
     def __missing__(self, name: str) -> str:
         raise InvalidArgument(f"the form lacks {name!r}; nothing was done", option=name)
 
 
 class Reach:
-    """Calls methods of a cluster object, which may be blocking or async. ``as_of``: at that moment, if it is not None.
+    """Calls methods of a blocking or async cluster object from async code: ``await reach("status")``.
 
-    Blocking ones take ``threads`` of its own, or None: of those that all others share.
+    Pass ``as_of`` in a call to read the state at a past moment. Blocking methods run in worker threads. ``threads``
+    sets a separate limit on those, and None uses anyio's shared limit.
     """
 
     def __init__(self, cluster: Any, threads: int | None = None) -> None:
@@ -61,16 +62,21 @@ class Reach:
 
 
 class Listing(list[dict[str, Any]]):
-    """Rows, each with its columns by name. ``more``: for the next page; None: these were the last."""
+    """One page of rows, each a dict by column name.
+
+    ``more`` is the cursor of the next page, or None on the last page.
+    """
 
     more: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What one request is to show. ``at``: the moment in the past; None: now. ``part``: see ``Later``.
+    """The request that a console page is rendering, with methods to read the cluster's tables.
 
-    ``has_signed_in``: values may be shown. ``may_change``: forms will be shown. ``numbers``: this node's measurements of the last hour.
+    ``at`` is the past moment to show, or None for the present. ``has_signed_in`` is true if stored values may be shown,
+    and ``may_change`` if forms will be displayed. ``numbers`` holds this node's metrics for the last hour. For
+    ``part``, see ``Later``.
     """
 
     parameters: Mapping[str, str]
@@ -90,11 +96,11 @@ class View:
 
     @property
     def name(self) -> str:
-        """Of the one thing that the page is to show; empty: all."""
+        """The name of the object to show, such as one lock. It is empty if the page should list all objects."""
         return self.parameters.get("name", "")
 
     async def tables(self) -> tuple[TableInfo, ...]:
-        """Those that there are now."""
+        """Return the tables that exist now, even if the view shows a past moment."""
         found: tuple[TableInfo, ...] = await self.reach("tables")
         return found
 
@@ -109,9 +115,10 @@ class View:
         longest: int | None = LONGEST,
         from_start: bool = False,
     ) -> Listing:
-        """Some rows of a table, as ``cluster.browse`` gives them, at the view's moment.
+        """Return one page of a table's rows at the view's moment, in the same form as ``cluster.browse``.
 
-        They go on where the page before ended, if the reader turns pages; not so with ``from_start``, for a second listing of a page.
+        The rows start at the request's pagination cursor. Pass ``from_start=True`` to ignore the cursor, for example
+        for a second listing on the same page.
         """
         cursor = None if from_start else self.parameters.get("cursor") or None
         found = Listing()
@@ -146,12 +153,15 @@ class View:
         return found
 
     async def row(self, table: str, *key: Any) -> dict[str, Any] | None:
-        """The row with that key, whole."""
+        """Return the row with the given key, without truncating its values, or None if it does not exist."""
         found = await self.rows(table, under=key, limit=1, longest=None, from_start=True)
         return found[0] if found else None
 
     async def sql(self, query: str, parameters: Sequence[Any] = ()) -> Rows:
-        """As ``cluster.sql``, at the view's moment and from this node's state, so also without a leader. Only for those who have signed in."""
+        """Run an SQL query at the view's moment, like ``cluster.sql``. The visitor must have signed in.
+
+        The query reads this node's local state, so it also works without a leader.
+        """
         if not self.has_signed_in:
             raise Refused("not-signed-in", "sign in to use history and SQL")
         found: Rows = await self.reach("sql", query, parameters, consistency="stale", as_of=self.at)
@@ -160,7 +170,10 @@ class View:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What an operator asked for. ``form``: what was filled in, and what was ``hidden``. ``who``: the operator."""
+    """The argument of a page's action: a form that an operator submitted.
+
+    ``form`` holds both the visible and the hidden fields. ``who`` identifies the operator.
+    """
 
     form: Answers
     who: Owner
@@ -168,7 +181,10 @@ class Change:
 
     @property
     def cluster(self) -> Any:
-        """The cluster object of this process, blocking or not: ``await Reach(change.cluster.queue("mail"))("redrive")``."""
+        """This process's cluster object, which may be blocking or async.
+
+        ``Reach`` calls either kind: ``await Reach(change.cluster.queue("mail"))("redrive")``.
+        """
         return self.reach.cluster
 
     async def submit(self, command: Command[R], **options: Any) -> R:
@@ -182,9 +198,12 @@ Act: TypeAlias = Callable[[Change], Awaitable[str]]
 
 @dataclass(frozen=True, slots=True)
 class ConsolePage:
-    """``name``: in addresses and links; that of the state machine it is about, if it is about one. ``actions``: what its forms call; each returns a
-    sentence that says what was done. ``is_open``: it shows no values, so that nobody need sign in to see it. ``follows``: it is fetched again when
-    the state has changed.
+    """A page that a plugin adds to the console. ``show`` returns its content, and ``title`` appears in the menu.
+
+    ``name`` is used in URLs and links. A page about a state machine should have that state machine's name. ``actions``
+    holds the functions that the page's forms call; each returns a sentence that says what it did. Set ``is_open`` if
+    the page shows no stored values and so needs no sign-in. If ``follows`` is true, the browser reloads the page
+    whenever the state changes.
     """
 
     name: str
@@ -196,7 +215,7 @@ class ConsolePage:
 
 
 def _query(table: TableInfo, under: Sequence[Any], prefix: str, reverse: bool) -> tuple[str, list[Any]]:
-    """``browse`` in SQL."""
+    """Build the SQL query and parameters that select the same rows as ``cluster.browse``."""
     keys = [name for name, _ in table.columns if _KEY.fullmatch(name)]
     conditions = [f"{key} = ?" for key, _ in zip(keys, under, strict=False)]
     parameters = list(under)
@@ -214,7 +233,7 @@ def _cut(value: Any, longest: int | None) -> Any:
     if isinstance(value, list):
         return [_cut(item, longest) for item in value]
     if isinstance(value, Mapping):
-        if "_0" in value:  # how SQL has a tuple
+        if "_0" in value:  # SQL represents a tuple as a struct with the fields _0, _1, ...
             return [_cut(item, longest) for item in value.values()]
         return {name: _cut(item, longest) for name, item in value.items()}
     return value

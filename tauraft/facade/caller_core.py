@@ -1,13 +1,14 @@
-"""What ``AsyncCaller`` and ``Caller`` share: the life of a facade, its session, and what each of its calls does in the engine.
+"""The logic shared by ``AsyncCaller`` and ``Caller``: a cluster object's lifecycle, its session and its calls.
 
-Messages are encoded and answers decoded in the caller's own thread or task. So a value that cannot be sent raises there, before anything
-is sent.
+Messages are encoded and answers decoded in the caller's own thread or task, so a value that cannot be serialized raises
+there, before anything is sent.
 
-In the engine each facade has one task, ``_serve``. It enters the *host*, which knows a way to a replica: this process's node, the socket of
-this machine's node, or addresses. Then a ``Connector`` keeps the session connected. At the end the task closes the session first, which
-frees at once what the session holds, and then leaves the host.
+Each cluster object (*facade*) has one task in the engine, ``_serve``. That task opens the *host*, which provides the
+route to a replica: this process's node, the socket of this machine's node, or network addresses. A ``Connector`` then
+keeps the session connected. On closing, the task first closes the session, which releases its holds at once, and then
+closes the host.
 
-Not here: how a caller waits (``caller.py``), and how long a hold may be relied on (``tenure.py``).
+``caller.py`` implements the waiting, and ``tenure.py`` decides how long a hold may be relied on.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ R = TypeVar("R")
 logger: Final = get_logger("tauraft.node")
 
 CLOSE_TIMEOUT_S: Final = 5.0
-WORK_TIMEOUT_S: Final = 5.0  # for what this process has begun, before its session ends
+WORK_TIMEOUT_S: Final = 5.0  # how long a close waits for work in progress before it ends the session
 BODIES_TIMEOUT_S: Final = 1.0
 RETRY_PAUSE_S: Final = 0.25
 START_REMINDER_S: Final = 5.0
@@ -68,31 +69,31 @@ _NEW, _STARTING, _RUNNING, _CLOSED = "new", "starting", "running", "closed"
 
 
 class Host(Protocol):
-    """How a started facade reaches its cluster."""
+    """The route from a started cluster object to a replica: a node in this process, a local socket, or the network."""
 
     @property
     def dialer(self) -> Dialer: ...
 
     @property
     def fatal_error(self) -> BaseException | None:
-        """Why this host will never serve (a wrong key, a lost directory); None if it may still."""
+        """The error that permanently prevents service, such as a wrong key or a lost directory, or None."""
 
     @property
     def unavailable_reason(self) -> str:
-        """Why it does not serve at the moment, as a clause for an error message; empty if it serves, or if the reason is not known."""
+        """Why no replica is serving at the moment, worded for an error message. Empty if one is, or if unknown."""
 
 
 class Life:
-    """What ends with one session of a facade. The next session has another."""
+    """The state of a cluster object that belongs to one session. It is replaced when a new session opens."""
 
     __slots__ = ("began_ns", "holds_ended", "lost", "renewals", "session")
 
     def __init__(self, completions: Completions | None, began_ns: int = 0) -> None:
         self.session: Session | None = None
-        self.renewals: HoldRenewals | None = None  # beside the session
+        self.renewals: HoldRenewals | None = None  # created together with the session
         self.began_ns = began_ns
         self.lost = SignalState(completions)
-        # Set when the session is lost or closed: this facade holds nothing of it any more.
+        # Set when the session is lost or closed, which ends all of its holds.
         self.holds_ended = SignalState(completions)
 
 
@@ -101,7 +102,7 @@ OpenHost: TypeAlias = Callable[[Engine], HostManager]
 
 
 class CallerCore(OfThisProcess):
-    """Its public methods may be called from any thread but the engine's."""
+    """The lifecycle and session of one cluster object. Any thread but the engine's may call the public methods."""
 
     def __init__(
         self, open_host: OpenHost, *, timeout: float, session_ttl: float, label: str | None, only_reads: bool = False
@@ -116,7 +117,7 @@ class CallerCore(OfThisProcess):
         self._is_released = False
         # ``close`` may come from another thread at any moment of a start.
         self._is_to_close = False
-        self._is_start_due = False  # it has the engine, and what it sent is not there yet
+        self._is_start_due = False  # the start has acquired the engine, but the engine has not run it yet
         self._open_host = open_host
         self._hello = Hello(PROTOCOLS[0], label or "", socket.gethostname(), os.getpid())
         self.own_engine: Engine | None = None  # used in place of the process's engine; whoever sets it also stops it
@@ -130,7 +131,7 @@ class CallerCore(OfThisProcess):
         self.bodies = Bodies(self.post_if_open)
         self.work = WorkInHand(self.post_if_open)
         self._takes_no_work = False
-        self._takers: set[Reply] = set()  # those who wait for work
+        self._takers: set[Reply] = set()  # calls that are waiting for work, such as a queue item
         self._closing: trio.Event | None = None
         self._starting = trio.CancelScope()  # of ``_say_what_it_waits_for``
         self.namespace = "the cluster"
@@ -138,7 +139,7 @@ class CallerCore(OfThisProcess):
         self._recall_listeners: dict[Any, RecallListener] = {}
         self._plain_ns = int(timeout * 1e9)
 
-    # ---- what handles look at ----
+    # ---- used by handles ----
 
     @property
     def engine(self) -> Engine:
@@ -174,11 +175,14 @@ class CallerCore(OfThisProcess):
 
     @property
     def may_follow(self) -> bool:
-        """Whether this has had its whole life, so that a ``successor`` can begin."""
+        """Whether this caller was started and has closed, so that a ``successor`` may start."""
         return self.phase == _CLOSED and self._engine is not None
 
     def successor(self) -> Self:
-        """One like this, for the next start of its facade. It is the same for all who ask."""
+        """Return a new caller with the same settings, for restarting the cluster object.
+
+        Repeated calls return the same one.
+        """
         made = type(self)(
             self._open_host,
             timeout=self.timeout,
@@ -197,7 +201,7 @@ class CallerCore(OfThisProcess):
         return self._engine is not None and self._engine.is_poisoned
 
     def must_be_own(self) -> None:
-        """Raises ``ForkedProcess`` where ``is_forked``."""
+        """Raise ``ForkedProcess`` if this is a child process that was forked after the start."""
         if self._engine is not None and self._engine.is_poisoned:
             self._engine.must_be_usable()
 
@@ -237,7 +241,10 @@ class CallerCore(OfThisProcess):
         return now
 
     def now(self) -> float:
-        """Raises ``Shutdown`` or one of its kinds if this is closed or forked, as every command does."""
+        """Return the time in seconds on the clock that hold deadlines use.
+
+        Like a command, this raises ``Shutdown`` or a subclass if the object is closed or the process was forked.
+        """
         self.must_be_open()
         return self.now_ns() / 1e9
 
@@ -272,7 +279,9 @@ class CallerCore(OfThisProcess):
         self._begin_unwatched(payload)
 
     def _begin_unwatched(self, payload: bytes) -> None:
-        """Send it until the cluster has accepted it, or until the session ends, which frees everything anyway."""
+        """Submit a command without waiting, and retry until it is accepted or the session ends and releases
+        everything.
+        """
         if self._session is None:
             return
 
@@ -287,8 +296,10 @@ class CallerCore(OfThisProcess):
             done(None, error)
 
     def submit_in_background(self, make: Callable[[], Command[R]], answered: Callable[[R, float], object]) -> None:
-        """Submit the command that ``make`` gives. Nobody waits for it; if this session is lost, it is made for the next. ``answered`` gets the
-        answer, and when the command was sent (``now``).
+        """Submit the command that ``make()`` returns, without waiting for it.
+
+        If the session is lost, ``make`` is called again and the command is sent in the next session. ``answered``
+        receives the answer and the time (see ``now``) at which the command was sent.
         """
         if not self.is_open or self._session is None or self._closing is None or self._closing.is_set():
             return
@@ -318,7 +329,10 @@ class CallerCore(OfThisProcess):
             done(None, error)
 
     def retry_later(self, error: BaseException | None, retry: Callable[[], object]) -> bool:
-        """If the cluster has no room at the moment, according to ``error``, call ``retry`` again after a pause; else return False."""
+        """Schedule ``retry`` after a pause if ``error`` is ``Overloaded`` or ``Suspended``.
+
+        Return whether it was scheduled.
+        """
         if not isinstance(error, errors.Overloaded | errors.Suspended) or self._engine is None:
             return False
         pause_s = max(RETRY_PAUSE_S, error.retry_after or 0.0)
@@ -340,9 +354,10 @@ class CallerCore(OfThisProcess):
             if not isinstance(error, errors.SessionLost):
                 reply.complete(None, error)
             elif self._session is not session:
-                self._begin(reply)  # it was found to be lost only now, so this call belongs to the next one
+                self._begin(reply)  # the loss was detected only now, so use the new session
             else:
-                # It was lost while this object closes, so none follows. ``SessionLost`` would have those who wait for a lock ask again.
+                # The session was lost during a close, so no new one follows. ``SessionLost`` would make callers that
+                # wait for a lock retry.
                 reply.complete(None, errors.AlreadyClosed("this object is being closed; nothing was sent"))
 
     def _look(self, reply: Reply) -> None:
@@ -356,7 +371,9 @@ class CallerCore(OfThisProcess):
             self._session.unwatch(subscription)
 
     def _take_no_work(self, _: None) -> None:
-        """This object is about to close: who waits for work gets none any more."""
+        """Fail the calls that are waiting for work, and refuse new ones, because the cluster object is about to
+        close.
+        """
         self._takes_no_work = True
         takers, self._takers = self._takers, set()
         for reply in takers:
@@ -391,9 +408,9 @@ class CallerCore(OfThisProcess):
         self._engine.spawn(self._say_what_it_waits_for, lambda result, error: None)
 
     async def _say_what_it_waits_for(self) -> None:
-        """Log what a long start waits for. With a wrong address or name it would otherwise wait for ever in silence.
+        """Log why a start is taking long. With a wrong address or name, it would otherwise wait silently for ever.
 
-        Reasons that come from a replica in this process are left out: that replica logs them.
+        Reasons that come from a replica in this process are left out, because that replica logs them.
         """
         said = ""
         with self._starting:
@@ -415,7 +432,7 @@ class CallerCore(OfThisProcess):
             reply.complete(None, None)
             return
         self._opened.append(reply)
-        # Before the cluster frees the holds: the code that still works under one must see first that it is lost.
+        # Mark the holds as lost before the cluster releases them, so that code running under one finds out first.
         self.life.holds_ended.set()
         self._closing.set()
 
@@ -431,7 +448,7 @@ class CallerCore(OfThisProcess):
             reply.complete(None, None)
 
     def _served(self, result: Any, error: BaseException | None) -> None:
-        """The task ``_serve`` has ended: complete the calls that wait for the start or the end."""
+        """Complete the calls that are waiting for the start or the close. Called when the task ``_serve`` has ended."""
         if isinstance(error, errors.TauraftError):
             # Its message is enough for the user. A traceback through the engine's tasks would only hide it.
             error = error.with_traceback(None)
@@ -469,7 +486,8 @@ class CallerCore(OfThisProcess):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.connector.run)
                 await self._closing.wait()
-                # The bodies have been told. If one does not end in time, its fencing token is refused from now on.
+                # The blocks that run under a hold have been notified. If one does not exit in time, its fencing token
+                # is refused from now on.
                 with trio.move_on_after(BODIES_TIMEOUT_S):
                     await self.bodies.have_ended()
                 await self._end_session()
@@ -513,11 +531,12 @@ class CallerCore(OfThisProcess):
         assert self._session is not None
         closed = trio.Event()
         self._session.close(closed.set)
-        # If it is not attached, it may be soon: perhaps the process that ran this host's node has ended a moment ago.
+        # A disconnected session may reconnect soon, for example if the process that ran this host's node has just
+        # exited.
         with trio.move_on_after(CLOSE_TIMEOUT_S / 2 if self._session.id else 0):
             await closed.wait()
 
-    # ---- in the caller's frame ----
+    # ---- in the caller's thread or task ----
 
     def _way_in(self) -> Engine:
         engine_ = self.engine
@@ -532,7 +551,7 @@ class CallerCore(OfThisProcess):
         waits: bool | None = getattr(type(command), "waits", None)
         timeout_ns = None if timeout is None else int(timeout * 1e9)
         payload = encode_message(command)
-        # What is begun already may need more to come to its end.
+        # Work that is already in progress may need to take more work in order to finish.
         takes_work = command.takes_work and not self.work.is_here()
 
         def ask(session: Session, reply: Reply) -> Submission:
@@ -622,11 +641,14 @@ class CallerCore(OfThisProcess):
             raise reply.error
 
     def close_watch(self, subscription: Subscription) -> None:
-        """Nothing more comes from it. May be called from any thread, and twice."""
+        """Close a watch, so that it delivers no more events. This is idempotent, and any thread may call it."""
         self.post_if_open(self._end_watch, subscription)
 
     def post_if_open(self, call: Callable[[Any], object], argument: Any) -> None:
-        """Have the engine run ``call(argument)``; do nothing if this has ended. May be called from any thread, and never raises."""
+        """Schedule ``call(argument)`` in the engine, if there is a usable one.
+
+        Any thread may call this. It never raises.
+        """
         if self._engine is not None and not self._engine.is_poisoned:
             self._engine.post(call, argument)
 
@@ -644,7 +666,7 @@ class CallerCore(OfThisProcess):
     def _release(self) -> None:
         self.phase = _CLOSED
         if self._is_start_due:
-            return  # whoever starts this does it
+            return  # the thread that is starting this object releases the engine
         engine_ = self._engine
         if engine_ is not None and not engine_.is_poisoned and not self._is_released:
             self._is_released = True
@@ -652,14 +674,20 @@ class CallerCore(OfThisProcess):
                 engine.release(self, engine_)
 
     def _tell(self, kind: type[P], call: Callable[[Reply], object]) -> P:
-        """Start or close. Wakes the engine at once, as the caller's event loop may not live until the end of its turn."""
+        """Send a start or close request to the engine, and return the reply to wait for.
+
+        The engine is woken at once, because the caller's event loop may end before its current iteration does.
+        """
         assert self._engine is not None
         reply = kind(self._engine, None, self._give_up_start)
         self._engine.post(call, reply)
         return reply
 
     def _resting(self) -> SignalState | None:
-        """From now on this takes no more work. The signal is set when what it has begun is reported. None: it does not run."""
+        """Stop accepting work, and return a signal that is set once the work in progress has been reported.
+
+        Return None if the cluster object is not running, or if called in the engine's thread.
+        """
         if self.phase != _RUNNING or self._engine is None or self._engine.is_poisoned or self._engine.is_engine_thread:
             return None
         self._engine.post(self._take_no_work, None)
@@ -678,7 +706,9 @@ class CallerCore(OfThisProcess):
         return False
 
     def close_at_exit(self) -> None:
-        """Close where no event loop may be running, as at the exit of the interpreter, so that others get at once what this held."""
+        """Close without an event loop, for example at interpreter exit, so that this process's holds are released at
+        once.
+        """
         resting = self._resting()
         if resting is not None:
             resting.wait_blocking(WORK_TIMEOUT_S)
@@ -706,7 +736,7 @@ def unpacked(data: bytes) -> Any:
 
 
 class KeptHost(Protocol):
-    """A node, which a facade keeps open without a session."""
+    """A node that a ``Node`` object keeps running without a session."""
 
     @property
     def is_settled(self) -> trio.Event:

@@ -1,4 +1,4 @@
-"""How a client without a node of its own reaches a cluster: through the socket of this machine's node, or at addresses over libp2p."""
+"""Connects a client that has no node of its own, through the local node's Unix socket or over libp2p."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tauraft.transport.transport import MessageStream
 
 
 class SocketHost:
-    """The node of this machine, which listens at a socket in its data directory."""
+    """Connects to the node on this machine through the Unix socket in its data directory."""
 
     fatal_error: BaseException | None = None
 
@@ -58,7 +58,10 @@ class SocketHost:
 
 @asynccontextmanager
 async def open_host(options: ClientOptions, engine: Engine) -> AsyncIterator[Host]:
-    """If the cluster cannot be reached, the client keeps trying and logs why. Raises ``WrongKey``."""
+    """Open a client's route to the cluster: the local socket, or libp2p if ``options`` has addresses.
+
+    If the cluster is unreachable, the client keeps trying and logs why. Raises ``WrongKey`` if its key is refused.
+    """
     if not options.addresses:
         directory = options.data_dir or default_data_directory(options.namespace)
         async with trio.open_nursery() as nursery:

@@ -1,6 +1,6 @@
-"""What is wrong with a cluster, and what to do about it: judged by what each member says of itself and of the others.
+"""Turns the facts that members report into the findings of `tauraft doctor`: what is wrong, and what to do.
 
-Pure: the facts are those of ``replica.examination`` and ``node.facts``.
+These are pure functions. ``administration.examination`` and ``node.facts`` collect the facts.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FEW_DESCRIPTORS: Final = 1_024
 
 
 def examination(told: Sequence[Facts]) -> Examination:
-    """``told``: of each member, also those that gave no answer. The most pressing findings come first."""
+    """Evaluate the facts about all members, including those that did not answer. Urgent findings come first."""
     findings = [
         *_of_the_quorum(told),
         *_of_connections(told),
@@ -47,7 +47,10 @@ def _health(facts: Facts) -> MemberHealth:
 
 
 def _clock_off_s(facts: Facts) -> float | None:
-    """By how much at least a member's clock is ahead of that of the member that asked; negative: behind."""
+    """Estimate how many seconds a member's clock is ahead of the asking member's (negative if it is behind).
+
+    The round trip's duration is allowed for, so the true offset is at least this large.
+    """
     if "wall_ns" not in facts:
         return None
     earliest, latest = facts["asked_ns"], facts["answered_ns"]
@@ -168,7 +171,7 @@ def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def _of_warnings(told: Sequence[Facts]) -> Iterator[Finding]:
-    """What members say themselves, which includes what helps. What all say alike is said once."""
+    """Report the members' own status warnings, which include their advice. Identical warnings are merged."""
     said = defaultdict[str, list[str]](list)
     for one in told:
         for text in one.get("warnings", ()):

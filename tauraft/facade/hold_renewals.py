@@ -1,13 +1,15 @@
-"""Renews what a session holds with a ttl of its own: locks, leases, claims of items.
+"""Renews the holds of a session that have their own ttl: locks, leases and claims on queue items.
 
-One task does it for all holds of a session. Those that are due together, or nearly, are renewed by one command, so thousands of holds cost
-tens of commands. Only ``MAX_UNDER_WAY`` of these are under way at a time, so that the cluster takes other commands in between.
+One task in the engine renews all holds of a session. Holds that are due at about the same time share one command, so
+thousands of holds need only tens of commands. At most ``MAX_UNDER_WAY`` of these commands are in flight, which leaves
+room for other commands.
 
-A command with several renewals runs all of them or none. If one of them is refused, because that hold is over, the others are sent again in
-two halves, until the refused one is alone: it alone is lost. Without an answer, or where the cluster has no room, they are sent again while
-their deadlines allow it. Each hold's deadline counts from before the sending of the command that renewed it (SAFETY 2).
+A command with several renewals is atomic. If it is refused because one hold has ended, the batch is split in half and
+resent until that hold is isolated, so only that hold is lost. If there is no answer or the cluster is overloaded,
+renewals are retried until their deadlines pass. A hold's new deadline counts from before its renewal was sent (SAFETY
+2).
 
-Runs in the engine. Not here: what a hold's deadline is, and that it is lost then (``tenure.py``).
+``tenure.py`` defines a hold's deadline and declares the hold lost when it passes.
 """
 
 from __future__ import annotations
@@ -32,36 +34,38 @@ if TYPE_CHECKING:
 # Renewals in one command: together they take about as long as one client may delay another (``limits.SHARED_NS``).
 MAX_TOGETHER: Final = 20
 MAX_UNDER_WAY: Final = 32
-# A renewal may come earlier by this part of its ttl, to go with others.
+# A hold may be renewed up to 1/EARLIER of its ttl early, so that it can share a command with others.
 EARLIER: Final = 12
-# After a refusal for want of room: this part of the ttl, but not more than a quarter of a second.
+# If the cluster is overloaded, retry after 1/AGAIN_AFTER of the ttl, or a quarter of a second if that is less.
 AGAIN_AFTER: Final = 20
 MOST_AGAIN_AFTER_NS: Final = 250_000_000
-# Before other tasks of the engine get their turn: some 3 ms. On a busy machine the next turn may come late, so all that is due has to be sent.
+# How much to do before yielding to other tasks, which takes about 3 ms. On a busy machine the next turn may come late,
+# so everything that is due has to be sent.
 HOLDS_A_SLICE: Final = 1_000
 COMMANDS_A_SLICE: Final = 16
 SWEEP_AT: Final = 1_024
 
 
 class HoldRenewals:
-    """Of one session. ``ended`` is set when nothing of it is held any more."""
+    """Renews the holds of one session, until the signal ``ended`` reports that the session's holds have ended."""
 
     def __init__(self, engine: Engine, clock: Callable[[], int], session: Session, ended: SignalState) -> None:
         self._engine = engine
         self._clock = clock
         self._session = session
         self._ended = ended
-        # (when to look at it, a number, the hold). Of several entries of one hold, the one at its ``looked_at_ns`` counts.
+        # A heap of (time of the next check, tie-breaker, hold). If a hold has several entries, only the one that
+        # matches its ``looked_at_ns`` is valid.
         self._looks: list[tuple[int, int, EngineTenure]] = []
         self._pushed = 0
         self._sweep_at = SWEEP_AT
         self._due: dict[type[Any], deque[EngineTenure]] = {}  # by the kind of their renewal
-        self._refused: deque[list[EngineTenure]] = deque()  # to be sent again in these parts
+        self._refused: deque[list[EngineTenure]] = deque()  # the halves of refused batches, to be resent
         self._under_way = 0
-        self._stirred: trio.Event | None = None  # None: its task does not run
+        self._stirred: trio.Event | None = None  # None while the renewal task is not running
 
     def look_at(self, held: EngineTenure) -> None:
-        """It is new, or something about it has changed."""
+        """Schedule the next check of a hold that is new, or whose ttl or renewal has changed."""
         self._push(held)
         if self._stirred is None:
             self._stirred = trio.Event()
@@ -102,7 +106,7 @@ class HoldRenewals:
         self._ended.remove_hook(self._stir)
 
     def _look_around(self, now_ns: int) -> bool:
-        """Look at the holds whose time has come. False: there were none."""
+        """Check the holds that are due, and queue their renewals or mark them lost. Return False if none was due."""
         looks = self._looks
         count = 0
         while looks and count < HOLDS_A_SLICE:
@@ -120,7 +124,7 @@ class HoldRenewals:
         return count > 0
 
     def _send_next(self) -> bool:
-        """Send one command, if there is something to renew, and if not too much is under way."""
+        """Send one batch of renewals, unless none is due or too many are in flight. Return whether one was taken."""
         if self._under_way >= MAX_UNDER_WAY:
             return False
         if self._refused:
@@ -135,7 +139,7 @@ class HoldRenewals:
         return False
 
     def _send(self, holds: list[EngineTenure]) -> None:
-        """Renew these by one command."""
+        """Renew ``holds`` with a single command."""
         sent_ns = self._clock()
         renewed = [(held, held.renewal, held.ttl_ns) for held in holds if held.is_kept(sent_ns)]
         if not renewed:

@@ -1,10 +1,11 @@
-"""Says in the log what callers of this process wait for, when that lasts (``tauraft.handle.Reminder``).
+"""Logs what this process's callers are waiting for when a wait takes long (``tauraft.handle.Reminder``).
 
-A person who wonders why a program hangs needs one line, not one from each of thousands of callers. So a process asks the cluster one
-question at a time. The pause after it grows from ``FIRST_PAUSE_S`` to ``LAST_PAUSE_S`` while there is more to say, and a line says how many
-more callers wait. Callers that wait for the same thing are told of together.
+Someone who wonders why a program hangs needs one log line, not one from each of thousands of callers. A process
+therefore sends one query at a time to find out who is blocking it. The pause between queries grows from
+``FIRST_PAUSE_S`` to ``LAST_PAUSE_S``, and each line says how many other callers are waiting. Callers that wait for the
+same thing share a line.
 
-Runs in the engine. Not here: when a caller has waited for long (``client/session.py``), and what is asked (the handles).
+This runs in the engine. ``client/session.py`` decides when a wait counts as long, and each handle supplies the query.
 """
 
 from __future__ import annotations
@@ -31,23 +32,23 @@ logger: Final = get_logger("tauraft.locks")
 FIRST_PAUSE_S: Final = 1.0
 LAST_PAUSE_S: Final = 60.0
 
-# Callers that wait for the same thing, the first one first.
+# Callers that wait for the same thing, oldest first.
 _Waits: TypeAlias = deque[tuple[Reply, Reminder]]
 
 
 class Reminders:
-    """Of one engine, and so of one process."""
+    """Logs the long waits of all cluster objects that share one engine, at a limited rate."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._due: dict[tuple[CallerCore, str], _Waits] = {}
-        self._callers: WeakSet[CallerCore] = WeakSet()  # that had something to be reminded of
+        self._callers: WeakSet[CallerCore] = WeakSet()  # those that have had a long wait
         self._is_working = False
         self._pause_s = FIRST_PAUSE_S
         self._next_s = 0.0  # when the next question may be asked
 
     def add(self, caller: CallerCore, reply: Reply, reminder: Reminder) -> None:
-        """``reply`` has been waited for as long as ``reminder`` says."""
+        """Queue a log line for the call ``reply``, which has now waited for ``reminder.after`` seconds."""
         self._callers.add(caller)
         self._due.setdefault((caller, reminder.what), deque()).append((reply, reminder))
         if not self._is_working:
@@ -60,7 +61,7 @@ class Reminders:
     async def _tell_all(self) -> None:
         while self._due:
             if trio.current_time() > self._next_s + LAST_PAUSE_S:
-                self._pause_s = FIRST_PAUSE_S  # nobody had waited for long
+                self._pause_s = FIRST_PAUSE_S  # there has been no long wait recently
             await trio.sleep_until(max(self._next_s, trio.current_time()))
             (caller, what), waits = next(iter(self._due.items()))
             while waits and not _still_waits(waits[0][0]):
@@ -69,7 +70,7 @@ class Reminders:
                 del self._due[caller, what]
 
     async def _tell(self, caller: CallerCore, reply: Reply, reminder: Reminder) -> bool:
-        """Ask the cluster, and log its answer. False: this caller does not wait any more, or there was no answer."""
+        """Run the reminder's query and log the result. Return False if the wait has ended or the query failed."""
         found: list[Any] = []
         answered = trio.Event()
 
@@ -101,7 +102,7 @@ def _still_waits(reply: Reply) -> bool:
 
 
 def _log(reminder: Reminder, answer: Any, others: int) -> None:
-    """On a thread of its own, as ``tell`` is the handle's code."""
+    """Log one reminder. This runs in a separate thread, because ``reminder.tell`` is a plugin's code and may block."""
     said = reminder.tell(answer)
     if isinstance(said, str):
         more = (
@@ -113,7 +114,7 @@ def _log(reminder: Reminder, answer: Any, others: int) -> None:
 
 
 def reminders_of(engine: Engine) -> Reminders:
-    """Those of the process that ``engine`` runs in."""
+    """Return the ``Reminders`` of ``engine``, creating it on first use."""
     found = _reminders.get(engine)
     if found is None:
         found = _reminders[engine] = Reminders(engine)

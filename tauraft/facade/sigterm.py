@@ -1,10 +1,11 @@
-"""How SIGTERM leaves a ``with`` block, for ``signals=True``.
+"""Implements ``signals=True``, which makes SIGTERM exit a cluster's ``with`` block gracefully.
 
-By itself Python ends at SIGTERM without leaving any block, and what the process held stays locked until its session's ttl is over. A guard has
-a handler while the block lasts. ``AsyncSigtermGuard`` cancels the block, as only its own loop may. ``SigtermGuard``, the sync version, raises
-``SystemExit`` in the main thread, wherever that is, as Ctrl-C raises ``KeyboardInterrupt``.
+By default, SIGTERM ends Python without running any cleanup, so the process's locks stay held until its session expires.
+A guard installs a signal handler for the duration of the block. ``AsyncSigtermGuard`` cancels the block from its own
+event loop. ``SigtermGuard``, the sync version, raises ``SystemExit`` in the main thread, in the same way as Ctrl-C
+raises ``KeyboardInterrupt``.
 
-A second SIGTERM does what it did before the block: as a rule it ends the process at once.
+A second SIGTERM goes to the previous handler, which usually ends the process at once.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class _Handler:
 
 
 class AsyncSigtermGuard(_Handler):
-    """Made where the block begins. ``ended`` must be called in the same task."""
+    """Cancels an async block on SIGTERM. Create it where the block begins, and call ``ended`` in the same task."""
 
     def __init__(self) -> None:
         import anyio
@@ -57,7 +58,10 @@ class AsyncSigtermGuard(_Handler):
         self._cancel()
 
     def ended(self, error: BaseException | None) -> bool:
-        """The block has ended. Returns whether it did so because of SIGTERM, and the program is to end, too."""
+        """Remove the guard when the block exits.
+
+        Return True if SIGTERM ended it, so that the program should exit too.
+        """
         if not self._has_come:
             self._restore()
         swallowed = self._scope.__exit__(None if error is None else type(error), error, None)
@@ -65,7 +69,7 @@ class AsyncSigtermGuard(_Handler):
 
 
 class SigtermGuard(_Handler):
-    """The sync version."""
+    """Exits a ``with`` block on SIGTERM by raising ``SystemExit`` in the main thread."""
 
     def _leave(self) -> None:
         raise SystemExit(0)

@@ -1,4 +1,4 @@
-"""What a node tells of itself, as values of the public API."""
+"""Converts a node's answers to status requests into the public ``Status`` and ``Member`` types."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""How a process knows whether a lock, or whatever else it holds, is still its own.
+"""Tracks whether this process still holds a lock, or any other hold.
 
-``EngineTenure`` knows until when a hold may be relied on, and declares it lost before the cluster may give it to somebody else; what renews
-it is ``hold_renewals.py``. ``RecallListener`` hears from the
-cluster which holds an operator has taken away. Both run in the engine, so they work even while the caller's own thread or event loop is
-busy. ``tauraft.handle.Tenure`` says what a tenure promises to the authors of handles.
+``EngineTenure`` knows until when a hold may be relied on, and declares it lost before the cluster can grant it to
+someone else. ``hold_renewals.py`` renews it. ``RecallListener`` learns from the cluster which holds an operator has
+taken away. Both run in the engine, so they work even while the caller's own thread or event loop is busy.
+``tauraft.handle.Tenure`` documents the guarantees for the authors of handles.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ A = TypeVar("A")
 
 
 class EngineTenure(SignalState):
-    """See ``tauraft.handle.Tenure``. The engine renews it; any thread may look at it.
+    """Tracks the deadline of one hold, implementing ``tauraft.handle.Tenure``.
 
-    It is its own ``state``, and what is called when its session ends: a process may have thousands, and Python's garbage collector
-    looks at each object.
+    The engine renews the hold, and any thread may read it. The object also serves as its own ``state`` and as the
+    callback for the end of its session. That saves objects: a process may have thousands of holds, and the garbage
+    collector visits each object.
     """
 
     def __init__(
@@ -54,8 +55,8 @@ class EngineTenure(SignalState):
         self._deadline_ns = NEVER if ttl_ns is None else started_ns + ttl_ns - margin_ns(ttl_ns)
         self._renewal = renewal
         self.renew_at_ns = NEVER if ttl_ns is None else started_ns + ttl_ns // 3
-        self.looked_at_ns = NEVER  # by ``HoldRenewals``, the next time
-        self.has_ended = False  # it was given back
+        self.looked_at_ns = NEVER  # the time of the next check by ``HoldRenewals``
+        self.has_ended = False  # the hold was released
         self._blocks: dict[int, Work] = {}  # by their numbers; empty, it costs the garbage collector nothing
         self._awaits = False
         self._return_hook: Callable[[], object] | None = None
@@ -102,7 +103,7 @@ class EngineTenure(SignalState):
 
     def renew_by(self, renewal: Command[Any]) -> None:
         self._renewal = renewal
-        if self.renew_at_ns == NEVER:  # a third of the ttl had passed, and nothing was to be done
+        if self.renew_at_ns == NEVER:  # a renewal was due, but there was no command for it yet
             self.renew_at_ns = 0
             self._caller.post_if_open(self._look, None)
 
@@ -160,7 +161,9 @@ class EngineTenure(SignalState):
         self._blocks[work.number] = work
 
     def binds(self, caller: CallerCore) -> bool:
-        """It was lost with a session of ``caller``, and the block under it still runs."""
+        """Return whether this hold was lost with an earlier session of ``caller`` while its ``with`` block still
+        runs.
+        """
         return caller is self._caller and caller.life is not self._life and not self.has_ended
 
     def _await(self, payload: bytes) -> None:
@@ -181,7 +184,7 @@ class EngineTenure(SignalState):
             self._awaited = self._session.submit(payload, waits=True, timeout_ns=None, plain_timeout_ns=0, done=done)
         except errors.TauraftError as error:
             if not self._caller.retry_later(error, again):
-                self._lose()  # it would never hear that others want it
+                self._lose()  # the holder could not learn that others want the hold
 
     def _await_no_more(self, _: None) -> None:
         if self._awaited is not None:
@@ -202,7 +205,7 @@ class EngineTenure(SignalState):
 
     @property
     def renewal(self) -> Command[Any]:
-        """Only while ``take_renewal`` says that there is one."""
+        """The command that renews this hold. Read it only after ``take_renewal`` has returned True."""
         assert self._renewal is not None
         return self._renewal
 
@@ -213,14 +216,14 @@ class EngineTenure(SignalState):
 
     @property
     def next_look_ns(self) -> int:
-        """When it is to be renewed, or lost."""
+        """The time at which the hold must next be renewed or declared lost, whichever comes first."""
         return min(self.renew_at_ns, self._deadline_ns)
 
     def is_kept(self, now_ns: int) -> bool:
         return not self.has_ended and not self.is_set and now_ns < self._deadline_ns
 
     def lose_unless_kept(self, now_ns: int) -> bool:
-        """True: it is over, and declared lost if it was not given back."""
+        """Return whether the hold has ended. If it has and was not released, declare it lost."""
         if self.is_kept(now_ns):
             return False
         self._lose()
@@ -230,7 +233,7 @@ class EngineTenure(SignalState):
         return self.renew_at_ns <= by_ns
 
     def take_renewal(self) -> bool:
-        """It is due. True: there is a command that renews it."""
+        """Clear the scheduled renewal time, which has come, and return whether the hold has a renewal command."""
         # Written before ``_renewal`` is looked at, since ``renew_by`` does it the other way round.
         self.renew_at_ns = NEVER
         return self._renewal is not None
@@ -242,15 +245,15 @@ class EngineTenure(SignalState):
             self.renew_at_ns = sent_ns + ttl_ns // 2
 
     def is_over(self) -> None:
-        """The cluster says that it is not held any more."""
+        """Expire the hold now, because the cluster reported that it is no longer held."""
         self._deadline_ns = min(self._deadline_ns, self._caller.now_ns())
 
 
 class RecallListener:
-    """Hears which holds of one kind the cluster wants back, declares them lost, and gives them back (``Recall``).
+    """Listens for recalls of one kind of hold, and declares each recalled hold lost and releases it (see ``Recall``).
 
-    Callers' threads write ``_held``, the engine's thread writes ``_recalled``. Each writes its own first and then reads the other's. So if
-    a hold and its recall come at the same time, at least one of the two threads sees both.
+    Callers' threads write ``_held``, and the engine's thread writes ``_recalled``. Each writes its own field first and
+    then reads the other. If a hold and its recall arrive at the same time, at least one thread therefore sees both.
     """
 
     def __init__(self, caller: CallerCore, recall: Recall) -> None:
@@ -298,7 +301,7 @@ class RecallListener:
     def _failed(self, error: BaseException | None) -> None:
         if isinstance(error, errors.SessionLost | errors.Shutdown):  # the session takes all its holds with it
             self._is_listening, self._held = False, {}
-        # If the cluster has no room at the moment, this listens again later; whoever recalls a hold waits until then.
+        # If the cluster is overloaded, listen again later. Whoever recalls a hold waits until then.
         elif not self._caller.retry_later(error, self._listen):
             self._lose_all()
 
@@ -314,7 +317,7 @@ class RecallListener:
         self._caller.send_without_waiting(tenure.recall.give_back)
 
     def _lose_all(self) -> None:
-        """These holds would not hear of a recall any more. The next hold begins to listen again."""
+        """Release all holds because listening failed, so their recalls would be missed. The next hold restarts it."""
         self._is_listening = False
         held, self._held = self._held, {}
         for tenure in held.values():

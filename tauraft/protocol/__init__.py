@@ -1,18 +1,20 @@
-"""The messages between a client and its replica (docs/internals/sessions.md), and how they are encoded.
+"""The messages between a client and its replica, and their encoding (docs/internals/sessions.md).
 
-A link carries immutable messages in both directions. Within one process the objects are passed; over a Unix socket or a
-libp2p stream each message is one frame: the msgpack array ``[tag, field, ...]``. A tag and the order of its fields
-never change (``tests/protocol/test_messages.py`` has the golden bytes); a new field needs a new tag.
+A link (a connection between a client and a replica) carries immutable messages in both directions. Within one process,
+the objects are passed directly. Over a Unix socket or a libp2p stream, each message is one frame: the msgpack array
+``[tag, field, ...]``. A tag and the order of its fields never change (``tests/protocol/test_messages.py`` has the
+golden bytes), so a new field needs a new tag.
 
-**Releases.** All that two processes say to each other has one number, on which they agree when they connect (docs/internals/connections.md).
-``PROTOCOLS`` are those that this release speaks. Messages, and whatever else goes over a connection, may be sent in a new form only where
-its number (``Link.protocol``, ``MessageStream.protocol``, ``Carrier.protocol``) is at least that of the form.
+**Versions.** Two processes agree on a protocol version when they connect (docs/internals/connections.md). ``PROTOCOLS``
+lists the versions that this release supports. A new form of a message, or of anything else sent over a connection, may
+be used only if the connection's version (``Link.protocol``, ``MessageStream.protocol``, ``Carrier.protocol``) is at
+least the one that introduced it.
 
-``decode_to_replica`` and ``decode_to_client`` trust nothing: the size of a frame is checked before it is decoded, every
-field has a type and a bound, and anything else raises ``MalformedFrame``, after which the link is closed. So sessions
-and services need not check messages again.
+``decode_to_replica`` and ``decode_to_client`` treat their input as untrusted. They check a frame's size before decoding
+it, and then the type and bounds of every field. Any violation raises ``MalformedFrame``, after which the link is
+closed. Sessions and services therefore need not validate messages again.
 
-Not here: what the payloads mean (``fsm.payloads``), when a message is sent (``client.session``,
+Other modules define what the payloads mean (``fsm.payloads``), when a message is sent (``client.session``,
 ``service.command_service``), and how frames are transported (``transport``).
 """
 
@@ -43,18 +45,20 @@ MAX_SECRET_BYTES: Final = 64
 MAX_ADDRESSES: Final = 64
 MAX_MEMBERS: Final = 256
 MAX_ARGUMENT_DEPTH: Final = 8
-# as ``Submit.wait_ns``: do not wait; if the command would have to, the entry that finds this withdraws it
+# The value of ``Submit.wait_ns`` that means "do not wait". A command that would have to wait is withdrawn in the same
+# log entry.
 TRY_NS: Final = 1
-# Among the arguments of a ``Call`` that one member passes on to another: that it does, and the peer id and the rank of its client.
+# Arguments of a ``Call`` that one member forwards to another: a flag that marks it as forwarded, and the peer id and
+# rank of the original client.
 FORWARDED: Final = "forwarded"
 ASKED_BY: Final = "asked_by"
 _INT64: Final = 1 << 63
 
 
 class AnswerKind(IntEnum):
-    """How a command of a session ended: with a value, an encoded error, or a confirmed withdrawal.
+    """How a command ended: with a value, an encoded error, or a confirmed withdrawal.
 
-    STANDS answers only a withdrawal: the command had its answer already and cannot be withdrawn, so its value stands.
+    ``STANDS`` is the answer to a withdrawal that came too late: the command had completed and cannot be undone.
     """
 
     VALUE = 0
@@ -64,8 +68,9 @@ class AnswerKind(IntEnum):
 
 
 class WatchStart(IntEnum):
-    """Where a watch begins. CURSOR continues one from an earlier link; for the others, a quorum confirms the start
-    first.
+    """Where a watch starts: now, with the current state, after a revision, or at a cursor from an earlier connection.
+
+    Except for ``CURSOR``, the replica first confirms with a quorum that it is up to date.
     """
 
     NOW = 0
@@ -75,7 +80,7 @@ class WatchStart(IntEnum):
 
 
 class MalformedFrame(ValueError):
-    """These bytes are no message of this protocol. The link from which they came must not be used any more."""
+    """Raised when received bytes are not a valid protocol message. The connection must not be used afterwards."""
 
 
 # ---- client to replica ----
@@ -83,7 +88,10 @@ class MalformedFrame(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The first message on every link: who connects, and the link's protocol. ``label``, ``host`` and ``pid`` are only shown to operators."""
+    """The first message on every connection, which identifies the client and its protocol version.
+
+    ``label``, ``host`` and ``pid`` are only displayed to operators.
+    """
 
     version: int
     label: str
@@ -93,7 +101,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Open:
-    """Open a session, or find the one that an earlier copy of this message opened, by its ``nonce``."""
+    """Opens a session. A retry with the same ``nonce`` returns the same session."""
 
     nonce: bytes
     secret_hash: bytes
@@ -102,7 +110,7 @@ class Open:
 
 @dataclass(frozen=True, slots=True)
 class Attach:
-    """Use an open session over this link, once the replica has applied ``seen_index``."""
+    """Binds an existing session to this connection, once the replica has applied the log up to ``seen_index``."""
 
     session: int
     secret: bytes
@@ -111,7 +119,10 @@ class Attach:
 
 @transient
 class Submit:
-    """One command. The client has finished with all sequences below ``acked_below`` except those in ``kept`` (docs/internals/sessions.md)."""
+    """Submits one command in a session (docs/internals/sessions.md).
+
+    It also acknowledges the answers to all sequence numbers below ``acked_below``, except those listed in ``kept``.
+    """
 
     session: int
     sequence: int
@@ -130,8 +141,10 @@ class Withdraw:
 
 @dataclass(frozen=True, slots=True)
 class KeepAlive:
-    """Renew a session. The ``Alive`` for the entry that renewed it has the same ``serial``, so the client knows when *that* message was
-    sent.
+    """Renews a session.
+
+    The ``Alive`` reply repeats ``serial``, so the client can count the session's lifetime from when it sent this
+    message.
     """
 
     session: int
@@ -145,9 +158,10 @@ class Close:
 
 @transient
 class Ask:
-    """A query. ``request``: the client's number for it; queries and calls are sent again on a new link.
+    """Runs a query. ``request`` is the client's id for it. After reconnecting, the client resends unanswered queries.
 
-    ``seen_index``, ``seen_now_ns``: the highest index, and the latest cluster time, that any answer has shown this client.
+    ``seen_index`` and ``seen_now_ns`` are the highest log index and the latest cluster time that the client has seen in
+    any answer.
     """
 
     request: int
@@ -159,7 +173,10 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """An administrative call. ``arguments``: None, bool, int, float, str, bytes, and lists and str-keyed maps of these."""
+    """Makes an administrative call.
+
+    Values in ``arguments`` may be None, bool, int, float, str or bytes, or lists and string-keyed maps of these.
+    """
 
     request: int
     method: str
@@ -168,9 +185,11 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Watch:
-    """Follow the rows of ``table`` with low <= key < high, as encoded keys. Empty: no bound; equal: that one key.
+    """Starts a watch on the rows of ``table`` whose keys satisfy ``low <= key < high``.
 
-    ``watch``: the client's number for it. ``start`` REVISION and CURSOR: after ``since``. ``credit``: how many bytes of events may be sent.
+    The bounds are encoded keys. An empty bound is unlimited, and equal bounds select that one key. ``watch`` is the
+    client's id for the watch. If ``start`` is ``REVISION`` or ``CURSOR``, events begin after the revision ``since``.
+    ``credit`` is the number of bytes of events that the replica may send.
     """
 
     watch: int
@@ -185,7 +204,10 @@ class Watch:
 
 @dataclass(frozen=True, slots=True)
 class Credit:
-    """For a watch: how many bytes may be sent, and how many have arrived, both counted from its ``Watch`` on this link."""
+    """Flow control for a watch: how many bytes the replica may send (``credit``), and how many have arrived.
+
+    Both are totals since the ``Watch`` message on this connection.
+    """
 
     watch: int
     credit: int
@@ -208,7 +230,7 @@ class MemberAddress:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """Answers ``Hello``. ``leader``: the leader's peer id, empty if none is known."""
+    """The reply to ``Hello``. ``leader`` is the leader's peer id, or empty if no leader is known."""
 
     version: int
     peer_id: str
@@ -219,9 +241,10 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """This cluster was dissolved into another one, which the replica's node joins. ``had_data`` False: no command had any effect there.
+    """Tells a client that the cluster ``cluster_id`` was dissolved, and that the replica's node joins another one.
 
-    Said when it happens, and before each later ``Welcome``, for clients that were away.
+    ``had_data`` is False if no command had taken effect in the dissolved cluster. The message is sent when the cluster
+    dissolves, and again before each later ``Welcome`` for clients that were disconnected at the time.
     """
 
     cluster_id: bytes
@@ -275,14 +298,14 @@ class Closed:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """There is no such session, or not any more: the client has lost it."""
+    """Tells a client that its session has ended or never existed."""
 
     session: int
 
 
 @transient
 class Response:
-    """Answers a query or call. ``now_ns``: the cluster's time at which a query was answered."""
+    """The reply to a query or call. For a query, ``now_ns`` is the cluster time at which it was answered."""
 
     request: int
     index: int
@@ -292,8 +315,9 @@ class Response:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The error of a query or call (``request``), or of a submission (``request`` 0) that this replica did *not*
-    accept.
+    """Reports that a query or call failed, or that the replica did not accept a command.
+
+    ``request`` identifies the query or call. For a command it is 0, and ``session`` and ``sequence`` identify it.
     """
 
     request: int
@@ -320,8 +344,11 @@ class Watching:
 
 @dataclass(frozen=True, slots=True)
 class Events:
-    """Events of a watch. ``data``: a list of records ``[is_state, is_last, revision, session, now_ns, rows]``. Rows are ``[key, old, new]``
-    in a frame, and ``[key, row]`` in a state. With them the watch is complete up to ``revision``, unless the last record is only a part.
+    """Delivers events of a watch.
+
+    ``data`` encodes a list of records ``[is_state, is_last, revision, session, now_ns, rows]``. Each row is ``[key,
+    old, new]`` for a change, or ``[key, row]`` if ``is_state`` is true. After this message the client has all events up
+    to ``revision``, unless the last record is continued in the next message.
     """
 
     watch: int
@@ -353,17 +380,21 @@ ToClient: TypeAlias = (
 
 
 class LinkUser(Protocol):
-    """The client's end of a link. Called in the engine's loop, never from within its own ``send``."""
+    """The callbacks through which a client receives from a link.
+
+    They run in the engine's event loop, and never from inside the client's own call of ``send``.
+    """
 
     def received(self, message: ToClient) -> None: ...
 
     def link_closed(self, reason: str) -> None:
-        """Called once; no message is received after it."""
+        """Handle the closing of the link. This is called once, and no message is received afterwards."""
 
 
 class Link(Protocol):
-    """A connection to one replica. ``send`` never waits and never raises: what a broken link loses is sent again on the
-    next one.
+    """A client's connection to one replica.
+
+    ``send`` never blocks and never raises. If the connection breaks, the client resends lost messages on the next one.
     """
 
     @property
@@ -372,23 +403,23 @@ class Link(Protocol):
 
     @property
     def protocol(self) -> int:
-        """The newest that both ends speak."""
+        """The newest protocol version that both sides support."""
 
     @property
     def is_local(self) -> bool:
-        """Is the replica in this process?"""
+        """Whether the replica runs in this process."""
 
     @property
     def is_of_host(self) -> bool:
-        """Does the replica belong to the data directory that this process uses, in this process or at the directory's socket?"""
+        """Whether the replica serves this process's own data directory, either in-process or over its socket."""
 
     def send(self, message: ToReplica) -> None: ...
 
     def send_later(self, message: ToReplica) -> None:
-        """As ``send``, for a message that nobody waits for: it leaves with the next one, if that comes at once."""
+        """Send a message that is not urgent. It shares a write with the next message if that follows at once."""
 
     def close(self) -> None:
-        """Close the link. ``LinkUser`` is not called any more, not even ``link_closed``."""
+        """Close the link. The ``LinkUser`` receives no further calls, not even ``link_closed``."""
 
 
 # ---- bytes ----
@@ -540,19 +571,19 @@ _FORMS: Final = {kind: (tag, _fields_of(kind)) for tag, (kind, _) in (_TO_REPLIC
 
 
 def encode(message: ToReplica | ToClient) -> bytes:
-    """The frame of ``message``."""
+    """Encode ``message`` as one frame."""
     tag, fields_of = _FORMS[type(message)]
     return pack_bytes([tag, *fields_of(message)])
 
 
 def decode_to_replica(frame: bytes) -> ToReplica:
-    """A client's message. Raises ``MalformedFrame``."""
+    """Decode and validate a frame sent by a client. Raises ``MalformedFrame`` if it is invalid."""
     message: ToReplica = _decode(frame, _TO_REPLICA)
     return message
 
 
 def decode_to_client(frame: bytes) -> ToClient:
-    """A replica's message. Raises ``MalformedFrame``."""
+    """Decode and validate a frame sent by a replica. Raises ``MalformedFrame`` if it is invalid."""
     message: ToClient = _decode(frame, _TO_CLIENT)
     return message
 
@@ -568,7 +599,7 @@ def encode_records(records: Sequence[Record]) -> bytes:
 
 
 def decode_records(data: bytes) -> list[Record]:
-    """Raises ``MalformedFrame``."""
+    """Decode and validate the watch records in ``Events.data``. Raises ``MalformedFrame`` if they are invalid."""
     try:
         records = msgpack.unpackb(data, max_ext_len=0)
         for is_state, is_last, revision, session, now_ns, rows in records:
@@ -607,7 +638,7 @@ def _decode(frame: bytes, table: dict[int, tuple[type[Any], tuple[_Check, ...]]]
         if check is not _unsigned:
             fields.append(check(part))
         elif type(part) is int and 0 <= part < _INT64:
-            fields.append(part)  # most fields are numbers: without a call for each
+            fields.append(part)  # most fields are integers, so the check is inlined for speed
         else:
             _unsigned(part)  # raises
     return kind(*fields)

@@ -1,8 +1,9 @@
-"""The sequences of a session that its client has acknowledged: their answers may be dropped, and they never run again.
+"""Tracks which commands of a session the client has acknowledged, by their sequence numbers.
 
-Both ends have such a set: the client with what it has sent, the cluster with what it was told. It only grows, so messages may come late,
-twice or in any order. It is stored as *all below ``floor`` except those in ``kept``*: nearly all commands are answered in the order in
-which they were sent, and only a few waits stay behind (docs/internals/sessions.md).
+The answer to an acknowledged command may be discarded, and the command never runs again. The client keeps the set that
+it has sent, and the cluster the set that it has received. The set only grows, so messages may be delayed, duplicated or
+reordered. It is stored as "every number below ``floor`` except those in ``kept``", because nearly all commands are
+answered in order and only a few waiting ones lag behind (docs/internals/sessions.md).
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ ACKNOWLEDGEMENT_ANSWER: Final[bytes] = msgpack.packb([])
 
 
 class Acknowledged:
-    """``kept`` is sorted, and all of it is below ``floor``."""
+    """The set of all sequence numbers below ``floor``, except those in the sorted list ``kept`` (all below
+    ``floor``).
+    """
 
     __slots__ = ("floor", "kept")
 
@@ -38,7 +41,7 @@ class Acknowledged:
         return place < len(self.kept) and self.kept[place] == sequence
 
     def add(self, below: int, but: Collection[int] = ()) -> bool:
-        """Acknowledge everything below ``below`` except ``but``. False if all of that was known."""
+        """Add every sequence number below ``below``, except those in ``but``. Return whether the set grew."""
         if below <= (self.kept[0] if self.kept else self.floor):
             return False
         if but == self.kept and below >= self.floor:  # the usual case while one command waits for long

@@ -1,1 +1,1 @@
-"""What a replica does for clients: sessions, queries, watches, and the limits of what each may take."""
+"""The replica's side of the client protocol: sessions, queries, watches, and per-client quotas."""

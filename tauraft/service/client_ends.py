@@ -1,9 +1,7 @@
-"""The service's ends of clients' links: within this process, or over a stream.
+"""The server side of client connections, either within this process (``LocalEnd``) or over a stream (``StreamEnd``).
 
-In:  messages for the client; the reason when the link is to be closed.
-Out: the client's messages, to ``Host``.
-
-If a client does not read, its end holds messages back for a while, and then closes the link.
+These classes deliver the service's messages to a client, and close the connection when the service asks them to. If a
+client stops reading, its messages are buffered for a while and then the connection is closed.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ HELD_PAUSE_S: Final = 0.02
 
 
 class Host(Protocol):
-    """What a local end reports to: the service."""
+    """The part of ``CommandService`` that an in-process connection calls."""
 
     peer_id: str
 
@@ -36,12 +34,12 @@ class Host(Protocol):
 
 
 class ClientEnd(Protocol):
-    """A link as the service sees it."""
+    """The interface through which the service talks to one client connection."""
 
-    hello: Hello  # before the client has said it: one that every release understands
+    hello: Hello  # until the client sends Hello, a default that every release understands
     peer_id: str
     rank: Rank
-    presence: str  # the presence of the client's process, if it runs on this host
+    presence: str  # the id of the presence file of the client's process, if that runs on this host
     sessions: set[int]
     calls: int
     is_greeted: bool
@@ -49,22 +47,26 @@ class ClientEnd(Protocol):
     is_of_host: bool  # the client is on this host and can use no other replica
 
     def deliver(self, message: ToClient, *, is_followed: bool = False) -> None:
-        """``is_followed``: another one is delivered to the same client at once."""
+        """Send a message to the client.
+
+        ``is_followed`` means that another follows at once, so both can share a write.
+        """
 
     def postpone(self, serve: Callable[[], object], size: int) -> bool:
-        """Call ``serve`` as soon as there is room for its answer. False: too many queries wait for that."""
+        """Call ``serve`` once the connection has capacity for its answer. Return False if too many queries wait."""
 
     def fail(self, why: str) -> None:
-        """Close the link: its client broke the protocol, or reads too slowly."""
+        """Close the connection because the client violated the protocol or reads too slowly."""
 
     def turn_away(self, why: str) -> None:
-        """Close the link without a fault of the client, which may use another replica. The client is told why; nothing is logged, because
-        it may come back often.
+        """Close the connection because this replica cannot serve the client, which may use another replica.
+
+        The client is told why. Nothing is logged, because the client may reconnect often.
         """
 
 
 class LocalEnd:
-    """The service's end of a link inside the process."""
+    """The server side of a connection to a client in the same process."""
 
     def __init__(self, host: Host, user: LinkUser, peer_id: str, presence: str) -> None:
         self.hello = Hello(PROTOCOLS[-1], "", "", 0)
@@ -121,10 +123,10 @@ class _LocalLink:
 
 
 class StreamEnd:
-    """The service's end of a link over a stream.
+    """The server side of a connection to a client over a stream.
 
-    The stream's queue is bounded, and a client may ask for more at once than fits. The rest is held, and sent as the client reads on. A
-    client that reads nothing for ``READING_TIMEOUT_S`` is disconnected.
+    The stream's send queue is bounded, and a client may request more data than fits in it. The excess is buffered and
+    sent as the client reads. A client that reads nothing for ``READING_TIMEOUT_S`` is disconnected.
     """
 
     def __init__(
@@ -152,10 +154,14 @@ class StreamEnd:
         self._postponed: deque[tuple[Callable[[], object], int]] = deque()
         self._postponed_bytes = 0
         self._is_sending = False
-        self._sent_bytes = 0  # in this slice
+        self._sent_bytes = 0  # since other tasks last ran
 
     def slice_begins(self) -> None:
-        """Others have had their turn. Small queries may have large answers, and making these takes time too."""
+        """Reset the count of bytes sent since other tasks last ran.
+
+        The count decides when to yield to the event loop. It is needed because a small query can have a large answer,
+        which takes time to produce.
+        """
         self._sent_bytes = 0
 
     async def _end_full_slice(self) -> None:
@@ -170,7 +176,10 @@ class StreamEnd:
         self._send_later()
 
     def postpone(self, serve: Callable[[], object], size: int) -> bool:
-        """If the client has to read first, or was given much in this slice, call ``serve`` later. False: too many queries wait for that."""
+        """Call ``serve`` now, or queue it if the client must read first or has been sent a lot since other tasks ran.
+
+        Return False if too many queries are queued already.
+        """
         if not self._held and not self._postponed and self._stream.has_room and self._sent_bytes < BYTES_A_SLICE:
             serve()
             return True
@@ -182,7 +191,7 @@ class StreamEnd:
         return True
 
     def _has_sent(self, message: ToClient, *, is_followed: bool = False) -> bool:
-        """False: there is no room for the message now."""
+        """Try to send a message. Return False if the stream's send queue is full."""
         frame, self._refused = self._refused or encode(message), b""
         try:
             if is_followed:
@@ -213,7 +222,7 @@ class StreamEnd:
                 await trio.sleep(HELD_PAUSE_S)
                 before_bytes, waiting_bytes = waiting_bytes, self._stream.waiting_bytes
                 timeout_s = READING_TIMEOUT_S if waiting_bytes < before_bytes else timeout_s - HELD_PAUSE_S
-            else:  # only others had to have their turn
+            else:  # nothing is blocked; just let other tasks run
                 await trio.lowlevel.checkpoint()
                 self.slice_begins()
             while self._held and not self.is_closed and self._has_sent(self._held[0]):
@@ -224,7 +233,7 @@ class StreamEnd:
                 timeout_s = READING_TIMEOUT_S
                 serve, size = self._postponed.popleft()
                 self._postponed_bytes -= size
-                serve()  # if there is no room for its answer, that is held and sent by this loop
+                serve()  # if its answer does not fit, this loop sends it later
                 await self._end_full_slice()
         self._is_sending = False
 
@@ -241,5 +250,5 @@ class StreamEnd:
 
 
 def not_served(why: str) -> Failed:
-    """Tells a client why its whole session is not served at present. The client goes on asking."""
+    """Build the message that tells a client why this replica cannot serve it at present. The client keeps retrying."""
     return Failed(0, 0, 0, errors.encode(errors.NoLeader(why)))

@@ -1,17 +1,19 @@
-"""The replica's side of the session protocol (docs/internals/sessions.md): takes clients' commands, proposes them, sends the answers.
+"""Accepts clients' commands, proposes them to Raft, and sends back the answers (docs/internals/sessions.md).
 
-There is one service for each replica. All of it runs in the engine's loop. Links, from this process or over a stream, only append to
-``_incoming``; ``run`` handles all that has come at once, so that everything that arrived in one turn becomes ONE ``propose`` and ONE
-``read_index``. When the replica applies an entry (``applied``), the answers go to the links that asked. The service stores no answers:
-after a loss the client asks again, and the applied state has the answer.
+Each replica has one service, which runs entirely in the engine's event loop. Connections, whether in-process or over a
+stream, only append to ``_incoming``. The service handles all queued messages together, so everything that arrives in
+one turn of the loop needs a single ``propose`` and a single ``read_index``. When the replica applies an entry
+(``applied``), each answer goes to the connection that asked. The service stores no answers: if one is lost, the client
+asks again and the answer is read from the applied state.
 
-It keeps four things, all bounded. Submissions whose answer a link waits for (``_pending``, or ``_tickets`` once they wait for something,
-such as a lock) are proposed again when a leader appears, and every 2 s. The others are sessions being opened and closed, keepalives, which
-are gathered for 50 ms into one command, and queries that no leader could confirm yet. If a table is full, the client gets ``Overloaded``:
-nothing is accepted and then dropped.
+The service tracks four kinds of work, all bounded. Unanswered commands are in ``_pending``, or in ``_tickets`` once
+they wait for something such as a lock. Pending commands are proposed again when a leader is elected, and also
+periodically. The other three kinds are sessions being opened or closed, keepalives (batched for 50 ms into one
+command), and queries that no leader has confirmed yet. When a limit is reached, the client gets ``Overloaded``; a
+request is never accepted and then dropped.
 
-When the link of a client on this host closes and its process is proven to have ended, its sessions are closed at once
-(``dead_processes``).
+When a client on this host disconnects and its process is proven to have exited, its sessions are closed at once (see
+``dead_processes``).
 """
 
 from __future__ import annotations
@@ -90,14 +92,15 @@ logger = get_logger("tauraft.command_service")
 MILLISECOND_NS: Final = 1_000_000
 NEVER: Final = 1 << 62
 SWEEP_NS: Final = 100 * MILLISECOND_NS  # how often unanswered submissions are checked
-SWEPT_AT_ONCE: Final = 500  # takes 2 ms
+SWEPT_AT_ONCE: Final = 500  # checking this many takes about 2 ms
 RETRY_NS: Final = 2000 * MILLISECOND_NS  # a forwarded command may have been lost
 GATHER_NS: Final = 50 * MILLISECOND_NS  # keepalives within this time share one command
 DEFAULT_TTL_NS: Final = 10_000 * MILLISECOND_NS
-# Of one client, in the task that brings them. More are left to the client's own task.
+# Up to this much input from one client is handled directly in the task that received it. Larger bursts are left to the
+# client's own task.
 FRAMES_AT_ONCE: Final = 16
 BYTES_AT_ONCE: Final = 64 << 10
-ALONE_AFTER: Final = 8  # times in a row that only this client has sent something
+ALONE_AFTER: Final = 8  # after this many consecutive sends by one client, stop waiting to batch them with others
 MAX_SESSIONS_OF_A_LINK: Final = 1024
 MAX_OPENING: Final = 4_096
 ROOM_PAUSE_S: Final = 0.02
@@ -106,7 +109,7 @@ Key = tuple[int, int]
 
 
 class _Pending:
-    """A submission or withdrawal that a link waits for."""
+    """A command or withdrawal whose answer a client is waiting for."""
 
     __slots__ = ("end", "is_proposed", "item", "kind", "next_try_ns", "tries")
 
@@ -120,7 +123,10 @@ class _Pending:
 
 
 class _Changing:
-    """An open or close of a session that is under way. It is repeated until its event comes. ``next_try_ns`` NEVER: not proposed yet."""
+    """A request to open or close a session, which is proposed repeatedly until it has been applied.
+
+    ``next_try_ns`` is ``NEVER`` until the first proposal.
+    """
 
     __slots__ = ("end", "item", "next_try_ns")
 
@@ -131,13 +137,17 @@ class _Changing:
 
 
 class CommandService:
-    """Serves clients from one replica. ``run`` must be running; ``clock`` is monotonic, in ns.
+    """Serves the clients of one replica. It works only while ``run`` is running.
 
-    ``call``: ``Administration.call``.
-    ``at_end_of_turn``: ``Engine.at_end_of_turn``, so that messages of clients in this process need no further pass of the loop.
-    ``authority``: called with (peer id, rank, action) for each request; returns why it is refused.
-    ``before``: the clusters that this node was in before, and whether they had data: their clients come here now.
-    ``has_ended``: has the process of a presence in this data directory ended (``storage.presence``)? None without a directory.
+    ``clock`` returns monotonic nanoseconds. ``call`` is ``Administration.call``. ``at_end_of_turn`` is
+    ``Engine.at_end_of_turn``, which lets messages from in-process clients be handled without another pass of the loop.
+
+    ``authority`` is called with (peer id, rank, action) for each request, and returns the refusal if it is not allowed.
+
+    ``before`` lists this node's former clusters as (cluster id, had data), because their clients now connect here.
+
+    ``has_ended`` reports whether the process that owns a presence file (``storage.presence``) has exited. It is None if
+    there is no data directory.
     """
 
     def __init__(
@@ -159,7 +169,7 @@ class CommandService:
         self._commands = Shares(MAX_PENDING, MAX_PENDING_BYTES)
         self._opening = Shares(MAX_OPENING)
         self._incoming: deque[tuple[ClientEnd, ToReplica]] = deque()
-        # In the order they came, so that runs of one seed are the same. Their numbers grow in this order, too.
+        # Connections in order of arrival, each with an increasing number. The order keeps seeded runs reproducible.
         self._ends: dict[ClientEnd, int] = {}
         self._last_end = 0
         self._by_session: dict[int, ClientEnd] = {}  # the newest link of each session
@@ -174,7 +184,7 @@ class CommandService:
         self._shortest_ttl_ns = DEFAULT_TTL_NS
         self._wake = trio.Event()
         self._is_in_turn = False
-        self._speaker: ClientEnd | None = None  # who sent last, and how often in a row
+        self._speaker: ClientEnd | None = None  # the client that sent the latest message
         self._in_a_row = 0
         self._timer = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -206,15 +216,19 @@ class CommandService:
     # ---- links ----
 
     def connect_local(self, user: LinkUser, peer_id: str = "", presence: str = "") -> Link:
-        """A link within this process, which passes objects and no bytes. ``user`` is called in the engine's loop only."""
+        """Connect a client in this process.
+
+        Messages are not serialized, and ``user`` is called only in the engine's loop.
+        """
         end = LocalEnd(self, user, peer_id or self._replica.peer_id, presence)
         self._ends[end] = self._last_end = self._last_end + 1
         return end.link
 
     async def serve_stream(self, stream: MessageStream, *, presence: str = "") -> None:
-        """Serve one remote client until its stream ends. The caller closes the stream.
+        """Serve one client until its stream ends. The caller closes the stream.
 
-        ``presence``: that of a client on this host, in the data directory: when it ends, its sessions end at once.
+        For a client on this host, ``presence`` identifies its presence file in the data directory, so that its sessions
+        can be closed as soon as its process exits.
         """
         end = StreamEnd(stream, stream.peer_id, presence, self._start, self._peer_log)
         self._ends[end] = self._last_end = self._last_end + 1
@@ -232,7 +246,7 @@ class CommandService:
                         if count >= MESSAGES_A_SLICE or size >= BYTES_A_SLICE:
                             count = size = 0
                             self._wake.set()
-                            await trio.lowlevel.checkpoint()  # these are handled, and others heard, before the next
+                            await trio.lowlevel.checkpoint()  # let these messages be handled, and other clients be read
                             await self._has_room(end)
                             end.slice_begins()
                     self._heard(end)
@@ -244,7 +258,10 @@ class CommandService:
             self._dead_processes.lost_link(self.forget(end), presence)
 
     def _take_at_once(self, end: StreamEnd, frames: list[bytes]) -> bool:
-        """False: ``serve_stream`` takes these, in slices, or when there is room for them."""
+        """Accept a few frames directly in the task that received them.
+
+        Return False to leave them to ``serve_stream``, which handles large bursts, backpressure and malformed frames.
+        """
         if len(frames) > FRAMES_AT_ONCE or sum(map(len, frames)) > BYTES_AT_ONCE or self._has_too_much(end):
             return False
         try:
@@ -258,17 +275,20 @@ class CommandService:
         return True
 
     def was_dissolved(self, *, had_data: bool) -> None:
-        """The replica's cluster was dissolved into another one. Tell all clients: holders are to know at once that they hold nothing."""
+        """Notify all clients that the cluster was dissolved into another, so that they learn at once of their lost
+        locks.
+        """
         for end in list(self._ends):
             end.deliver(Moved(self._replica.cluster_id, had_data))
 
     async def _has_room(self, end: ClientEnd) -> None:
-        """Wait while this client has more unanswered requests than this library's client ever sends. What it sends meanwhile fills its
-        connection, not this node's memory.
+        """Apply backpressure while a client has more unanswered commands than tauraft's own client ever sends.
+
+        Whatever the client sends in the meantime fills its connection's buffers, not this node's memory.
         """
         while self._has_too_much(end):
             if self._replica.leader is None:
-                return  # stale reads can still be answered; commands beyond its share are refused
+                return  # stale reads can still be answered; commands beyond the quota are refused
             await trio.sleep(ROOM_PAUSE_S)
 
     def _has_too_much(self, end: ClientEnd) -> bool:
@@ -276,16 +296,18 @@ class CommandService:
         return commands.of(end) > MAX_UNANSWERED or commands.bytes_of(end) > MAX_UNANSWERED_BYTES
 
     def _start(self, task: Callable[[], Awaitable[object]]) -> None:
-        if self._nursery is not None:  # otherwise it is closing, as are its links
+        if self._nursery is not None:  # otherwise the service and its connections are closing
             self._nursery.start_soon(task)
 
     def _heard(self, end: ClientEnd) -> None:
-        """All that this client sent together has come."""
+        """Process the messages that a client just sent: at once if it is the only active client, otherwise in a
+        batch.
+        """
         if end is not self._speaker:
             self._speaker, self._in_a_row = end, 0
         self._in_a_row += 1
         if self._in_a_row > ALONE_AFTER and self._nursery is not None:
-            self._turn_now()  # nobody else is likely to send something that could share an entry of the log with it
+            self._turn_now()  # no other client is likely to send a command that could share the log entry
         else:
             self._turn_soon()
 
@@ -300,8 +322,9 @@ class CommandService:
             self._wake.set()
 
     def forget(self, end: ClientEnd) -> list[int]:
-        """Drop what this link waited for: its client asks again on another link. Returns the sessions that had only
-        this link.
+        """Drop the requests of a closed connection, and return the sessions that are left without a connection.
+
+        The client sends the requests again when it reconnects.
         """
         end.is_closed = True
         self._ends.pop(end, None)
@@ -320,7 +343,10 @@ class CommandService:
     # ---- the loop ----
 
     async def run(self) -> None:
-        """Runs until cancelled. All that came in one turn is handled together."""
+        """Serve clients until cancelled.
+
+        All messages that arrive in one turn of the event loop are handled together.
+        """
         self._replica.add_listener(self)
         try:
             async with trio.open_nursery() as nursery:
@@ -342,7 +368,7 @@ class CommandService:
                 end.fail("the replica is closing")
 
     def _turn_now(self) -> None:
-        """Called in the task that brought a message. A failure is not raised there but by ``run``."""
+        """Process the queued messages in the calling task. An exception is passed to ``run``, which raises it."""
         try:
             if self._failure is None:
                 self._turn()
@@ -352,7 +378,7 @@ class CommandService:
 
     def _turn(self) -> None:
         if self._is_in_turn:
-            return  # a message made the replica end a turn of the engine: the loop below handles the rest, in its order
+            return  # a reentrant call from a handler; the outer call keeps the messages in order
         self._is_in_turn = True
         try:
             incoming = self._incoming
@@ -388,7 +414,7 @@ class CommandService:
             for item in items:
                 by_session.setdefault(item.session, []).append(item)
             if len(by_session) > 1:
-                for some in by_session.values():  # there may be room for others
+                for some in by_session.values():  # other sessions may still be within their quota
                     self._propose(some)
                 return
             for item in items:
@@ -412,7 +438,8 @@ class CommandService:
                         f"proposed again, it was refused: {error}; it may still take effect", outcome="unknown"
                     )
                 pending.end.deliver(Failed(0, *key, errors.encode(told)))
-            for opening in self._opens.values():  # an older member may not know all of it yet: it is asked for again
+            # An older member may not understand the command yet; the open is retried later.
+            for opening in self._opens.values():
                 if opening.item is items[0] and opening.end is not None:
                     self._refuse_session(opening.end, error)
 
@@ -442,8 +469,10 @@ class CommandService:
             self._timer.set()
 
     def _sweep(self, now: int) -> None:
-        """Look again at unanswered submissions: one may wait for something, its answer may be there, or it may have
-        been lost on its way.
+        """Recheck the unanswered commands that are due.
+
+        Each may have been answered by now, may have begun to wait (for a lock, say), or may have been lost on its way
+        to the leader and need proposing again.
         """
         items = []
         due = [(key, pending) for key, pending in self._pending.items() if pending.next_try_ns <= now]
@@ -507,9 +536,7 @@ class CommandService:
             self._unavailable_reason.tell(end)
 
     def _tell_members(self) -> None:
-        """A member has a new address: tell all clients of other hosts, which may be linked for long and know the old
-        one.
-        """
+        """Send the member list again to clients on other hosts, because a member's address has changed."""
         if self._nursery is not None:
             for end in self._ends:
                 if end.sessions and not end.is_of_host:
@@ -529,7 +556,7 @@ class CommandService:
         if len(end.sessions) >= MAX_SESSIONS_OF_A_LINK or not self._opening.take(end):
             end.fail("it opens too many sessions")
             return
-        self._stop_opening(message.nonce)  # its client has left the link over which it asked before
+        self._stop_opening(message.nonce)  # the client has abandoned the connection of its earlier request
         hello = end.hello
         command = system.Open(
             message.nonce, message.secret_hash, message.ttl_ns, end.peer_id, hello.host, hello.pid, hello.label or None,
@@ -546,7 +573,7 @@ class CommandService:
         end.deliver(Failed(0, 0, 0, errors.encode(error)))
 
     def _stop_opening(self, nonce: bytes) -> ClientEnd | None:
-        """Forget that a session is being opened. Returns the link that asked for it."""
+        """Stop tracking the request to open a session, and return the connection that made it."""
         opening = self._opens.pop(nonce, None)
         if opening is None or opening.end is None:
             return None
@@ -570,7 +597,7 @@ class CommandService:
             return
         newest = self._by_session.get(message.session)
         if newest is not None and self._ends[newest] > self._ends[end]:
-            return  # this comes late: its client has left this link for the newer one
+            return  # a delayed message: the client has since moved to a newer connection
         end.sessions.add(message.session)
         self._by_session[message.session] = end
         if self._renew_at == NEVER:
@@ -579,8 +606,11 @@ class CommandService:
         end.deliver(Attached(message.session, self._replica.applied_index))
 
     def _is_attached(self, end: ClientEnd, session: int) -> bool:
-        """Is this the link that the session uses now? What comes late over an older one is left out: its client says all of it again over the
-        newer one, and takes the answers there.
+        """Return whether ``end`` is the session's current connection. Close ``end`` if the session never attached to
+        it.
+
+        Callers ignore messages that arrive late on an older connection, because the client sends them again on the
+        newer one and expects the answers there.
         """
         if session not in end.sessions:
             end.fail("a session is used that is not attached")
@@ -640,7 +670,7 @@ class CommandService:
             self._sweep_soon()
 
     def _look(self, key: Key, pending: _Pending) -> bool:
-        """Answer a submission from the applied state if possible. True: it must be proposed."""
+        """Answer a command from the applied state if possible. Return True if it still has to be proposed."""
         try:
             stored = self._replica.stored(*key)
         except errors.SessionLost:
@@ -719,7 +749,7 @@ class CommandService:
 
     def applied(self, index: int, outcomes: Sequence[Outcome], events: Sequence[SessionEvent]) -> None:
         pending_of, tickets = self._pending, self._tickets
-        # Each is delivered when it is known whether the next one is for the same client.
+        # Hold each answer back until we know whether the next is for the same client, so that they can share a write.
         last: tuple[ClientEnd, Answer] | None = None
         for outcome in outcomes:
             key = (outcome.session, outcome.sequence)
@@ -746,8 +776,11 @@ class CommandService:
             self._replica.attend()
 
     def _look_again(self) -> None:
-        """The state was replaced, and nothing was told of the answers and ends of sessions in between: find these in the state. One entry may
-        be all that was skipped.
+        """Recheck all sessions and unanswered commands after the replica's state was replaced, for example by a
+        snapshot.
+
+        The skipped entries produced no answers or session events, so their results must be read from the new state.
+        This is needed even if only one entry was skipped.
         """
         for session in list(self._by_session):
             try:
@@ -798,7 +831,7 @@ class CommandService:
         self._unavailable_reason.leader_changed(leader)
         self._timer.set()
         if leader is not None:
-            # What was forwarded to the last leader may be lost with it.
+            # Commands that were forwarded to the previous leader may have been lost with it.
             for pending in self._pending.values():
                 pending.is_proposed = True
                 pending.tries += 1
@@ -809,8 +842,9 @@ class CommandService:
 
 
 def _is_served(message: ToReplica, suspension: Suspension) -> bool:
-    """Whether a suspended replica does this for a client of another host. For all else the client is to use another replica, of which it
-    learns by its Hello.
+    """Return whether a suspended replica still handles this message from a client on another host.
+
+    For any other message, the client must switch to another replica, which it learns of from the reply to ``Hello``.
     """
     match message:
         case Hello():

@@ -1,13 +1,15 @@
-"""Ends the sessions of processes that are proven to have ended (SAFETY 44, docs/internals/sessions.md).
+"""Closes the sessions of processes that are proven to have exited (SAFETY 44, docs/internals/sessions.md).
 
-Each process that uses this replica's data directory has a *presence* there (``storage.presence``), which its sessions name. Sessions
-without a link are *suspects*: at the start all of them, since the process that ran the replica before has ended or handed it over; later
-those whose link closed. Suspects are checked, less and less often, until they have a link again, the cluster has ended them, or their
-process is proven to have ended: then a command in the log closes them.
+Each process that uses this replica's data directory keeps a locked *presence* file there (``storage.presence``), and
+its sessions refer to that file. A session without a connection is a *suspect*. At startup all sessions are suspects,
+because the process that ran the replica before has exited or handed it over. Later, a session becomes one when its
+connection closes. Suspects are polled with exponential backoff until they reconnect, the cluster ends them, or their
+process is proven to have exited. In the last case, a command in the log closes them.
 
-New sessions of this host wait until the first check is done and the sessions that it found are closed (``when_over``): so a program that
-starts again never meets the locks that it held when it was killed. That check comes after a read that a quorum confirmed. So it finds every
-session that its process knew to be open; one that its process did not know of holds nothing.
+New sessions from this host wait until the first check is done and the dead sessions that it found are closed
+(``when_over``). A restarted program therefore never blocks on the locks that it held when it was killed. The first
+check follows a linearizable read, so it sees every session that a dead process knew to be open. A session that its
+process did not know of holds nothing.
 """
 
 from __future__ import annotations
@@ -19,15 +21,16 @@ import trio
 
 from tauraft.replica import ServedReplica, confirm_read
 
-FIRST_PAUSE_S: Final = 0.001  # a process that ends closes its sockets a moment before it frees its file locks
+FIRST_PAUSE_S: Final = 0.001  # an exiting process closes its sockets just before it releases its file locks
 LONGEST_PAUSE_S: Final = 1.0
 
 
 class DeadProcesses:
-    """``has_ended``: whether the process of a presence has ended; None without a data directory, where that cannot be
-    proven.
+    """Polls the processes of disconnected sessions, and closes the sessions of those that have exited.
 
-    ``is_linked``: does a session have a link here? ``close``: ends a session; it may be called repeatedly.
+    ``has_ended`` reports whether the process that owns a presence file has exited. It is None without a data directory,
+    where that cannot be proven. ``is_linked`` reports whether a session has a connection to this replica. ``close``
+    closes a session and must be idempotent.
     """
 
     def __init__(
@@ -49,7 +52,7 @@ class DeadProcesses:
         self._new_suspects = trio.Event()
 
     def when_over(self, begin: Callable[[], object]) -> None:
-        """Call ``begin`` once the sessions that the first check found are closed; at once if they are."""
+        """Call ``begin`` once the dead sessions found at startup have been closed, which may be immediately."""
         if self._left is not None and not self._left:
             begin()
         else:
@@ -88,7 +91,7 @@ class DeadProcesses:
                 begin()
 
     def _look(self, has_ended: Callable[[str], bool]) -> list[int]:
-        """Close the sessions whose process has ended; returns them."""
+        """Close the disconnected sessions whose process has exited, and return their ids."""
         self._suspects = {s: presence for s, presence in self._suspects.items() if not self._is_linked(s)}
         ended = {presence for presence in set(self._suspects.values()) if has_ended(presence)}
         found = [session for session, presence in self._suspects.items() if presence in ended]

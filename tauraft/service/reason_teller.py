@@ -1,6 +1,6 @@
-"""Tells clients, whose errors then give the reason, and the log why there is no leader.
+"""Reports why the cluster has no leader, both in the log and to clients, which include the reason in their errors.
 
-Not here: what the reason is (``replica.leaderless``).
+``replica.leaderless`` determines the reason.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from tauraft.service.client_ends import ClientEnd, not_served
 
 _log = get_logger("tauraft.command_service")
 LOOK_EVERY_NS: Final = SECOND_NS
-SAY_AGAIN_NS: Final = 60 * SECOND_NS  # how often another reason is logged: members may come and go for hours
+SAY_AGAIN_NS: Final = 60 * SECOND_NS  # the least time between log lines, because members may come and go for hours
 NEVER: Final = 1 << 62
 
 
 class ReasonTeller:
-    """``look`` is to be called at ``due_ns``. ``ends``: all clients' ends."""
+    """Sends the reason for an outage to all client connections (``ends``). The owner calls ``look`` at ``due_ns``."""
 
     def __init__(self, replica: ServedReplica, clock: Callable[[], int], ends: Collection[ClientEnd]) -> None:
         self._replica, self._clock, self._ends = replica, clock, ends
@@ -43,7 +43,7 @@ class ReasonTeller:
             _log.warning("%s %s: %s", self._replica.namespace, what, reason)
 
     def tell(self, end: ClientEnd) -> None:
-        """Tell a client that has come just now."""
+        """Send the current reason for the outage, if any, to a client that has just connected."""
         if self._told:
             end.deliver(not_served(self._told))
 

@@ -1,8 +1,9 @@
-"""Clients' requests that are not commands: queries of the state, and administrative calls.
+"""Handles the client requests that are not commands: queries and administrative calls.
 
-A query first waits until a quorum has confirmed up to which index this replica must have applied (``confirm`` asks for all queries of a
-turn at once), then until its client has room for the answer. Each call runs in a task of its own. Everything taken is answered; beyond a
-client's share, requests are refused with ``Overloaded``.
+A query first waits for a read index, the log index that a quorum confirms this replica must have applied. ``confirm``
+requests one for all queries of a turn. The query then waits until its connection has capacity for the answer. Each call
+runs in its own task. Every accepted request is answered, and requests beyond a client's quota are refused with
+``Overloaded``.
 """
 
 from __future__ import annotations
@@ -38,20 +39,21 @@ FOR_OPERATORS: Final = frozenset(
 
 @transient
 class _Waiting:
-    """Something to do once this replica has applied all that was committed."""
+    """An action to run once this replica has applied every committed entry."""
 
     end: ClientEnd
     size: int
     do: Callable[[], object]
-    refuse: Callable[[errors.TauraftError], object] | None  # None: it goes on waiting while nothing is served
+    refuse: Callable[[errors.TauraftError], object] | None  # if None, keep waiting while the replica is suspended
 
 
 Administer: TypeAlias = Callable[[str, dict[str, Any]], Awaitable[Any]]
 
 
 class Requests:
-    """The requests of one replica's clients. ``retry_soon``: has ``confirm`` called again soon, for what could not be
-    confirmed.
+    """Serves the queries and administrative calls of one replica's clients.
+
+    ``retry_soon`` schedules another call of ``confirm``, for requests whose read index could not be obtained.
     """
 
     def __init__(
@@ -65,14 +67,14 @@ class Requests:
         self._shares = Shares(MAX_PENDING, MAX_PENDING_BYTES)
         self._waiting: list[_Waiting] = []
         self._sql_turns = SqlTurns()
-        self._plugin_errors = PluginErrors()  # clients could have the same one logged as often as they like
+        self._plugin_errors = PluginErrors()  # limits logging, since clients could trigger an error at will
 
     @property
     def is_confirming(self) -> bool:
         return bool(self._waiting)
 
     def forget(self, end: ClientEnd) -> None:
-        """``end`` is closed: drop its requests."""
+        """Drop the requests of a connection that has closed."""
         self._sql_turns.forget(end)
         for waiting in self._waiting:
             if waiting.end is end:
@@ -108,8 +110,9 @@ class Requests:
         size: int = 0,
         refuse: Callable[[errors.TauraftError], object] | None = None,
     ) -> bool:
-        """Call ``do`` once all that is committed by now is applied here. False: too many requests of this client wait
-        for that.
+        """Call ``do`` once this replica has applied everything committed so far.
+
+        Return False if the client already has too many requests waiting.
         """
         if not self._shares.take(end, size):
             return False
@@ -117,7 +120,7 @@ class Requests:
         return True
 
     def confirm(self) -> None:
-        """Ask for one confirmation for all that wait."""
+        """Request a single read index for all waiting requests."""
         if self._waiting:
             asked, self._waiting = self._waiting, []
             self._replica.read_index(partial(self._confirmed, asked))
@@ -138,7 +141,7 @@ class Requests:
                 waiting.do()
 
     def _serve(self, end: ClientEnd, ask: Ask) -> None:
-        """Run the query when there is room for its answer: a client may ask for more at once than fits its connection."""
+        """Run a query once the connection has capacity for its answer, since a client may request more than fits."""
         if not end.postpone(partial(self._serve_now, end, ask), len(ask.payload) + 100):
             self.fail(
                 end, ask.request, errors.Overloaded("too many answers wait to be read by this client", retry_after=0.5)
@@ -148,7 +151,7 @@ class Requests:
         replica = self._replica
         index = replica.applied_index
         if ask.seen_index > index:
-            # By now, all that was ever committed is applied here.
+            # This replica has applied everything committed, so the cluster never reached that index.
             future = errors.InvalidArgument(
                 f"index {ask.seen_index} was never reached by this cluster, which is at {index}: it was restored "
                 "from an older copy, or is another one; nothing was read, make a new client",
@@ -191,7 +194,7 @@ class Requests:
         peer_id, rank = asked_by(end, call)
         arguments, forbidden = dict(call.arguments), None
         if call.method in FOR_OPERATORS:
-            arguments[ASKED_BY] = [peer_id, rank.value]  # the leader may have to know
+            arguments[ASKED_BY] = [peer_id, rank.value]  # needed if the call is forwarded to the leader
             forbidden = refused_to(rank, call.method)
         if forbidden is None and self._authority is not None:
             forbidden = self._authority(peer_id, rank, f"call:{call.method}")
@@ -224,7 +227,10 @@ class Requests:
 
 
 def asked_by(end: ClientEnd, call: Call) -> tuple[str, Rank]:
-    """The client that a call comes from. A member that forwards it says whose it is; nobody else is believed that."""
+    """Return the peer id and rank of the client that made a call.
+
+    A forwarded call names its original client. That claim is trusted only if it comes from a member.
+    """
     if end.rank is Rank.MEMBER and call.arguments.get(FORWARDED):
         match call.arguments.get(ASKED_BY):
             case [str(peer_id), Rank.MEMBER.value | Rank.OPERATOR.value | Rank.CLIENT.value as rank]:
@@ -233,7 +239,7 @@ def asked_by(end: ClientEnd, call: Call) -> tuple[str, Rank]:
 
 
 def plain(value: Any) -> Any:
-    """A call's result, as values that msgpack can encode."""
+    """Convert a dataclass or mapping in a call's result to a dict that msgpack can encode."""
     if is_dataclass(value) and not isinstance(value, type):
         return asdict(value)
     if isinstance(value, Mapping):

@@ -1,8 +1,8 @@
-"""Divides a limited number of places so that no one taker can use up all of them.
+"""A fair quota: divides a limited number of slots so that no single client can use them all.
 
-A taker may have as many places as are still free: the first one half of all, the next one half of the rest, and so on. Nothing is reserved
-for somebody who may never come, and yet everybody who comes finds a place (dynamic thresholds, as switches use them for their buffers;
-docs/internals/fairness.md).
+A client may hold as many slots as remain free. The first can get half of the total, the next half of the rest, and so
+on. No slots are reserved for clients that may never come, yet a newcomer still finds one. Network switches divide their
+buffers in the same way, known as dynamic thresholds (docs/internals/fairness.md).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ NO_LIMIT: Final = 1 << 62
 
 
 class Shares:
-    """``count`` places, which may hold ``size_bytes`` together."""
+    """A pool of ``count`` slots, holding at most ``size_bytes`` in total, that is shared fairly between clients."""
 
     def __init__(self, count: int, size_bytes: int = NO_LIMIT) -> None:
         self.free = count
@@ -29,7 +29,7 @@ class Shares:
         return self._taken.get(taker, (0, 0))[1]
 
     def take(self, taker: object, size_bytes: int = 0) -> bool:
-        """Take a place. False: there is none for ``taker``."""
+        """Acquire a slot for ``taker``. Return False if that would exceed its quota."""
         count, size = self._taken.get(taker, (0, 0))
         if count >= self.free or size + size_bytes > self._free_bytes:
             return False
@@ -47,7 +47,7 @@ class Shares:
 
 
 def too_many(count: int, what: str) -> Overloaded:
-    """The error for a client whose share is used up. ``what``: a plural."""
+    """Build the error for a client that has used up its quota. ``what`` is a plural noun, such as "queries"."""
     return Overloaded(
         f"{count} {what} of this client are unanswered here, and all others need room too; this one was not taken: try "
         "again later, or send less at once",

@@ -1,7 +1,8 @@
-"""Decides which clients' SQL queries run on a replica, and when.
+"""Limits how many SQL queries each client may run on a replica at the same time.
 
-A query takes a thread of the node and one of a few places in the SQL process, for as long as its client allows. So one client may use only
-as many places as it leaves free, and its queries are cancelled when its link closes, since nobody would read the answers.
+A running query occupies a thread of the node and one of a few slots in the SQL process, up to the timeout that its
+client chose. A client may therefore use only as many slots as it leaves free. Its queries are cancelled when it
+disconnects, since nobody would read the answers.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from tauraft.service.shares import Shares
 
 
 class SqlTurns:
-    """For one replica. ``client``: any object that stands for its link."""
+    """Schedules the SQL queries of one replica. A ``client`` is any object that identifies a connection."""
 
     def __init__(self) -> None:
         self._places = Shares(MAX_SQL_QUERIES)
@@ -25,7 +26,10 @@ class SqlTurns:
         self._of_clients: dict[object, set[trio.CancelScope]] = {}
 
     async def run(self, client: object, arguments: Mapping[str, Any], ask: Callable[[], Awaitable[Any]]) -> Any:
-        """Returns what ``ask`` returns; None if the client has left. Raises ``Overloaded`` if it could not start within its time-out."""
+        """Wait for a free slot, then call ``ask`` and return its result, or None if the client disconnects.
+
+        Raises ``Overloaded`` if no slot becomes free within the query's timeout.
+        """
         with trio.CancelScope() as scope:
             running = self._of_clients.setdefault(client, set())
             running.add(scope)
@@ -42,7 +46,7 @@ class SqlTurns:
         return None
 
     def forget(self, client: object) -> None:
-        """The client's link is closed: cancel its queries."""
+        """Cancel the queries of a client that has disconnected."""
         for scope in self._of_clients.pop(client, ()):
             scope.cancel()
 

@@ -1,14 +1,16 @@
-"""The replica's side of watches (docs/internals/watches.md): which client watches what, and what it is sent from the change log.
+"""The replica's side of watches: sends each client the changes to the keys it watches (docs/internals/watches.md).
 
-A watcher is a *position* in the replica's change log; nothing is queued for it. *Live* watchers have been sent everything. What an entry
-changes is sent to them as soon as it is applied (``applied``); they are found by exact key or, for ranges, by trying each range of the
-table. The others are *behind*: they are new, resumed or slow, or their link was full. One task walks the log for them in slices, as far as
-their credit allows. A watcher whose position is no longer in the log is sent the whole state, and continues from its revision.
+A watcher is a *position* in the replica's change log, with no queue of its own. A *live* watcher has been sent
+everything, and receives each entry's changes as soon as the entry is applied (``applied``). Live watchers are found by
+exact key or by testing each watched range of the table. All other watchers are *behind*: they are new, resumed or slow,
+or their connection was full. One task reads the log for them in batches, as far as their credit allows. A watcher whose
+position is no longer in the log is sent the full current state, and continues from that revision.
 
-The client gives credit: for how many bytes it has room. Besides, at most ``IN_FLIGHT_BYTES`` may be sent on a link and not confirmed:
-events share the link with answers, and must not fill its queue.
+Flow control is by credit: the client states how many bytes it can accept. In addition, a connection may have at most
+``IN_FLIGHT_BYTES`` unacknowledged, because events share it with answers and must not fill its queue.
 
-All of it runs in the engine's loop. ``CommandService`` passes messages in and owns the links; sessions play no part here.
+Everything runs in the engine's event loop. ``CommandService`` owns the connections and passes messages in. Watches do
+not depend on sessions.
 """
 
 from __future__ import annotations
@@ -39,10 +41,10 @@ from tauraft.protocol import (
 from tauraft.replica import ServedReplica
 from tauraft.service.shares import Shares
 
-MESSAGE_BYTES: Final = 64 << 10  # about so many bytes of events in a message; a larger row goes alone
+MESSAGE_BYTES: Final = 64 << 10  # the approximate size of a message of events; a larger row is sent alone
 IN_FLIGHT_BYTES: Final = 4 << 20
-# At most so many watchers are told before the next command is handled, which takes 1 ms. If there are more, the task
-# that walks the log tells them.
+# At most this many watchers are notified before the next command is handled, which takes about 1 ms. If there are more,
+# the background task notifies them.
 TOLD_AT_ONCE: Final = 100
 FRAMES_A_SLICE: Final = 2_000
 SLICE_S: Final = 0.001
@@ -50,7 +52,7 @@ BOOKMARK_BYTES: Final = 16 << 20  # after so many bytes of changes, idle watcher
 
 
 class End(Protocol):
-    """What watches need of a link's end."""
+    """The part of a client connection that watches use."""
 
     is_closed: bool
 
@@ -58,7 +60,7 @@ class End(Protocol):
 
 
 class _Link:
-    """The unconfirmed bytes of one link, and the watchers that wait for room on it."""
+    """The watchers of one connection, its count of unacknowledged bytes, and the watchers blocked by that count."""
 
     def __init__(self, end: End) -> None:
         self.end = end
@@ -85,13 +87,13 @@ class _Watcher:
         self.state_revision: int | None = None  # set while the state is being sent, from ``state_next`` on
         self.state_next: Any = ABSENT
         self.told = 0  # the newest revision that its client was told
-        self.range: _Range | None = None  # None: its start is not confirmed yet
+        self.range: _Range | None = None  # None until the watch has started
         self.outbox: list[Record] = []
         self.outbox_bytes = 0
 
 
 class _Range:
-    """The keys that one watcher watches, decoded."""
+    """The decoded key, or range of keys, that one watcher follows."""
 
     __slots__ = ("high", "is_exact", "low")
 
@@ -107,7 +109,7 @@ class _Range:
 
 
 class WatchService:
-    """The watches of all links of one replica."""
+    """Serves all watches of one replica's clients."""
 
     def __init__(self, replica: ServedReplica) -> None:
         self._replica = replica
@@ -133,7 +135,7 @@ class WatchService:
 
     @property
     def is_confirming(self) -> bool:
-        """Do some watchers wait for a leader to confirm their start?"""
+        """Whether any new watcher is still waiting for the leader to confirm its starting revision."""
         return bool(self._unconfirmed)
 
     # ---- messages of clients ----
@@ -151,8 +153,8 @@ class WatchService:
             return
         watcher = _Watcher(link, message)
         link.watchers[message.watch] = watcher
-        # A replica that has just started may not have applied the entry that made the table. So a quorum confirms first what it has to
-        # apply.
+        # A replica that has just started may not yet have applied the entry that created the table, so it first obtains
+        # a read index.
         if message.start is WatchStart.CURSOR and self._log.table(message.table) is not None:
             self._begin(watcher)
         else:
@@ -180,14 +182,14 @@ class WatchService:
             self._drop(link.watchers.get(message.watch))
 
     def forget(self, end: End) -> None:
-        """The link is closed: drop its watchers."""
+        """Drop the watchers of a connection that has closed."""
         link = self._links.pop(end, None)
         if link is not None:
             for watcher in list(link.watchers.values()):
                 self._drop(watcher)
 
     def confirm(self) -> None:
-        """Called once in each turn: all watches that begin share one confirmation by a quorum."""
+        """Request a single read index for all new watches. Called once in each turn of the event loop."""
         if self._unconfirmed:
             starting, self._unconfirmed = self._unconfirmed, []
             self._replica.read_index(lambda index: self._confirmed(starting, index))
@@ -269,13 +271,15 @@ class WatchService:
         start, self._next_frame = self._next_frame, log.end
         seen, self._seen = self._seen, log.revision
         if log.restarts != self._restarts or start < log.first:
-            # The state was replaced, a plugin was upgraded, or one entry changed more than the log can hold: the walk finds the gap.
+            # The state was replaced, a plugin was upgraded, or one entry changed more than the log can hold. The
+            # background task will detect the gap.
             was_replaced, self._restarts = log.restarts != self._restarts, log.restarts
             for watcher in self._all():
                 if watcher.is_live:
                     self._fall_behind(watcher, max(watcher.position, seen))
                 if was_replaced and watcher.position == log.base_of(watcher.message.table):
-                    # The new state may have other rows at the same revision: some were wrong here, and are taken from the majority.
+                    # The new state may have different rows at the same revision, if this replica had diverged and was
+                    # repaired from the majority.
                     watcher.position -= 1
             return
         if start == self._next_frame or not (self._exact or self._ranges):
@@ -311,8 +315,8 @@ class WatchService:
         return found
 
     def bookmark(self) -> None:
-        """Tell clients the current revision, so that a cursor does not become too old while nothing happens to its
-        keys.
+        """Send the current revision to idle watchers, so that their cursors do not expire while their keys are
+        unchanged.
         """
         revision = self._log.revision
         for watcher in self._all():
@@ -333,7 +337,7 @@ class WatchService:
                 await self._rest_after(self._advance_some())
 
     def _advance_some(self) -> float:
-        """Serve watchers that are behind, for a millisecond or one slice. Returns how long it took, in seconds."""
+        """Serve one batch of the watchers that are behind, for about 1 ms at most. Return the elapsed seconds."""
         began = trio.current_time()
         worked = 0.0
         for _ in range(min(len(self._behind), TOLD_AT_ONCE)):
@@ -347,7 +351,11 @@ class WatchService:
         return worked
 
     async def _rest_after(self, worked_s: float) -> None:
-        """If many watch the same keys, each change gives a second of work: leave the loop to all others for half of that time."""
+        """Yield to other tasks, and if many watchers are behind, sleep as long as the last batch took.
+
+        When many clients watch the same keys, one change can cause a second of work. Sleeping leaves half of the event
+        loop's time to everything else.
+        """
         await trio.sleep(worked_s if len(self._behind) > TOLD_AT_ONCE else 0)
 
     def _queue(self, watcher: _Watcher) -> None:
@@ -362,7 +370,11 @@ class WatchService:
         self._queue(watcher)
 
     def _advance(self, watcher: _Watcher) -> bool:
-        """Send one slice. True: the watcher can be sent more now. False: it is live, waits for credit, or has ended."""
+        """Send the next batch of changes to a watcher that is behind.
+
+        Return True if more can be sent now, and False if the watcher has caught up, is waiting for credit, or has
+        ended.
+        """
         log, keys = self._log, watcher.range
         if keys is None:
             return False
@@ -421,7 +433,10 @@ class WatchService:
     # ---- sending ----
 
     def _tell(self, watcher: _Watcher, frame: RevisionChanges, changes: Sequence[Change]) -> bool:
-        """Send a frame, in parts if it is large. False: there was no room for all of it; the rest is sent from the log later."""
+        """Send one revision's changes to a watcher, in several messages if they are large.
+
+        Return False if flow control stopped it early. The rest is then sent later from the change log.
+        """
         if frame.revision <= watcher.position:
             return True  # the client's cursor was ahead of this replica
         table = self._log.table(watcher.message.table)
@@ -468,7 +483,7 @@ class WatchService:
         watcher.outbox_bytes += size + 50
 
     def _flush(self, watcher: _Watcher, revision: int | None = None) -> None:
-        """Send what is in the outbox; with a ``revision``, even if it is empty."""
+        """Send the watcher's buffered events. If ``revision`` is passed, send a message even if there are none."""
         if watcher.is_over or (revision is None and not watcher.outbox):
             return
         outbox, watcher.outbox, watcher.outbox_bytes = watcher.outbox, [], 0
