@@ -138,5 +138,5 @@ def _number(token: int) -> int:
     if type(token) is not int:
         raise TypeError(f"token must be int, not {type(token).__name__}")
     if token < 0:
-        raise InvalidArgument(f"{token} is no token: they are not negative", option="token")
+        raise InvalidArgument(f"a fencing token must not be negative, got {token}", option="token")
     return token

@@ -112,10 +112,10 @@ def find_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) 
             ) from error
     for fsms in provided:
         if not isinstance(fsms, Iterable):
-            raise InvalidOption(f"tauraft_fsms() returned {fsms!r}, which is no list of FSM classes", option="plugins")
+            raise InvalidOption(f"tauraft_fsms() must return a list of FSM classes, got {fsms!r}", option="plugins")
         for fsm in fsms:
             if not _is_fsm(fsm):
-                raise InvalidOption(f"tauraft_fsms() returned {fsm!r}, which is no FSM class", option="plugins")
+                raise InvalidOption(f"tauraft_fsms() returned {fsm!r}, which is not an FSM class", option="plugins")
             found.fsms.append(fsm)
     return found
 
@@ -270,21 +270,27 @@ def _register(manager: pluggy.PluginManager, plugin: object, name: str) -> None:
     for hook in offered:
         if hook not in known:
             raise InvalidOption(
-                f"the plugin {name} implements {hook}, which is no hook; there are {', '.join(sorted(known))}",
+                f"the plugin {name} implements {hook}, which is not a known hook; the hooks are "
+                f"{', '.join(sorted(known))}",
                 option="plugins",
             )
     if not offered:
         fsms = [found for found, value in inspect.getmembers_static(plugin, _is_fsm) if value is not FSM]
-        cure = f": give its class {fsms[0]} (`--plugin {name}:{fsms[0]}`)" if fsms else ""
+        cure = f": pass its class {fsms[0]} (`--plugin {name}:{fsms[0]}`)" if fsms else ""
         raise InvalidOption(
-            f"{name} is no plugin: it has no hook such as tauraft_fsms, and is no FSM class{cure}", option="plugins"
+            f"{name} is not a plugin: it has no hook such as tauraft_fsms, and is not an FSM class{cure}",
+            option="plugins",
         )
     if isinstance(plugin, type) and any(inspect.isfunction(vars(plugin).get(hook)) for hook in offered):
-        raise InvalidOption(f"{name} is a class with hooks; give an object of it: plugins=[{name}()]", option="plugins")
+        raise InvalidOption(
+            f"{name} is a class with hooks; pass an instance of it: plugins=[{name}()]", option="plugins"
+        )
     try:
         # Two objects of one class may be given: pluggy's own names tell them apart.
         manager.register(plugin, f"{name} {id(plugin):x}")
         manager.check_pending()
     except (pluggy.PluginValidationError, ValueError) as error:
         why = " ".join(str(error).split())
-        raise InvalidOption(f"the plugin {name} does not fit: {why}", option="plugins") from error
+        raise InvalidOption(
+            f"the plugin {name} does not match tauraft's hook specifications: {why}", option="plugins"
+        ) from error

@@ -66,7 +66,7 @@ def blocking(
     try:
         tokens = [t for t in tokenize.generate_tokens(io.StringIO(source).readline) if t.type != tokenize.NL]
     except tokenize.TokenError as error:
-        raise SyntaxError(f"{origin} is no Python: {error.args[0]}") from error
+        raise SyntaxError(f"{origin} is not valid Python: {error.args[0]}") from error
     for place, token in enumerate(tokens):
         if token.type == tokenize.NAME:
             following = tokens[place + 1]
@@ -76,7 +76,8 @@ def blocking(
                 edits.append((token.start, stop, ""))
             elif token.string in ("asyncio", "anyio", "trio"):
                 raise NoTwin(
-                    f"{origin}:{token.start[0]}: {token.string} has no blocking form; await through tauraft.handle"
+                    f"{origin}:{token.start[0]}: {token.string} has no blocking form, so this module cannot be "
+                    "converted to sync code; await only what tauraft.handle provides"
                 )
             elif RENAMED.get(token.string):
                 edits.append((token.start, token.end, RENAMED[token.string]))

@@ -138,7 +138,10 @@ class Sample:
     def __post_init__(self) -> None:
         for name in [self.name, *[label for label, _ in self.labels]]:
             if not _is_name(name):
-                raise ValueError(f"{name!r} cannot name a measurement or its label: use letters, digits and _")
+                raise ValueError(
+                    f"{name!r} is not a valid metric or label name: use letters, digits and _, and do not begin with "
+                    "a digit"
+                )
         if not isinstance(self.value, int | float):
             raise ValueError(f"{self.name} must be a number, not {self.value!r:.50}")
 

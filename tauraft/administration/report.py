@@ -72,8 +72,9 @@ def warnings(replica: Replica) -> list[str]:
         said.append(replica.suspension.reason)
     if replica.trust.is_tail_suspect:
         said.append(
-            "the last record of this replica's log is damaged and may have been acknowledged: it does not vote until a "
-            "leader has sent it what was there; if none can be elected so, `tauraft --stale` still reads what this node has"
+            "the last record of this replica's log is damaged and may have been acknowledged, so it does not vote "
+            "until a leader has sent that entry again; if no leader can be elected without its vote, `tauraft "
+            "--stale` can still read this node's data"
         )
     said += [text for _, text in sorted(replica.trust.warnings.items())]
     membership = replica.raft.membership
@@ -89,7 +90,7 @@ def warnings(replica: Replica) -> list[str]:
         who = "the only voter stores its" if len(voters) == 1 else f"{most} of {len(voters)} voters store their"
         said.append(f"{who} data on one disk; if that disk fails, data is lost")
     if len(voters) == 2:
-        said.append("two voters: the loss of either stops the cluster; a third one would survive it")
+        said.append("two voters: the loss of either stops the cluster; add a third voter to tolerate one failure")
     progress = replica.raft.status().progress
     commit = replica.raft.commit
     said += unreachable(replica)

@@ -93,7 +93,7 @@ def remove_member(client: Client, peer_id: str) -> Output:
         why = f"{len(meant) or 'no'} members have a peer id that ends in {peer_id!r}; nothing was done"
         raise Refused("no-such-member", why)
     client.remove_server(meant[0])
-    return {"removed": meant[0]}, f"{meant[0]} is no member any more"
+    return {"removed": meant[0]}, f"{meant[0]} was removed from the cluster"
 
 
 @click.command("transfer-leadership")
@@ -102,7 +102,7 @@ def remove_member(client: Client, peer_id: str) -> Output:
 def transfer_leadership(client: Client, peer_id: str | None) -> Output:
     """Transfer leadership to PEER_ID, or to the member whose log is most up to date."""
     client.transfer_leadership(peer_id)
-    return {"transferred": True}, "another member leads"
+    return {"transferred": True}, "leadership is being transferred to another member"
 
 
 @click.command("resume-plugin")
@@ -111,7 +111,7 @@ def transfer_leadership(client: Client, peer_id: str | None) -> Output:
 def resume_plugin(client: Client, name: str) -> Output:
     """Resume a suspended plugin without changing its version."""
     client.resume_plugin(name)
-    return {"resumed": name}, f"{name} runs again"
+    return {"resumed": name}, f"{name} was resumed"
 
 
 @click.command("retire-plugin")
@@ -127,7 +127,9 @@ def retire_plugin(client: Client, name: str, file: str | None, no_backup: bool) 
     from tauraft.cli.files import written
 
     if (file is None) is not no_backup:
-        raise click.UsageError(f"the data of {name} will be gone; nothing was done: give --backup FILE, or --no-backup")
+        raise click.UsageError(
+            f"retiring {name} deletes its data; nothing was done: pass --backup FILE, or --no-backup"
+        )
     if file is not None:
         with written(file) as out:
             out.writelines(client.backup())

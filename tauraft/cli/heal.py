@@ -32,10 +32,10 @@ def heal(target: Target, keep: str, import_missing_keys: bool) -> None:
         with target.client() as client:
             told = dict(client.heal(keep))
     lines = [
-        f"cluster {gone} is dissolved, and its nodes join {told['kept']} now" for gone in told.get("dissolved", ())
+        f"cluster {gone} is dissolved, and its nodes are joining {told['kept']}" for gone in told.get("dissolved", ())
     ]
     if told and not lines:
-        lines.append(f"nothing had to be done: this node knows of no other cluster with data than {told['kept']}")
+        lines.append(f"nothing had to be done: {told['kept']} is the only cluster with data that this node knows")
     if import_missing_keys:
         told["imported"] = _import_missing_keys(target, told.get("kept", ""))
         lines.append(f"{told['imported']} keys were added that only the dissolved cluster had")

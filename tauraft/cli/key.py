@@ -96,12 +96,13 @@ def rotate(target: Target, file: str) -> None:
     keys = read_keys(file)
     if keys[0].rank is not Rank.MEMBER:
         raise click.UsageError(
-            f"{file} has keys of rank {keys[0].rank.word}: change the members' key, and make these from it anew"
+            f"{file} has keys of rank {keys[0].rank.word}, but only a member key can be rotated: rotate that, then "
+            "derive these keys from it again"
         )
     if len(keys) == 1:
         added = Key(Rank.MEMBER, os.urandom(KEY_BYTES))
         _replace(file, (*keys, added))
-        then = "copy it to all hosts, give operators and clients keys that are made from it, and run this once more"
+        then = "copy it to all hosts, derive new operator and client keys from it, and run this command again"
         target.show({"added": added.name}, f"{file} has the new key {added.name} beside {keys[0].name}: {then}")
         return
     with replace(target, key_file=target.key_file or file).client() as client:
@@ -116,7 +117,8 @@ def rotate(target: Target, file: str) -> None:
     _replace(file, keys[1:])
     target.show(
         {"removed": keys[0].name},
-        f"{file} has {keys[0].name} no more: copy it to all hosts; whoever has only that key is cut off",
+        f"the key {keys[0].name} was removed from {file}: copy the file to all hosts; anyone who has only that key "
+        "will lose access",
     )
 
 
@@ -139,7 +141,7 @@ def invite(target: Target, file: str, uses: int, hours: float, peers: tuple[str,
     """
     (members, *_) = read_keys(file)
     if members.rank is not Rank.MEMBER:
-        raise click.UsageError(f"{file} has a key of rank {members.rank.word}: only a member's gives a join token")
+        raise click.UsageError(f"{file} has a key of rank {members.rank.word}, but a join token needs a member key")
     with replace(target, key_file=target.key_file or file).client() as client:
         cluster_id = bytes.fromhex(client.status().cluster_id)
     invitation = Invitation(os.urandom(8).hex(), cluster_id, uses, int(time.time() + hours * 3600), peers, not learner)
@@ -156,7 +158,7 @@ def revoke(client: Client, token: str) -> Output:
     Nodes that have already joined with it remain members and keep the member key.
     """
     client.revoke_token(token)
-    return {"revoked": True}, "nobody joins with it any more"
+    return {"revoked": True}, "the join token was revoked"
 
 
 def _replace(file: str, keys: tuple[Key, ...]) -> None:
@@ -173,7 +175,7 @@ def _replace(file: str, keys: tuple[Key, ...]) -> None:
     except OSError as error:
         with suppress(OSError):
             os.unlink(partial)
-        raise click.ClickException(f"{file} cannot be replaced, and is as it was: {error.strerror}") from error
+        raise click.ClickException(f"{file} cannot be replaced, and was left unchanged: {error.strerror}") from error
 
 
 def read_keys(file: str) -> tuple[Key, ...]:

@@ -44,11 +44,11 @@ def names_of(name: str) -> dict[str, str]:
     parts = name.split("-")
     why = ""
     if len(parts) < 2:
-        why = "put an owner before it, so that it is not confused with other people's state machines"
+        why = "it needs an owner prefix, which keeps it distinct from other people's plugins"
     elif not re.fullmatch(r"[a-z][a-z0-9]*(-[a-z][a-z0-9]*)+", name):
         why = "use lower-case ASCII letters and digits, each part beginning with a letter, joined by single hyphens"
     elif parts[0] == "tauraft":
-        why = "tauraft's own names begin so; put yours there"
+        why = "the prefix tauraft is reserved"
     elif len(name) > 100:
         why = "it is longer than 100 characters"
     if why:

@@ -47,7 +47,7 @@ def _feed_watchdog(check: Callable[[], object], has_ended: threading.Event) -> N
         try:
             check()
         except TauraftError as error:
-            _log.error("systemd's watchdog is not told that this node is alive: %s", error)
+            _log.error("skipped a keepalive to systemd's watchdog, because the node's health check failed: %s", error)
         else:
             _tell("WATCHDOG=1")
 
@@ -62,4 +62,4 @@ def _tell(state: str) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as way:
             way.sendto(state.encode(), address)
     except OSError as error:
-        _log.warning("systemd could not be told %s: %s", state, error)
+        _log.warning("could not send %s to systemd: %s", state, error)

@@ -44,7 +44,7 @@ def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str
         click.echo(f"{destination} is the twin of {source}")
         return 0
     if not destination.exists() or destination.read_text(encoding="utf-8") != text:
-        print_error("not-current", f"{destination} is not what {source} gives now; run `tauraft twin {source}`")
+        print_error("not-current", f"{destination} is out of date with {source}; run `tauraft twin {source}`")
         return 1
     click.echo(f"{destination} is current")
     return 0

@@ -255,7 +255,8 @@ def adopt(target: Target) -> None:
             raise DataDirectoryError(f"{directory.path} has no node yet, and nothing was done", path=directory.path)
         if not directory.try_lock():
             raise DataDirectoryError(
-                f"a process runs the node of {directory.path}, and nothing was done", path=directory.path
+                f"another process is running the node in {directory.path}, and nothing was done: stop it first",
+                path=directory.path,
             )
         directory.machine_id = read_machine_id()
         directory.write_identity(identity)

@@ -180,7 +180,7 @@ class Console:
                 "submit", Enter(code, hash_of(visit))
             )
         except TauraftError as error:
-            raise HTTPException(503, f"Nobody can sign in at the moment: {error}") from error
+            raise HTTPException(503, f"Signing in is not possible at the moment: {error}") from error
         if not is_in:
             raise HTTPException(
                 403, "This link was used already, or is older than two minutes. Run `tauraft console` again."

@@ -154,7 +154,7 @@ class Writer:
         lines = {label: points for label, points in finite.items() if len(points) > 1}
         if not lines:
             return Markup(
-                '<figure><figcaption>{}</figcaption><p class="empty">Measured since a moment ago.</p></figure>'
+                '<figure><figcaption>{}</figcaption><p class="empty">Not enough samples yet.</p></figure>'
             ).format(plot.title)
         times = [time.timestamp() for points in lines.values() for time, _ in points]
         first, last = min(times), max(times)

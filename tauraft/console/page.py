@@ -37,7 +37,7 @@ class Answers(dict[str, str]):
     """The fields of a submitted form. Looking up a missing field raises ``InvalidArgument``."""
 
     def __missing__(self, name: str) -> str:
-        raise InvalidArgument(f"the form lacks {name!r}; nothing was done", option=name)
+        raise InvalidArgument(f"the submitted form lacks the field {name!r}; nothing was done", option=name)
 
 
 class Reach:

@@ -120,7 +120,8 @@ class AsyncCaller(CallerCore):
         reply.begin(self._look)
         if not await reply.comes_within(seconds):
             raise errors.Unavailable(
-                f"the thread that does the work of tauraft in this process has not turned for {seconds:g} s"
+                f"tauraft's engine thread did not respond within {seconds:g} s; the process may be blocked or the "
+                "host overloaded"
             )
         if reply.error is not None:
             raise reply.error

@@ -223,7 +223,7 @@ class CallerCore(OfThisProcess):
             return self.host.fatal_error
         why = self._why_not_served()
         missing = "no answer from a node" if self.only_reads else "no leader and session"
-        return errors.NoLeader(f"{missing} within {timeout:g} s{': ' + why if why else ''}; all is closed again")
+        return errors.NoLeader(f"{missing} within {timeout:g} s{': ' + why if why else ''}; the start was abandoned")
 
     def _why_not_served(self) -> str:
         refusal, why_leaderless = ("", "") if self._session is None else self._session.why_not_served
@@ -348,7 +348,10 @@ class CallerCore(OfThisProcess):
         assert session is not None
         try:
             if reply.blocks and any(tenure.binds(self) for tenure in reply.blocks):
-                raise errors.LockLost("this block's hold was lost with its session; nothing was sent: end the block")
+                raise errors.LockLost(
+                    "the hold that protects this block was lost with its session; nothing was sent: exit the block "
+                    "and acquire it again"
+                )
             reply.held = reply.ask(session, reply)
         except errors.TauraftError as error:
             if not isinstance(error, errors.SessionLost):
@@ -722,7 +725,8 @@ def transaction_of(commands: Sequence[Command[Any]]) -> Transaction:
         raise errors.InvalidArgument("a transaction needs at least one command; nothing was sent", option="commands")
     if len(commands) > MAX_PARTS:
         raise errors.TooLarge(
-            f"{len(commands):,} commands or items are given at once, and one transaction takes {MAX_PARTS:,}; nothing was sent: send them in parts",
+            f"got {len(commands):,} commands or items, but one transaction takes at most {MAX_PARTS:,}; nothing was "
+            "sent: send them in parts",
             option="commands",
         )
     for command in commands:

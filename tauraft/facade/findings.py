@@ -65,21 +65,22 @@ def _of_the_quorum(told: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding(
             True,
             f"no member leads, so nothing can be written: {len(voters) - len(away)} of {len(voters)} voters answer",
-            "start the voters that are missing, or see why they do not reach each other; if most of them are lost for good, "
-            "`tauraft recover` begins a new cluster from what is left",
+            "start the missing voters, or check why they cannot reach each other; if a majority is permanently "
+            "lost, `tauraft recover` starts a new cluster from a surviving member",
         )
     elif away and spare == 0:
         yield Finding(
             True,
             f"the loss of one more voter stops the cluster: {len(voters) - len(away)} of {len(voters)} answer",
-            "start the missing ones, or others in their place",
+            "start the missing voters, or replace them",
         )
     for one in told:
         if "error" in one:
             yield Finding(
                 True,
                 f"{one['name']} does not answer: {one['error']}",
-                f"see whether it runs, and what it logs; if it is gone for good: `tauraft remove-member {one['peer_id']}`",
+                "check that it is running and read its log; if it is permanently gone, run `tauraft remove-member "
+                f"{one['peer_id']}`",
             )
 
 
@@ -115,35 +116,37 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
             yield Finding(
                 False,
                 f"the clock of {name} is {abs(off_s):.1f} s {way} the others",
-                "have all hosts set their clocks by NTP: cron jobs run by the clocks of the voters",
+                "synchronize all hosts' clocks with NTP, because cron jobs run by the voters' clocks",
             )
         if one.get("sync_ms", 0) > SLOW_SYNC_MS:
             yield Finding(
                 False,
                 f"the disk of {name} needs {one['sync_ms']:.0f} ms to make a write durable",
-                "each write to the cluster waits for the disks of most voters: use a faster one, or one that nothing else keeps busy",
+                "every write waits for the disks of a majority of voters: use a faster disk, or a dedicated one",
             )
         if one.get("free_bytes", LITTLE_SPACE_BYTES) < LITTLE_SPACE_BYTES:
             yield Finding(
                 True,
                 f"the disk of {name} has {one['free_bytes'] >> 20} MiB left",
-                "make room there: a member with a full disk writes nothing",
+                "free some space: a member with a full disk cannot write",
             )
         if one["descriptors"] < FEW_DESCRIPTORS:
             yield Finding(
                 False,
-                f"{name} may open {one['descriptors']} files and connections",
+                f"{name} may open only {one['descriptors']} files and connections",
                 f"raise `ulimit -n` to {FEW_DESCRIPTORS} or more",
             )
         if one["is_open"]:
             yield Finding(
                 True,
-                f"whoever reaches {name} may write, and join the cluster",
+                f"{name} has no key, so anyone who can reach it may write and join the cluster",
                 "give all nodes and clients the same encryption_key",
             )
     if len(releases) > 1:
         which = "; ".join(f"{release} on {', '.join(names)}" for release, names in sorted(releases.items()))
-        yield Finding(False, f"the members run different releases: {which}", "bring all to the newest")
+        yield Finding(
+            False, f"the members run different releases: {which}", "upgrade all members to the newest release"
+        )
 
 
 def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:

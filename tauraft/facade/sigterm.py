@@ -26,7 +26,7 @@ class _Handler:
             self._before = signal.signal(signal.SIGTERM, self._handle)
         except ValueError:
             raise errors.InvalidOption(
-                "signals=True works in the main thread alone, where Python handles signals; nothing was started",
+                "signals=True works only in the main thread, where Python handles signals; nothing was started",
                 option="signals",
             ) from None
 

@@ -47,7 +47,9 @@ class EngineTenure(SignalState):
     ) -> None:
         self._life = life = caller.life
         if life.session is None or life.lost.is_set or started_ns < life.began_ns:
-            raise errors.SessionLost("the session in which this was asked for is lost, and this with it")
+            raise errors.SessionLost(
+                "the session that requested this hold has been lost, so the hold is lost too; acquire it again"
+            )
         super().__init__(caller.completions)
         self._caller = caller
         self._session = life.session

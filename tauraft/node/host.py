@@ -304,7 +304,8 @@ class NodeHost:
         assert self._directory is not None
         if not self._directory.try_lock():
             raise DataDirectoryError(
-                f"a process runs the node of {self.data_dir}, and nothing was done: stop it first", path=self.data_dir
+                f"another process is running the node in {self.data_dir}, and nothing was done: stop it first",
+                path=self.data_dir,
             )
 
     def identify(self) -> str:

@@ -633,7 +633,7 @@ class _Joins:
         try:
             refusal = await self._why_not(request) if request.token else ""
             if refusal:
-                return JoinRefused("join-token", f"its join token does not let it in: {refusal}")
+                return JoinRefused("join-token", f"its join token was rejected: {refusal}")
             await self._administration.add(member, is_voter=False, timeout_s=JOIN_TIMEOUT_S)
         except IdentityInUse as error:
             return JoinRefused(error.code, str(error))

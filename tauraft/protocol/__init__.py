@@ -429,14 +429,14 @@ _Check: TypeAlias = Callable[[Any], Any]
 
 def _unsigned(value: Any) -> int:
     if type(value) is not int or not 0 <= value < _INT64:
-        raise MalformedFrame("an unsigned 63-bit number is missing")
+        raise MalformedFrame(f"expected an unsigned 63-bit integer, got {type(value).__name__} {value!r:.30}")
     return value
 
 
 def _bounded_bytes(most: int) -> _Check:
     def check(value: Any) -> bytes:
         if type(value) is not bytes or len(value) > most:
-            raise MalformedFrame(f"at most {most} bytes are expected")
+            raise MalformedFrame(f"expected a bytes field of at most {most} bytes")
         return value
 
     return check
@@ -445,61 +445,61 @@ def _bounded_bytes(most: int) -> _Check:
 def _text(value: Any) -> str:
     # A character has at most 4 bytes: encode the text only if it could be too long.
     if type(value) is not str or (len(value) * 4 > MAX_TEXT_BYTES and len(value.encode()) > MAX_TEXT_BYTES):
-        raise MalformedFrame("text is missing or too long")
+        raise MalformedFrame(f"expected a string of at most {MAX_TEXT_BYTES} bytes")
     return value
 
 
 def _sequences(value: Any) -> tuple[int, ...]:
     if type(value) is not tuple or len(value) > MAX_OUTSTANDING:
-        raise MalformedFrame("a bounded list of sequences is missing")
+        raise MalformedFrame(f"expected a list of at most {MAX_OUTSTANDING} sequence numbers")
     return tuple(map(_unsigned, value))
 
 
 def _boolean(value: Any) -> bool:
     if type(value) is not bool:
-        raise MalformedFrame("a truth value is missing")
+        raise MalformedFrame(f"expected a boolean, got {type(value).__name__}")
     return value
 
 
 def _addresses(value: Any) -> tuple[str, ...]:
     if type(value) is not tuple or len(value) > MAX_ADDRESSES:
-        raise MalformedFrame("a bounded list of addresses is missing")
+        raise MalformedFrame(f"expected a list of at most {MAX_ADDRESSES} addresses")
     return tuple(_text(address) for address in value)
 
 
 def _members(value: Any) -> tuple[MemberAddress, ...]:
     if type(value) is not tuple or len(value) > MAX_MEMBERS:
-        raise MalformedFrame("a bounded list of members is missing")
+        raise MalformedFrame(f"expected a list of at most {MAX_MEMBERS} members")
     members = []
     for item in value:
         if type(item) is not tuple or len(item) != 2:
-            raise MalformedFrame("a member is a peer id and its addresses")
+            raise MalformedFrame("expected each member to be a pair of a peer id and its addresses")
         members.append(MemberAddress(_text(item[0]), _addresses(item[1])))
     return tuple(members)
 
 
 def _consistency(value: Any) -> str:
     if value not in ("linearizable", "lease", "stale"):
-        raise MalformedFrame("unknown consistency")
+        raise MalformedFrame("unknown consistency level; expected 'linearizable', 'lease' or 'stale'")
     return str(value)
 
 
 def _answer_kind(value: Any) -> AnswerKind:
     if type(value) is not int or value not in _ANSWER_KINDS:
-        raise MalformedFrame("unknown kind of answer")
+        raise MalformedFrame(f"unknown kind of answer; expected one of {sorted(_ANSWER_KINDS)}")
     return _ANSWER_KINDS[value]
 
 
 def _arguments(value: Any) -> dict[str, Any]:
     if type(value) is not dict:
-        raise MalformedFrame("arguments are a map")
+        raise MalformedFrame(f"a call's arguments must be a map, got {type(value).__name__}")
     _plain(value, MAX_ARGUMENT_DEPTH)
     return value
 
 
 def _plain(value: Any, depth: int) -> None:
     if depth == 0:
-        raise MalformedFrame("arguments nest too deep")
+        raise MalformedFrame(f"a call's arguments are nested more than {MAX_ARGUMENT_DEPTH} levels deep")
     kind = type(value)
     if kind is dict:
         for key, item in value.items():
@@ -509,14 +509,14 @@ def _plain(value: Any, depth: int) -> None:
         for item in value:
             _plain(item, depth - 1)
     elif value is not None and kind not in (bool, int, float, str, bytes):
-        raise MalformedFrame(f"arguments hold no {kind.__name__}")
+        raise MalformedFrame(f"a call's arguments must be scalars, lists or maps, got {kind.__name__}")
 
 
 def _watch_start(value: Any) -> WatchStart:
     try:
         return WatchStart(_unsigned(value))
     except ValueError as error:
-        raise MalformedFrame("unknown start of a watch") from error
+        raise MalformedFrame("unknown start mode for a watch; expected NOW, STATE, REVISION or CURSOR") from error
 
 
 _ANSWER_KINDS = {kind.value: kind for kind in AnswerKind}  # faster than ``AnswerKind(value)``
@@ -604,34 +604,34 @@ def decode_records(data: bytes) -> list[Record]:
         records = msgpack.unpackb(data, max_ext_len=0)
         for is_state, is_last, revision, session, now_ns, rows in records:
             if type(is_state) is not bool or type(is_last) is not bool or type(rows) is not list:
-                raise MalformedFrame("a record of a watch has other fields")
+                raise MalformedFrame("a watch record must begin with two booleans and end with a list of rows")
             for number in (revision, now_ns, 0 if session is None else session):
                 _unsigned(number)
             size = 2 if is_state else 3
             for row in rows:
                 if type(row) is not list or len(row) != size or type(row[0]) is not bytes:
-                    raise MalformedFrame("a row of a watch has other fields")
+                    raise MalformedFrame(f"a row in a watch record must be a list of {size} fields, key first")
                 for part in row[1:]:
                     if type(part) is not bytes and (part is not None or is_state):
-                        raise MalformedFrame("a row of a watch is bytes")
+                        raise MalformedFrame("a row value in a watch record must be bytes")
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise MalformedFrame("the records of a watch do not decode") from error
+        raise MalformedFrame("the watch events are not a valid msgpack list of records") from error
     return [tuple(record) for record in records]
 
 
 def _decode(frame: bytes, table: dict[int, tuple[type[Any], tuple[_Check, ...]]]) -> Any:
     if len(frame) > MAX_FRAME_BYTES:
-        raise MalformedFrame(f"a frame of {len(frame)} bytes is over the limit")
+        raise MalformedFrame(f"a frame of {len(frame)} bytes is over the limit of {MAX_FRAME_BYTES} bytes")
     try:
         limit_elements(frame)
         parts = msgpack.unpackb(frame, use_list=False, max_ext_len=0, max_map_len=1024, max_array_len=MAX_OUTSTANDING)
     except (ValueError, msgpack.UnpackException) as error:
-        raise MalformedFrame("not msgpack") from error
+        raise MalformedFrame("the frame is not msgpack, or exceeds the limits on lists and maps") from error
     if type(parts) is not tuple or not parts or type(parts[0]) is not int or parts[0] not in table:
-        raise MalformedFrame("unknown message")
+        raise MalformedFrame("unknown message: expected a list that begins with a known message tag")
     kind, checks = table[parts[0]]
     if len(parts) != len(checks) + 1:
-        raise MalformedFrame(f"{kind.__name__} has {len(checks)} fields")
+        raise MalformedFrame(f"{kind.__name__} must have {len(checks)} fields, got {len(parts) - 1}")
     fields = []
     for place, check in enumerate(checks, 1):
         part = parts[place]

@@ -216,7 +216,7 @@ class StreamEnd:
         timeout_s, waiting_bytes = READING_TIMEOUT_S, self._stream.waiting_bytes
         while (self._held or self._postponed) and not self.is_closed:
             if timeout_s <= 0:
-                self.fail("it does not read its answers")
+                self.fail(f"it has not read its answers for {READING_TIMEOUT_S:g} s")
                 return
             if self._held or not self._stream.has_room:
                 await trio.sleep(HELD_PAUSE_S)
@@ -244,7 +244,7 @@ class StreamEnd:
 
     def fail(self, why: str) -> None:
         if not self.is_closed:
-            self._peer_log.warning("the link of %s is closed: %s", self.peer_id or "a local client", why)
+            self._peer_log.warning("closed the connection of %s: %s", self.peer_id or "a local client", why)
         self.is_closed = True
         self.scope.cancel()
 

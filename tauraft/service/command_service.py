@@ -435,7 +435,8 @@ class CommandService:
                 told: errors.TauraftError = error
                 if pending.tries:
                     told = errors.Unavailable(
-                        f"proposed again, it was refused: {error}; it may still take effect", outcome="unknown"
+                        f"a retry of the command was refused: {error}; the first attempt may still take effect",
+                        outcome="unknown",
                     )
                 pending.end.deliver(Failed(0, *key, errors.encode(told)))
             # An older member may not understand the command yet; the open is retried later.
@@ -500,11 +501,11 @@ class CommandService:
 
     def _hello(self, end: ClientEnd, hello: Hello) -> None:
         if end.is_greeted:
-            end.fail("it says Hello again")
+            end.fail("the client sent Hello twice on one connection")
             return
         end.hello, end.is_greeted = hello, True
         if hello.version not in PROTOCOLS:
-            end.fail(f"protocol {hello.version} is not spoken here")
+            end.fail(f"protocol {hello.version} is not supported by this replica, which supports {list(PROTOCOLS)}")
         elif self._nursery is not None:
             self._nursery.start_soon(self._welcome, end)
 
@@ -548,7 +549,8 @@ class CommandService:
             return  # it is being opened
         if not MIN_SESSION_TTL_S <= message.ttl_ns / 1e9 <= MAX_SESSION_TTL_S:
             wrong = errors.InvalidArgument(
-                f"a session lasts {MIN_SESSION_TTL_S:g} to {MAX_SESSION_TTL_S:g} s without a sign of its client; none was opened",
+                f"session_ttl must be from {MIN_SESSION_TTL_S:g} to {MAX_SESSION_TTL_S:g} s, got "
+                f"{message.ttl_ns / 1e9:g} s; no session was opened",
                 option="session_ttl",
             )
             self._refuse_session(end, wrong)
@@ -613,7 +615,7 @@ class CommandService:
         newer one and expects the answers there.
         """
         if session not in end.sessions:
-            end.fail("a session is used that is not attached")
+            end.fail("the client used a session that is not attached to this connection")
         return self._by_session.get(session) is end
 
     def _submit(self, end: ClientEnd, message: Submit) -> None:
@@ -806,7 +808,8 @@ class CommandService:
             opening = self._opens.get(event.nonce)  # repeated until other sessions have ended
             if opening is not None and opening.end is not None:
                 full = errors.Overloaded(
-                    f"the cluster keeps {MAX_SESSIONS} sessions, and one peer or host as many as it leaves free; this one waits for a place"
+                    f"too many sessions: the cluster allows {MAX_SESSIONS}, and one peer or host may have only as "
+                    "many as remain free; this client waits until a session ends"
                 )
                 self._refuse_session(opening.end, full)
         else:

@@ -144,7 +144,11 @@ class Requests:
         """Run a query once the connection has capacity for its answer, since a client may request more than fits."""
         if not end.postpone(partial(self._serve_now, end, ask), len(ask.payload) + 100):
             self.fail(
-                end, ask.request, errors.Overloaded("too many answers wait to be read by this client", retry_after=0.5)
+                end,
+                ask.request,
+                errors.Overloaded(
+                    "this client has too many unread answers; send fewer queries at once", retry_after=0.5
+                ),
             )
 
     def _serve_now(self, end: ClientEnd, ask: Ask) -> None:
@@ -153,8 +157,8 @@ class Requests:
         if ask.seen_index > index:
             # This replica has applied everything committed, so the cluster never reached that index.
             future = errors.InvalidArgument(
-                f"index {ask.seen_index} was never reached by this cluster, which is at {index}: it was restored "
-                "from an older copy, or is another one; nothing was read, make a new client",
+                f"this client has seen log index {ask.seen_index}, but the cluster is only at {index}, so it was "
+                "restored from an older copy or is a different cluster; nothing was read: make a new client",
                 option="seen_index",
             )
             self.fail(end, ask.request, future)
@@ -162,7 +166,9 @@ class Requests:
         try:
             query = replica.decode(ask.payload)
             if not isinstance(query, Query):
-                raise errors.InvalidCommand(f"{type(query).__name__} is no query; submit it")
+                raise errors.InvalidCommand(
+                    f"expected a Query, got the command {type(query).__name__}; send it with submit()"
+                )
             refused = refused_to(end.rank, f"{query.fsm}/{query.tag}") if query.by_operator else None
             if refused is not None:
                 raise refused
@@ -189,7 +195,14 @@ class Requests:
 
     def call(self, end: ClientEnd, call: Call, start: Callable[[Callable[[], Awaitable[object]]], object]) -> None:
         if end.calls >= MAX_CALLS:
-            self.fail(end, call.request, errors.Overloaded("too many calls are under way", retry_after=1.0))
+            self.fail(
+                end,
+                call.request,
+                errors.Overloaded(
+                    f"too many calls are in progress on this connection (the limit is {MAX_CALLS}); try again later",
+                    retry_after=1.0,
+                ),
+            )
             return
         peer_id, rank = asked_by(end, call)
         arguments, forbidden = dict(call.arguments), None
@@ -244,4 +257,4 @@ def plain(value: Any) -> Any:
         return asdict(value)
     if isinstance(value, Mapping):
         return dict(value)
-    raise TypeError(f"{type(value).__name__} cannot be sent")
+    raise TypeError(f"the call's result contains a {type(value).__name__}, which cannot be serialized")

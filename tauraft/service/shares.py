@@ -49,7 +49,7 @@ class Shares:
 def too_many(count: int, what: str) -> Overloaded:
     """Build the error for a client that has used up its quota. ``what`` is a plural noun, such as "queries"."""
     return Overloaded(
-        f"{count} {what} of this client are unanswered here, and all others need room too; this one was not taken: try "
-        "again later, or send less at once",
+        f"this client has {count} unanswered {what}, which is its quota on this replica; this one was not accepted: "
+        "try again later, or send fewer at once",
         retry_after=0.25,
     )

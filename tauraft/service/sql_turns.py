@@ -57,7 +57,7 @@ class SqlTurns:
                 await self._one_ended.wait()
             return
         raise Overloaded(
-            f"other queries take all the places for SQL on this replica, and none ended within {timeout_s:g} s; nothing was "
-            "run: try again later, or at another member",
+            f"all SQL query slots on this replica are busy, and none became free within {timeout_s:g} s; nothing was "
+            "run: try again later, or use another member",
             retry_after=1.0,
         )

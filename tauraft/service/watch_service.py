@@ -145,8 +145,8 @@ class WatchService:
         self._drop(link.watchers.get(message.watch))
         if not self._watches.take(link):
             full = errors.Overloaded(
-                f"{len(link.watchers)} watches are open on this connection, and others need room on this replica too; this one was "
-                "not opened: watch a range of keys instead of each of them",
+                f"{len(link.watchers)} watches are open on this connection, which is its quota; this one was not "
+                "opened: watch a range of keys instead of each key",
                 retry_after=1.0,
             )
             self._refuse(end, message.watch, full)
@@ -212,7 +212,10 @@ class WatchService:
         try:
             keys = watcher.range = _Range(table, message.low, message.high)
         except CodecError as error:
-            self._end(watcher, errors.InvalidCommand(f"a key that {message.table} does not have: {error}"))
+            self._end(
+                watcher,
+                errors.InvalidCommand(f"the key to watch does not match the key type of {message.table}: {error}"),
+            )
             return
         watcher.position = log.revision
         match message.start:

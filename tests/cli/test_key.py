@@ -46,7 +46,7 @@ def test_a_clients_key_is_not_changed_by_itself(tmp_path: Path) -> None:
     run("new", tmp_path / "members.key")
     run("derive", tmp_path / "members.key", tmp_path / "clients.key")
     before = (tmp_path / "clients.key").read_bytes()
-    assert "change the members' key" in run("rotate", tmp_path / "clients.key").stderr
+    assert "only a member key can be rotated" in run("rotate", tmp_path / "clients.key").stderr
     assert (tmp_path / "clients.key").read_bytes() == before
 
 

@@ -71,7 +71,7 @@ def test_a_plugin_is_retired_while_its_cluster_works_and_members_start_without_i
     nodes = processes.nodes(3, expect=3, plugins=TALLY)
     nodes[0].ask("cluster.kv.put('kept', b'1') and None")
     assert nodes[0].ask(ADD) == 1
-    assert "give --backup FILE" in tauraft(processes, "retire-plugin", "simulator.tally", directory="d0")
+    assert "pass --backup FILE" in tauraft(processes, "retire-plugin", "simulator.tally", directory="d0")
     backup = processes.directory / "before.tar"
     done = tauraft(processes, "retire-plugin", "simulator.tally", "--backup", str(backup), directory="d0")
     assert done == {"retired": "simulator.tally", "backup": str(backup), "away": []} and backup.stat().st_size

@@ -86,7 +86,7 @@ class TestServe:
             cluster.check_thread()
             cluster._caller.engine.post(lambda _: goes_on.wait(PATIENCE_S), None)
             try:
-                with pytest.raises(tauraft.Unavailable, match=r"has not turned for 0\.2 s"):
+                with pytest.raises(tauraft.Unavailable, match=r"did not respond within 0\.2 s"):
                     cluster.check_thread(timeout=0.2)
             finally:
                 goes_on.set()

@@ -453,9 +453,9 @@ class NoPlugin:
 @pytest.mark.parametrize(
     ("plugin", "says"),
     [
-        (Misspelt(), "implements tauraft_fsm, which is no hook; there are tauraft_authorize, tauraft_cli"),
-        (WithMore(), "does not fit: .*registry"),
-        (NoPlugin(), "is no plugin"),
+        (Misspelt(), "implements tauraft_fsm, which is not a known hook; the hooks are tauraft_authorize, tauraft_cli"),
+        (WithMore(), "hook specifications: .*registry"),
+        (NoPlugin(), "is not a plugin"),
     ],
     ids=["unknown hook", "unknown argument", "no hook"],
 )
@@ -474,8 +474,8 @@ class NoList:
 @pytest.mark.parametrize(
     ("plugin", "says"),
     [
-        (NoList, r"give an object of it: plugins=\[NoList\(\)\]"),
-        (NoList(), "returned 5, which is no list of FSM classes"),
+        (NoList, r"pass an instance of it: plugins=\[NoList\(\)\]"),
+        (NoList(), "must return a list of FSM classes, got 5"),
     ],
     ids=["a class", "no list"],
 )
@@ -488,7 +488,7 @@ def test_a_module_without_hooks_is_told_its_state_machines() -> None:
     module = ModuleType("acme_board")
     vars(module).update(FSM=FSM, Board=Board)
     with pytest.raises(
-        errors.InvalidOption, match=r"is no plugin.*: give its class Board \(`--plugin acme_board:Board`\)$"
+        errors.InvalidOption, match=r"is not a plugin.*: pass its class Board \(`--plugin acme_board:Board`\)$"
     ):
         MemoryCluster(plugins=[module]).start()
 

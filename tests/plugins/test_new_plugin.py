@@ -42,15 +42,15 @@ def test_a_new_plugin_is_installed_found_tested_and_typed_at_once(tmp_path: Path
 @pytest.mark.parametrize(
     ("name", "why"),
     [
-        ("counter", "put an owner before it"),
+        ("counter", "it needs an owner prefix"),
         ("Acme-counter", "lower-case ASCII"),
-        ("acme_counter", "put an owner before it"),
+        ("acme_counter", "it needs an owner prefix"),
         ("acme-", "lower-case ASCII"),
         ("acme--counter", "lower-case ASCII"),
         ("acme-1st", "beginning with a letter"),
         ("acmé-counter", "lower-case ASCII"),
         ("../acme-counter", "lower-case ASCII"),
-        ("tauraft-counter", "tauraft's own names"),
+        ("tauraft-counter", "the prefix tauraft is reserved"),
         ("acme-" + "x" * 100, "longer than 100"),
     ],
 )
@@ -99,7 +99,7 @@ def test_a_twin_is_written_beside_its_source_and_checked(tmp_path: Path) -> None
     ("text", "why"),
     [
         (b"import asyncio\n", "asyncio has no blocking form"),
-        (b"def f(:\n  (", "handle.py is no Python"),
+        (b"def f(:\n  (", "handle.py is not valid Python"),
         (b"\xff\xfe", "is not UTF-8"),
     ],
     ids=["a loop of its own", "no Python", "no text"],

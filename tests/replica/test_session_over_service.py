@@ -206,7 +206,7 @@ def test_an_index_that_the_cluster_never_had_is_refused_and_keeps_no_place() -> 
             await attached(here)
             here.session.seen_index = 1 << 62
             for consistency in ("stale", "linearizable"):
-                with pytest.raises(errors.InvalidArgument, match="never reached"):
+                with pytest.raises(errors.InvalidArgument, match="but the cluster is only at"):
                     await ask(here, consistency).value()
             heard: list[ToClient] = []
 
@@ -827,7 +827,7 @@ def test_who_is_refused_when_it_was_proposed_before_is_told_that_it_may_have_tak
             here.replica.propose = refuse  # type: ignore[method-assign]
             if because == "a leader came":
                 here.replica.find_leader()
-            with pytest.raises(errors.Unavailable, match="proposed again, it was refused") as caught:
+            with pytest.raises(errors.Unavailable, match="a retry of the command was refused") as caught:
                 await result.value()
             assert caught.value.outcome == "unknown"
 

@@ -122,7 +122,7 @@ def test_who_greets_again_and_again_is_cut_off() -> None:
                 link.send(Hello(1, "x", "x", 1))
             await trio.sleep(1)
             assert len([message for message in heard.messages if isinstance(message, Welcome)]) <= 1
-            assert "Hello again" in heard.closed
+            assert "Hello twice" in heard.closed
 
     run(story)
 

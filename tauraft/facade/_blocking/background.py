@@ -85,7 +85,7 @@ class Background:
                 logger.exception("%s.wait_stopped failed", type(work).__qualname__)
 
     def _begin(self, work: BackgroundWork) -> bool:
-        """Return whether the caller is the one to call ``on_start``."""
+        """Claim the start of ``work``, and return whether this call won the claim and must call ``on_start``."""
         if not self._claim(work, "start"):
             return False
         if work.tasks.is_closed:

@@ -1,7 +1,8 @@
 # Generated from tauraft.facade.caller by `python -m tauraft.twin`; change that file, not this one.
-"""How callers wait for the engine: ``Caller`` in tasks, and its sync version ``Caller`` in threads.
+"""Sends a cluster object's calls to the engine and waits for the results.
 
-``CallerCore`` has what is the same for both: what is sent, when, and what is undone.
+``Caller`` waits in tasks, and its sync version ``Caller`` waits in threads. ``CallerCore`` has the logic that they
+share: what is sent, when it is sent, and how it is cancelled.
 
 The sync version, ``tauraft/facade/_blocking/caller.py``, is generated from this file.
 """
@@ -34,7 +35,7 @@ CLOSE_GRACE_S: Final = 0.5
 
 
 class Caller(CallerCore):
-    """Called by the facades, which check what they are given."""
+    """Runs the calls of one cluster object in the engine. The cluster object has already validated the arguments."""
 
     def start(self, timeout: float | None) -> None:
         self._prepare_start()
@@ -55,7 +56,10 @@ class Caller(CallerCore):
             raise
 
     def rest(self, timeout: float | None) -> bool:
-        """Take no more work, and let what is begun end and be reported. Returns whether it has. ``timeout`` None: 5 s."""
+        """Stop accepting work, and wait until the work in progress has finished and been reported to the cluster.
+
+        Return whether it finished within ``timeout`` seconds (5 if None).
+        """
         resting = self._resting()
         return resting is None or Signal(resting).wait(WORK_TIMEOUT_S if timeout is None else timeout)
 
@@ -87,7 +91,7 @@ class Caller(CallerCore):
         return answer
 
     def open_watch(self, request: WatchRequest) -> Subscription:
-        """Returns when the cluster has registered the watch: it sees everything that is committed afterwards."""
+        """Open a watch and return once it is registered, so that it sees every change committed afterwards."""
         subscription, reply = self._subscription(Pending, request)
         try:
             reply.begin(self._begin)
@@ -108,13 +112,17 @@ class Caller(CallerCore):
         return unpacked(reply.result())
 
     def look(self, read: Callable[[Host | None], R], timeout: float | None) -> R:
-        """What ``read`` gives of the host, called in the engine's loop. Raises ``Unavailable`` if that does not turn in time."""
+        """Call ``read(host)`` in the engine's event loop and return its result.
+
+        Raises ``Unavailable`` if the engine thread does not respond within the timeout.
+        """
         seconds = self.timeout if timeout is None else timeout
         reply = Pending(self.engine, read, self._abandon)
         reply.begin(self._look)
         if not reply.comes_within(seconds):
             raise errors.Unavailable(
-                f"the thread that does the work of tauraft in this process has not turned for {seconds:g} s"
+                f"tauraft's engine thread did not respond within {seconds:g} s; the process may be blocked or the "
+                "host overloaded"
             )
         if reply.error is not None:
             raise reply.error
@@ -123,4 +131,4 @@ class Caller(CallerCore):
 
 
 class HostKeeper(HostKeeperCore, Caller):
-    """The caller of a node, which has no session."""
+    """Starts and closes a ``Node`` object, which keeps a node running but has no session."""

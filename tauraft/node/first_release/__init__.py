@@ -52,7 +52,7 @@ def read_state(
     path = f"{folder}/{MEMBER_FILE}"
     if files.exists(f"{folder}/{HALTED_FILE}"):
         why = read_whole(files, f"{folder}/{HALTED_FILE}").decode(errors="replace")
-        raise _refused(folder, f"its replica has halted for good ({why}): migrate another member's")
+        raise _refused(folder, f"its replica has halted permanently ({why}): migrate another member's data directory")
     if not files.exists(path):
         raise _refused(
             folder, "it has no data, because its node never became a member: run `tauraft set-aside` instead"
