@@ -85,9 +85,7 @@ class CommandUnderLock:
         return code if code >= 0 else 128 - code
 
     def _wait_for_group(self) -> None:
-        """Wait for the rest of the command's process group, such as a worker that outlives the shell that started
-        it.
-        """
+        """Wait for the rest of the command's process group, such as a worker that outlives its shell."""
         pause = threading.Event()
         while self._is_there() and self._works():
             pause.wait(10 * LOOK_AGAIN_S)

@@ -279,9 +279,7 @@ class CallerCore(OfThisProcess):
         self._begin_unwatched(payload)
 
     def _begin_unwatched(self, payload: bytes) -> None:
-        """Submit a command without waiting, and retry until it is accepted or the session ends and releases
-        everything.
-        """
+        """Submit a command without waiting, and retry until it is accepted or the session ends."""
         if self._session is None:
             return
 
@@ -374,9 +372,7 @@ class CallerCore(OfThisProcess):
             self._session.unwatch(subscription)
 
     def _take_no_work(self, _: None) -> None:
-        """Fail the calls that are waiting for work, and refuse new ones, because the cluster object is about to
-        close.
-        """
+        """Fail the calls that are waiting for work, and refuse new ones, because the cluster object is closing."""
         self._takes_no_work = True
         takers, self._takers = self._takers, set()
         for reply in takers:
@@ -709,9 +705,7 @@ class CallerCore(OfThisProcess):
         return False
 
     def close_at_exit(self) -> None:
-        """Close without an event loop, for example at interpreter exit, so that this process's holds are released at
-        once.
-        """
+        """Close without an event loop, for example at interpreter exit, so that holds are released at once."""
         resting = self._resting()
         if resting is not None:
             resting.wait_blocking(WORK_TIMEOUT_S)

@@ -163,9 +163,7 @@ class EngineTenure(SignalState):
         self._blocks[work.number] = work
 
     def binds(self, caller: CallerCore) -> bool:
-        """Return whether this hold was lost with an earlier session of ``caller`` while its ``with`` block still
-        runs.
-        """
+        """Return whether this hold was lost with an earlier session of ``caller`` while its block still runs."""
         return caller is self._caller and caller.life is not self._life and not self.has_ended
 
     def _await(self, payload: bytes) -> None:

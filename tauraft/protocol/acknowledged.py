@@ -23,9 +23,7 @@ ACKNOWLEDGEMENT_ANSWER: Final[bytes] = msgpack.packb([])
 
 
 class Acknowledged:
-    """The set of all sequence numbers below ``floor``, except those in the sorted list ``kept`` (all below
-    ``floor``).
-    """
+    """The set of all sequence numbers below ``floor``, except those in the sorted list ``kept``."""
 
     __slots__ = ("floor", "kept")
 

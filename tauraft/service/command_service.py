@@ -275,9 +275,7 @@ class CommandService:
         return True
 
     def was_dissolved(self, *, had_data: bool) -> None:
-        """Notify all clients that the cluster was dissolved into another, so that they learn at once of their lost
-        locks.
-        """
+        """Notify all clients that the cluster was dissolved, so that they learn at once that their locks are lost."""
         for end in list(self._ends):
             end.deliver(Moved(self._replica.cluster_id, had_data))
 
@@ -300,9 +298,7 @@ class CommandService:
             self._nursery.start_soon(task)
 
     def _heard(self, end: ClientEnd) -> None:
-        """Process the messages that a client just sent: at once if it is the only active client, otherwise in a
-        batch.
-        """
+        """Process the messages that a client just sent: at once if no other client is active, otherwise batched."""
         if end is not self._speaker:
             self._speaker, self._in_a_row = end, 0
         self._in_a_row += 1
@@ -608,8 +604,7 @@ class CommandService:
         end.deliver(Attached(message.session, self._replica.applied_index))
 
     def _is_attached(self, end: ClientEnd, session: int) -> bool:
-        """Return whether ``end`` is the session's current connection. Close ``end`` if the session never attached to
-        it.
+        """Return whether ``end`` is the session's current connection. Close it if the session is not attached.
 
         Callers ignore messages that arrive late on an older connection, because the client sends them again on the
         newer one and expects the answers there.
@@ -778,8 +773,7 @@ class CommandService:
             self._replica.attend()
 
     def _look_again(self) -> None:
-        """Recheck all sessions and unanswered commands after the replica's state was replaced, for example by a
-        snapshot.
+        """Recheck all sessions and unanswered commands after the state was replaced, for example by a snapshot.
 
         The skipped entries produced no answers or session events, so their results must be read from the new state.
         This is needed even if only one entry was skipped.

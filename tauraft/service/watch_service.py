@@ -318,9 +318,7 @@ class WatchService:
         return found
 
     def bookmark(self) -> None:
-        """Send the current revision to idle watchers, so that their cursors do not expire while their keys are
-        unchanged.
-        """
+        """Send the current revision to idle watchers, so that their cursors do not expire."""
         revision = self._log.revision
         for watcher in self._all():
             if watcher.is_live and watcher.told < revision:
