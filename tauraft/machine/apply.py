@@ -326,7 +326,9 @@ class Machine(SessionRunner):
                     )
                 )  # fmt: skip
         else:
-            self._store(session, sequence, kind, data, hash_, payload if undo else None, message.fsm)
+            self._store(
+                session, sequence, kind, data, hash_, payload if undo else None, message.fsm, self._context.revision
+            )
         if self._effects:
             self._deliver_effects()
 

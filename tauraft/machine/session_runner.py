@@ -79,9 +79,14 @@ class SessionRunner(Runner):
         hash_: bytes,
         undo: bytes | None,
         fsm: str = SYSTEM,
+        ticket_revision: int = 0,
     ) -> None:
-        """Store a command's answer in its session, and report it. ``fsm`` names the plugin that produced it."""
-        session.answer(sequence, StoredAnswer(kind, data, hash_, self.revision, undo))
+        """Store a command's answer in its session, and report it. ``fsm`` names the plugin that produced it.
+
+        If the answer can be withdrawn, ``undo`` is the command's payload and ``ticket_revision`` is its ticket's.
+        """
+        revision = ticket_revision if undo is not None and self.level >= levels.KEEPS_TICKETS else self.revision
+        session.answer(sequence, StoredAnswer(kind, data, hash_, revision, undo))
         self.checkpoints.answered(fsm, errors.without_details(data) if kind is AnswerKind.ERROR else data)
         self._outcomes.append(Outcome(session.id, sequence, kind, data))
 
@@ -99,7 +104,8 @@ class SessionRunner(Runner):
             )
             undo = message is not None and self._withdraw_handler(message) is not None
             owner = SYSTEM if message is None else message.fsm
-            self._store(session, ticket.sequence, kind, data, opened.hash, opened.payload if undo else None, owner)
+            payload = opened.payload if undo else None
+            self._store(session, ticket.sequence, kind, data, opened.hash, payload, owner, opened.revision)
 
     def _open(self, command: Open) -> None:
         session = self.sessions.opened_by(command.nonce)

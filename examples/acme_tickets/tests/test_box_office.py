@@ -1,5 +1,6 @@
 """Tests of the box office. They need the package to be installed, because clusters find it by its entry point."""
 
+import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -9,12 +10,12 @@ from uuid import UUID
 
 import acme_tickets.handle
 import pytest
-from acme_tickets import BoxOffice, NotEnoughSeats, Reservation
+from acme_tickets import AsyncBoxOffice, BoxOffice, NotEnoughSeats, Reservation
 from acme_tickets.fsm import Tickets, TicketsV2
 from acme_tickets.messages import OpenShow, Pay, Reserve
 
 from tauraft import InvalidCommand, Refused, WaitTimeout
-from tauraft.testing import MemoryCluster, Scenario, SimulatedCluster, check_fsm
+from tauraft.testing import AsyncMemoryCluster, MemoryCluster, Scenario, SimulatedCluster, check_fsm
 
 ANN, BOB, EVE = UUID(int=1), UUID(int=2), UUID(int=3)
 PRICE = Decimal("19.90")
@@ -95,6 +96,23 @@ def test_a_wait_fails_once_too_many_seats_are_sold(office: BoxOffice, bob_waits:
     with pytest.raises(NotEnoughSeats) as caught:
         bob_waits.result(5)
     assert (caught.value.show, caught.value.unsold) == ("Hamlet", 1)
+
+
+def test_seats_are_freed_if_the_buyer_is_cancelled_as_they_are_granted() -> None:
+    async def main() -> None:
+        async with AsyncMemoryCluster() as cluster:
+            office = AsyncBoxOffice(cluster)
+            await office.open_show("Hamlet", seats=3, price=PRICE)
+            await office.reserve(ANN, "Hamlet", 3)
+            bob = asyncio.create_task(office.reserve(BOB, "Hamlet", 1))
+            while not (await cluster.browse("acme_tickets_waiting")).items:
+                pass
+            async with office.watch_free_seats("Hamlet") as free:
+                cluster.advance(15 * 60 + 1)  # Bob gets a seat, but this blocks the loop, so his task cannot see it.
+                bob.cancel()
+                assert [await free.next(5) for _ in range(3)] == [0, 2, 3]
+
+    asyncio.run(main())
 
 
 def test_a_reservation_outlives_the_buyers_session() -> None:
