@@ -266,10 +266,9 @@ class _TenureMaker(Protocol):
         """Return CLOCK_BOOTTIME in seconds. For a tenure, read it *before* submitting the command that acquires."""
 
     def place(self) -> tuple[str, bool]:
-        """Return the peer id of the node whose data directory this process uses, and whether this process runs that
-        node.
+        """Return the pair (peer id of the local node, whether this process runs that node).
 
-        The peer id is empty if there is no such node.
+        A standby or a local client uses a node that another process runs. The peer id is empty without a local node.
         """
 
     def raft_standing(self) -> RaftStanding:

@@ -481,7 +481,7 @@ class Session:
             self._lose("it could not be renewed in time")
         if self.state is State.LOST:
             raise errors.SessionLost(
-                "the session is lost, and all that it held; nothing was sent", outcome="not-applied"
+                "the session is lost and its holds are released; nothing was sent", outcome="not-applied"
             )
         if self.state in (State.CLOSING, State.CLOSED):
             raise errors.AlreadyClosed("the cluster was closed; nothing was sent")

@@ -134,7 +134,11 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
 def _packer(
     schema: Record, codecs: Sequence[ValueCodec], trailing: Sequence[tuple[Any, Function | None]]
 ) -> Callable[[Any], list[Any]]:
-    """Return a function that checks and packs all fields, and then drops the ``trailing`` ones that have their default."""
+    """Return a function that checks a dataclass and returns its packed fields as a list.
+
+    ``trailing`` has (default, comparer) for the last fields, starting with the very last. The function leaves these
+    fields out for as long as they equal their defaults.
+    """
     kind, read = schema.cls, _reader(schema)
     packers = [(place, _unconverted(codec.schema), codec.pack) for place, codec in enumerate(codecs)]
 

@@ -228,7 +228,7 @@ class NodeHost:
 
     @asynccontextmanager
     async def open_discoverers(self, namespace: str) -> AsyncIterator[list[Discoverer]]:
-        """Make the discoverers for a namespace that starts. Raises ``InvalidOption`` for one that no plugin has."""
+        """Create a namespace's discoverers. Raises ``InvalidOption`` if ``discovery=`` names an unknown one."""
         options = self.options
         ours = [] if self._ways is None else self._ways.discoverers(namespace, [key.secret for key in self.keys])
         config = DiscoveryConfig(namespace, options.discovery, options.peers, self._data_dir)

@@ -149,7 +149,7 @@ class Rounds:
         return [reading.lead_ns for reading in self._recent(voters)]
 
     def walls(self, voters: Iterable[Member]) -> list[int]:
-        """Return the estimated wall clock of each recently heard voter at the start of the current heartbeat round."""
+        """Estimate what each voter's wall clock showed when this heartbeat round began. Silent voters are skipped."""
         return [self._sent_ns[self.number] + reading.wall_ns for reading in self._recent(voters)]
 
     def _recent(self, voters: Iterable[Member]) -> Iterator[_Reading]:
