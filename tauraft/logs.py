@@ -14,7 +14,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from queue import SimpleQueue
 from typing import Final
 
@@ -85,7 +85,8 @@ class _Records:
                     )
             except Exception:  # a handler failed; report it the way ``logging`` reports its own handler errors
                 if logging.raiseExceptions and sys.stderr is not None:
-                    traceback.print_exc()
+                    with suppress(OSError, ValueError):  # A closed stderr must not end this thread.
+                        traceback.print_exc()
 
 
 _here = threading.local()

@@ -69,7 +69,7 @@ def test_durations_are_a_histogram_whose_buckets_include_the_shorter_ones() -> N
 def test_what_prometheus_would_refuse_is_no_sample(
     name: str, value: float, labels: tuple[tuple[str, str], ...]
 ) -> None:
-    with pytest.raises(ValueError, match=r"measurement|number"):
+    with pytest.raises(ValueError, match=r"not a valid metric or label name|number"):
         Sample(name, "gauge", value, labels)
 
 

@@ -106,7 +106,7 @@ def test_three_members_of_816798e_go_on_after_the_command_that_the_error_names(p
     found = [tauraft(processes, number, "migrate", "--dry-run") for number in range(3)]
     assert found[0]["entry"] >= found[1]["entry"] > found[2]["entry"]  # the last one lacks the last write
     assert {len(one["members"]) for one in found} == {3}
-    assert "give --yes" in tauraft(processes, 0, "migrate")
+    assert "pass --yes" in tauraft(processes, 0, "migrate")
     assert content_of(folder) == before
     done = tauraft(processes, 0, "migrate", "--yes")
     assert content_of(Path(done["old_data"])) == before
