@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
 
 if TYPE_CHECKING:
     import pyarrow
@@ -66,14 +67,22 @@ def table_of(columns: Sequence[str], types: Sequence[str], rows: Sequence[Sequen
 def _array(pa: Any, kind: str, values: list[Any]) -> Any:
     if kind in _HUGE:
         values = [None if value is None else Decimal(value) for value in values]
-    elif kind == "UUID":
-        values = [None if value is None else str(value) for value in values]
-    elif kind.startswith("MAP(") and not kind.endswith("]"):
+    elif "UUID" in kind:
+        values = list(map(_uuids_as_text, values))
+    if kind.startswith("MAP(") and not kind.endswith("]"):
         return _map(pa, values)
     if decimal := _DECIMAL.fullmatch(kind):
         return pa.array(values, pa.decimal128(int(decimal[1]), int(decimal[2])))
     made = _TYPES.get(kind)
     return pa.array(values) if made is None else pa.array(values, made(pa))
+
+
+def _uuids_as_text(value: Any) -> Any:
+    if isinstance(value, list):
+        return list(map(_uuids_as_text, value))
+    if isinstance(value, dict):
+        return {_uuids_as_text(key): _uuids_as_text(item) for key, item in value.items()}
+    return str(value) if isinstance(value, UUID) else value
 
 
 def _map(pa: Any, values: list[Any]) -> Any:

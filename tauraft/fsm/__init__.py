@@ -37,11 +37,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Sel
 
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm.attributes import check_assignment, own_tables, use_table
-from tauraft.fsm.codec import message_schema
+from tauraft.fsm.codec import codec_of, message_schema
 from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import hint_of, parameters_of
 from tauraft.fsm.resolve import has_order, register_type, schema_of
-from tauraft.fsm.schema import MUTABLE, NONE, Schema, walk
+from tauraft.fsm.schema import MUTABLE, NONE, SINCE_LEVEL_3, Schema, walk
 from tauraft.fsm.tables import Table
 from tauraft.records import dataclass
 from tauraft.types import Sample
@@ -551,11 +551,18 @@ def _tables_of(cls: type[FSM]) -> dict[str, tuple[Any, Any]]:
     return found
 
 
+def _checked(schema: Schema) -> Schema:
+    """Return ``schema``, after building its codec if that can reveal a default of the wrong type."""
+    if schema.traits & SINCE_LEVEL_3:
+        codec_of(schema)
+    return schema
+
+
 def _table_schemas(where: str, key_hint: Any, row_hint: Any) -> tuple[Schema, Schema]:
     found = []
     for what, hint in (("key", key_hint), ("row", row_hint)):
         try:
-            schema = schema_of(hint)
+            schema = _checked(schema_of(hint))
         except TypeError as error:
             raise TypeError(f"{where}: its {what} cannot be stored: {error}") from error
         if schema.traits & MUTABLE:
@@ -674,7 +681,7 @@ def answer_schema(kind: type[Message[Any]]) -> Schema:
     """Return the schema of a message's answer. Raises ``TypeError`` if that type is missing or not supported."""
     hint = answer_hint(kind)
     try:
-        return schema_of(hint)
+        return _checked(schema_of(hint))
     except TypeError as error:
         raise TypeError(f"the answer of {kind.__name__}: {error}") from error
 

@@ -32,6 +32,7 @@ from tauraft.fsm.record_codec import array_codec, map_codec
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.scalars import Function, pack_any, pack_str, scalar_functions, unpack_any, wrong_type
 from tauraft.fsm.schema import (
+    HAS_CUSTOM,
     HAS_ENUM,
     HAS_MAPPING,
     MAY_ALTER,
@@ -77,14 +78,19 @@ def message_codec(kind: type) -> ValueCodec:
 
 
 def codec_of(schema: Schema, *, freezes: bool = False, restores: bool = False) -> ValueCodec:
-    """Return the codec of a schema. The options affect only decoded values, never the bytes.
+    """Return the codec of a schema. The options never affect the bytes.
 
-    With ``freezes``, mappings are decoded as ``FrozenMap`` instead of ``dict``. Tables use this.
+    With ``freezes``, mappings are decoded as ``FrozenMap`` instead of ``dict``, and a value of a registered type is
+    refused unless it is hashable. Tables use this.
 
     With ``restores``, a field that a ``__post_init__`` converts a second time is set back to the value that was sent.
     Clients use this for answers.
     """
-    return _build(schema, freezes and bool(schema.traits & HAS_MAPPING), restores and bool(schema.traits & MAY_ALTER))
+    return _build(
+        schema,
+        freezes and bool(schema.traits & (HAS_MAPPING | HAS_CUSTOM)),
+        restores and bool(schema.traits & MAY_ALTER),
+    )
 
 
 @lru_cache(maxsize=8_192)
@@ -114,7 +120,7 @@ def _build(schema: Schema, freezes: bool, restores: bool) -> ValueCodec:
         case Enumeration():
             return _enum(schema)
         case Custom():
-            return _custom(schema, codec_of(schema.stored))
+            return _custom(schema, codec_of(schema.stored), freezes)
     return ValueCodec(schema, pack_any, unpack_any, pack_any)
 
 
@@ -251,7 +257,7 @@ def _canonical(packed: Any) -> tuple[Any, ...]:
     return ("nan",) if kind is float and math.isnan(packed) else (kind.__name__, packed)
 
 
-def _custom(schema: Custom, stored: ValueCodec) -> ValueCodec:
+def _custom(schema: Custom, stored: ValueCodec, freezes: bool) -> ValueCodec:
     kind = schema.cls
     has_equality = kind.__eq__ is not object.__eq__  # type: ignore[comparison-overlap]
 
@@ -274,6 +280,13 @@ def _custom(schema: Custom, stored: ValueCodec) -> ValueCodec:
             raise TypeError(
                 f"this {kind.__name__} would change when it is read; decode(encode(value)) must equal the value"
             )
+        if freezes:
+            try:
+                hash(again)
+            except TypeError as error:
+                raise TypeError(
+                    f"this {kind.__name__} could change after it was stored ({error}); use tuples and frozensets in it"
+                ) from error
         return packed
 
     return ValueCodec(schema, pack, unpack, pack_accepted)

@@ -17,7 +17,19 @@ from typing import Any, Final
 from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
 from tauraft.fsm.packing import INT_MAX, INT_MIN, CodecError, pack_bytes
 from tauraft.fsm.scalars import Function, wrong_type
-from tauraft.fsm.schema import FLAWED, HAS_ENUM, HAS_MAPPING, MUTABLE, RUNS_CODE, Field, Record, Scalar, Schema, Union
+from tauraft.fsm.schema import (
+    FLAWED,
+    HAS_ENUM,
+    HAS_MAPPING,
+    MUTABLE,
+    RUNS_CODE,
+    SINCE_LEVEL_3,
+    Field,
+    Record,
+    Scalar,
+    Schema,
+    Union,
+)
 from tauraft.fsm.value_codec import ValueCodec
 
 REQUIRED: Final[Any] = object()  # in place of the packed default of a field that must always be sent
@@ -37,9 +49,11 @@ def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
     if type(default) in _COMPARED_DIRECTLY and type(default) in _unconverted(field.schema) and not default:
         return default  # Most defaults are None, False, 0 or empty.
     try:
-        with at_level(level):
+        with at_level(3 if field.schema.traits & SINCE_LEVEL_3 else level):
             return codec.pack(default)
-    except TypeError:
+    except TypeError as error:
+        if field.schema.traits & SINCE_LEVEL_3:  # For older types, such a default has always meant "must be given".
+            raise TypeError(f"the default of the field {field.name!r} does not have its type: {error}") from error
         return REQUIRED
 
 

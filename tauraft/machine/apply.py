@@ -34,7 +34,7 @@ from tauraft.errors import (
 )
 from tauraft.fsm import FSM, Message
 from tauraft.fsm.attributes import own_tables, use_table
-from tauraft.fsm.codec import INT_MAX
+from tauraft.fsm.codec import INT_MAX, CodecError
 from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
 from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
 from tauraft.machine import levels
@@ -344,6 +344,12 @@ class Machine(SessionRunner):
         except InvalidCommand as unknown:
             if not self._is_of_active_plugin(payload):
                 return None
+            if unknown.__cause__ is not None and not isinstance(unknown.__cause__, CodecError):
+                raise PluginMissing(
+                    f"this process cannot read a command in the log: {unknown}, raised by the message's own code. That "
+                    "code must accept for ever what it accepted once, so it cannot depend on a clock or become "
+                    "stricter; remove the check and start again. Put such checks in the handle or the handler"
+                ) from unknown
             raise PluginMissing(
                 f"this process cannot read a command in the log: {unknown}; if other members run a newer release of the plugin, or of tauraft, "
                 "install it here too; if fields of the command were renamed, removed or changed here, put them back; then start again",

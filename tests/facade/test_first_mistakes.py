@@ -53,7 +53,9 @@ def test_a_wrong_namespace_is_told_with_the_right_one(typed: str, meant: str) ->
 
 
 def test_too_much_at_once_is_told_with_what_was_given_and_the_limit() -> None:
-    too_many = pytest.raises(tauraft.TooLarge, match=r"10,001 .* one transaction takes at most 10,000; nothing was sent")
+    too_many = pytest.raises(
+        tauraft.TooLarge, match=r"10,001 .* one transaction takes at most 10,000; nothing was sent"
+    )
     with MemoryCluster() as cluster, too_many:
         cluster.queue("mail").put_many([b"x"] * 10_001)
     made = tauraft.Cluster("/raft/x")

@@ -16,7 +16,8 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType
 
-from tauraft.errors import InvalidArgument
+from tauraft.arrow import table_of
+from tauraft.errors import CommandFailed, InvalidArgument
 from tauraft.fsm import Command, register_type
 from tauraft.fsm.checks import Checked, Name
 from tauraft.fsm.codec import CodecError, compile_codec
@@ -279,3 +280,30 @@ def test_the_check_of_a_field_is_found_behind_an_alias(hint):
     assert rename("a", 1).title == "a"
     with pytest.raises(InvalidArgument, match="title is empty"):
         rename("", 1)
+
+
+def test_a_frozen_model_with_a_list_in_it_cannot_be_stored():
+    class Tagged(pydantic.BaseModel, frozen=True):
+        tags: list[str]
+
+    register_type(
+        Tagged,
+        name="acme.Tagged",
+        stored_as=list[str],
+        encode=lambda one: one.tags,
+        decode=lambda tags: Tagged(tags=tags),
+    )
+    plugin = plugin_of(Tagged)
+    with pytest.raises(CommandFailed, match="TypeError"):
+        _ = Harness(plugin.Things).open().run(plugin.Put(Tagged(tags=["a"]))).value
+
+
+@pytest.mark.parametrize(("hint", "default"), [(Decimal, 0), (date, None)])
+def test_a_default_of_the_wrong_type_is_refused_when_the_plugin_is_defined(hint, default):
+    with pytest.raises(TypeError, match="default of the field 'due' does not have its type"):
+        plugin_of(record("Loan", ("due", hint, field(default=default))))
+
+
+def test_nested_uuids_reach_arrow_as_text():
+    table = table_of(["ids", "stock"], ["UUID[]", "MAP(UUID, BIGINT)"], [([ID], {ID: 1})])
+    assert table.to_pylist() == [{"ids": [str(ID)], "stock": [(str(ID), 1)]}]

@@ -121,6 +121,22 @@ def test_a_post_init_that_would_change_stored_rows_is_refused():
         restarted(running(plugin_of(before), before("quiet")), plugin_of(after))
 
 
+def test_a_message_that_refuses_what_is_in_the_log_is_named_as_the_cause():
+    is_late = []
+
+    @dataclass(frozen=True)
+    class Lend(Command[None], fsm=NAME):
+        def __post_init__(self):
+            if is_late:
+                raise ValueError("the due date has passed")
+
+    replica = Harness(type("Loans", (FSM,), {"lend": applies(Lend)(lambda self, command, context: None)}, name=NAME))
+    entry = [Item(replica.open().id, 1, 0, 0, replica.registry.encode(Lend()), None)]
+    is_late.append(True)
+    with pytest.raises(PluginMissing, match=r"acme\.things/Lend .* cannot depend on a clock"):
+        replica.commit(entry)
+
+
 def next_version(plugin, hint):
     class Things2(plugin.Things, version=2):
         rows: Table[str, hint]
