@@ -101,4 +101,6 @@ def test_every_file_and_test_named_exists(page: Path) -> None:
 
 def test_every_page_that_the_code_names_exists() -> None:
     named_pages = {(path, page) for path, text in sources() for page in re.findall(r"\bdocs/[\w/-]+\.md\b", text)}
+    # This file names pages of earlier releases. tests/released/test_programs.py opens each of them there.
+    named_pages = {(path, page) for path, page in named_pages if path != "tests/released/differences.toml"}
     assert len(named_pages) > 30 and {(path, page) for path, page in named_pages if not (ROOT / page).exists()} == set()

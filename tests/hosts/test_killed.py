@@ -13,7 +13,7 @@ from tests.hosts.sites import Sites
 from tests.hosts.updates import ASKED_EVERY_S, How, Updated
 from tests.hosts.zookeeper import Programs, expected
 
-pytestmark = pytest.mark.middle
+pytestmark = [pytest.mark.middle, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +68,7 @@ def test_clients_see_no_error_while_all_nodes_are_restarted_one_after_another(tm
 
 
 @pytest.mark.timeout(300)  # 20 s of processor time, of which a busy machine gives it little
-@pytest.mark.parametrize("release", [pytest.param("26de0d3", marks=pytest.mark.slow), "c2bb2a7"])
+@pytest.mark.parametrize("release", ["26de0d3", "c2bb2a7"])
 def test_applications_work_while_their_members_are_updated_to_this_release_and_to_the_next(
     tmp_path: Path, release: str
 ) -> None:

@@ -18,7 +18,7 @@ from tests.docs.pages import snippets
 from tests.released.releases import PLACE, RELEASES, ROOT, differences
 from tools.release import PACKAGES, declare
 
-pytestmark = [pytest.mark.middle, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.middle, pytest.mark.slow, pytest.mark.timeout(600)]
 TODAY = os.pathsep.join(str(ROOT / folder) for folder in PACKAGES)
 
 

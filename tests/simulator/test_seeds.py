@@ -15,7 +15,7 @@ from tests.simulator.chaos.runs import play
 
 BLOCK = 10
 BLOCKS = 20
-QUICK_BLOCKS = 2  # `.ci/run` has the others
+QUICK_BLOCKS = 1  # `.ci/run` has the others
 
 
 @pytest.mark.middle
@@ -30,6 +30,7 @@ def test_two_hundred_seeds_of_faults_break_no_promise(block: int) -> None:
 
 
 @pytest.mark.middle
+@pytest.mark.slow
 def test_a_seed_is_the_same_run_in_a_fresh_process_whatever_its_hashes() -> None:
     here = play(7)
     assert here == play(7)
