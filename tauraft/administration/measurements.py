@@ -44,7 +44,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         "proposals_failed_total": proposer.queue.lost,
     }.items():
         yield Sample(f"tauraft_{name}", "counter", float(value), labels)
-    yield from replica.syncs.samples("tauraft_log_fsync_seconds", labels)
+    yield from replica.disk_speed.histogram.samples("tauraft_log_fsync_seconds", labels)
     yield from replica.snapshots.taking.samples("tauraft_snapshot_seconds", labels)
     if replica.is_leader and replica.leadership is not None:
         for member in sorted(membership.all_members()):

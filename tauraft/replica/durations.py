@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from tauraft.limits import SECOND_NS
-from tauraft.replica.clock import Clock
 from tauraft.types import Sample
-
-TIMED: Final = 8
 
 
 class Durations:
@@ -18,29 +13,16 @@ class Durations:
     millisecond and 30 about a second.
     """
 
-    __slots__ = ("_begun", "_counts", "_longest", "_shortest", "_sum_ns")
+    __slots__ = ("_counts", "_longest", "_shortest", "_sum_ns")
 
     def __init__(self, shortest: int, longest: int) -> None:
         self._shortest, self._longest = shortest, longest
         self._counts = [0] * 65
         self._sum_ns = 0
-        self._begun = -1  # the first one is timed
 
     def add(self, duration_ns: int) -> None:
         self._counts[duration_ns.bit_length()] += 1
         self._sum_ns += duration_ns
-
-    def begin(self, clock: Clock) -> int:
-        """Start a measurement, and return the value to pass to ``end``.
-
-        Only one call in ``TIMED`` is measured, because reading the clock costs more than counting. The others return 0.
-        """
-        self._begun += 1
-        return 0 if self._begun % TIMED else clock.monotonic_ns()
-
-    def end(self, clock: Clock, began_ns: int) -> None:
-        if began_ns:
-            self.add(clock.monotonic_ns() - began_ns)
 
     def samples(self, name: str, labels: tuple[tuple[str, str], ...]) -> list[Sample]:
         count = sum(self._counts)

@@ -52,8 +52,8 @@ from tauraft.replica.admission import Admission
 from tauraft.replica.applying import Applying
 from tauraft.replica.clock import ClusterClock
 from tauraft.replica.compaction import Compaction
+from tauraft.replica.disk_speed import DiskSpeed
 from tauraft.replica.disk_trust import MOVE_AWAY, DiskTrust, Finding
-from tauraft.replica.durations import Durations
 from tauraft.replica.heartbeats import LeaderSays, MemberSays
 from tauraft.replica.leadership import Leadership
 from tauraft.replica.lost_tail import LostTail
@@ -154,7 +154,7 @@ class Replica:
         self._retry_at_ns = 0
 
         self._ticks = 0
-        self.syncs = Durations(shortest=16, longest=31)  # the duration of log writes, from 0.1 ms to 2 s
+        self.disk_speed = DiskSpeed()
         self.leader_changes = 0
         self._leader: Member | None = None  # the leader last reported to the listeners
         self._listeners: list[ReplicaListener] = []
@@ -638,10 +638,9 @@ class Replica:
             self.applying.install(ready.snapshot, ready.hard_state)
         self._has_written = True
         if ready.entries:
-            began_ns = self.syncs.begin(self.clock)
+            began_ns = self.clock.monotonic_ns()
             self._log.store.append(ready.entries, ready.hard_state)
-            if began_ns:
-                self.syncs.end(self.clock, began_ns)
+            self.disk_speed.wrote(began_ns, self.clock.monotonic_ns())
         elif ready.hard_state is not None and ready.snapshot is None:
             self._log.store.save_hard_state(ready.hard_state)
 

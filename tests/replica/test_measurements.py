@@ -13,7 +13,6 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.machine.batch import Item
 from tauraft.protocol.system import Barrier
 from tauraft.replica import wire
-from tauraft.replica.durations import TIMED
 from tauraft.replica.replica import Replica
 from tests.replica.cluster import Cluster, take_snapshot
 
@@ -76,13 +75,14 @@ def test_commands_are_pending_until_a_majority_has_them_and_lost_if_another_lead
     assert measured(a, "proposals_failed_total") == 3
 
 
-def test_of_the_writes_to_the_log_some_are_timed_and_of_snapshots_all() -> None:
+def test_every_log_write_and_every_snapshot_is_timed() -> None:
     cluster = Cluster("a").start()
     a = cluster.elect("a")
-    for _ in range(5 * TIMED):
+    before = measured(a, "log_fsync_seconds_count")
+    for _ in range(5):
         write(a)
         cluster.pump()
-    assert measured(a, "log_fsync_seconds_count") >= 5
+    assert measured(a, "log_fsync_seconds_count") == before + 5
     assert (measured(a, "snapshot_seconds_count"), measured(a, "state_bytes")) == (0, 0)
     take_snapshot(a)
     assert measured(a, "snapshot_seconds_count") == 1
