@@ -43,6 +43,7 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MAX_ROWS = 100_000
 _PIECE_BYTES = 512 << 10
 _CHUNK_ROWS = 500
+_MAX_ERROR_CHARACTERS = 2_000  # DuckDB quotes the value that it could not convert, whatever its size
 _TEXTS = "SELECT string_split(line, chr(9)) AS f FROM (SELECT unnest(string_split($lines, chr(10))) AS line) WHERE line <> ''"
 _CHANGES = f"""
     SELECT CAST(f[1] AS UBIGINT) AS revision, CAST(f[2] AS BIGINT) AS "at", f[3] AS view, f[4] AS key,
@@ -146,12 +147,16 @@ class Database:
         for piece in _pieces(lines):
             self._writer.execute(f"INSERT INTO internal.recent {_CHANGES}", {"lines": piece})
 
+    def stage_changes(self, lines: bytes) -> None:
+        """Store the first lines of a large revision. Queries see them only after the next ``add_changes``."""
+        for piece in _pieces(lines):
+            self._writer.execute(f"INSERT INTO incoming {_CHANGES}", {"lines": piece})
+
     def add_changes(self, lines: bytes, revision: int, index: int) -> None:
         """Apply newer changes in one transaction; the state is then at ``revision`` and ``index``."""
         self._writer.execute("BEGIN TRANSACTION")
         try:
-            for piece in _pieces(lines):
-                self._writer.execute(f"INSERT INTO incoming {_CHANGES}", {"lines": piece})
+            self.stage_changes(lines)
             if lines:
                 self._writer.execute(_UPDATE)
             self._writer.execute('UPDATE internal.stand SET revision = ?, "index" = ?', [revision, index])
@@ -445,7 +450,8 @@ def _compacted(oldest: int) -> Compacted:
 def _in_a_line(error: Exception) -> str:
     """Return DuckDB's error message and its suggested names on one line, without the excerpt of the query."""
     first, *more = [line.strip() for line in str(error).splitlines()] or [type(error).__name__]
-    return " ".join([first, *(line for line in more[:1] if line.startswith(("Did you mean", "Candidate ")))])
+    text = " ".join([first, *(line for line in more[:1] if line.startswith(("Did you mean", "Candidate ")))])
+    return text if len(text) <= _MAX_ERROR_CHARACTERS else f"{text[:_MAX_ERROR_CHARACTERS]}..."
 
 
 def _pieces(lines: bytes) -> Iterator[str]:

@@ -9,7 +9,8 @@ The current file consists of one block for each ``append``. A block starts with 
 crc32c, index``), followed by one line for each change (``revision, at (us), view, key, old, new``). Fields are
 separated by tabs. The last three fields of a change are JSON, or empty if there is no row. The header says up to which
 revision the history is complete. Its CRC covers the block, so ``open`` discards a torn write, and everything after a
-damaged block. All lines of one revision are in the same block.
+damaged block. A large revision takes several blocks, of which all but the last repeat the position of the block before
+them. ``open`` discards such *unfinished* blocks at the end of the file. All lines of a revision are in the same file.
 
 Nothing else depends on these files (SAFETY 24). Appends are not synced, because replaying the log after a crash records
 the lost changes again. ``sync`` only has to be called before the log is compacted. Files of another cluster or format
@@ -21,7 +22,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, BinaryIO
 
@@ -40,6 +41,7 @@ _FORMAT_FILE = "format"
 _NAME = re.compile(r"history-(\d{8})-(\d{20})-([cg])\.(tsv|parquet)")
 _MAX_FILE_BYTES = 16 << 20
 _MIN_FILE_BYTES = 64 << 10
+_MAX_HEAD_BYTES = 200
 
 Seal = Callable[[str, str], object]
 
@@ -75,7 +77,7 @@ class HistoryFiles:
         self._directory = directory
         self._cluster = cluster
         self._files = files
-        self._max_bytes = max_bytes
+        self.max_bytes = max_bytes
         self._file_bytes = min(_MAX_FILE_BYTES, max(_MIN_FILE_BYTES, max_bytes // 8))
         self._seal = seal
         self._live: Part | None = None
@@ -121,15 +123,16 @@ class HistoryFiles:
             if live.is_sealed:
                 return None
             file = self._files.open(live.path)
-            data = file.read(0, file.size())
-            stand, self._size = sound_prefix(data)
-            if stand is not None:
-                if self._size < len(data):
+            self._file = file  # so that ``close`` closes it if reading fails
+            began = stand = None
+            for stand, self._size in _finished_blocks(file):
+                began = began or stand
+            if began is not None and stand is not None:
+                if self._size < file.size():
                     file.truncate(self._size)
-                self._live, self._file, self.stand = live, file, stand
-                self._began = sound_prefix(data[: data.index(b"\n") + 1])[0] or stand
+                self._live, self._began, self.stand = live, began, stand
                 return stand
-            file.close()
+            self.close()
             self._files.unlink(live.path)
         return None
 
@@ -166,9 +169,15 @@ class HistoryFiles:
             return self.stand.revision, self.stand.at_us
         return first.start, None if first.is_sealed else self._began.at_us
 
-    def live_lines(self) -> bytes:
-        """Return the contents of the file being appended to, including its block headers."""
-        return b"" if self._file is None else self._file.read(0, self._size)
+    def live_lines(self) -> Iterator[bytes]:
+        """Yield the lines of the file being appended to, including its block headers, about a megabyte at a time."""
+        if self._file is None:
+            return
+        rest = b""
+        for piece in _read(self._file, 0, self._size):
+            lines, end, rest = (rest + piece).rpartition(b"\n")
+            if end:
+                yield lines + end
 
     # Writing.
 
@@ -195,7 +204,8 @@ class HistoryFiles:
     def append(self, lines: bytes, stand: HistoryEnd) -> None:
         """Append change lines, and record that the history is now complete up to ``stand``.
 
-        If this raises ``OSError``, call ``begin`` before appending again.
+        Pass the current ``stand`` for lines that end within a revision. If this raises, call ``open`` and ``begin``
+        before appending again.
         """
         assert self._file is not None
         for part in (_head(lines, stand), lines):  # not joined, because lines of large values take megabytes
@@ -236,7 +246,7 @@ class HistoryFiles:
         parts = self.parts()
         total = sum(part.size_bytes for part in parts)
         for part in parts[:-1]:
-            if total <= self._max_bytes:
+            if total <= self.max_bytes:
                 return
             self._files.unlink(part.path)
             total -= part.size_bytes
@@ -253,26 +263,40 @@ class HistoryFiles:
 
 
 def _head(lines: bytes, stand: HistoryEnd) -> bytes:
-    start = b"%d\t%d\t#\t%d\t" % (stand.revision, stand.at_us, len(lines))
+    return _head_of_pieces([lines], len(lines), stand)
+
+
+def _head_of_pieces(pieces: Iterable[bytes], size_bytes: int, stand: HistoryEnd) -> bytes:
+    start = b"%d\t%d\t#\t%d\t" % (stand.revision, stand.at_us, size_bytes)
     index = b"%d" % stand.index
-    return b"%s%d\t%s\n" % (start, crc32c(lines, crc32c(start + index)), index)
+    checksum = crc32c(start + index)
+    for piece in pieces:
+        checksum = crc32c(piece, checksum)
+    return b"%s%d\t%s\n" % (start, checksum, index)
 
 
-def sound_prefix(data: bytes) -> tuple[HistoryEnd | None, int]:
-    """Scan a history file's valid blocks. Return the position that they reach (None if none) and their size in
-    bytes.
-    """
-    stand, offset = None, 0
+def _finished_blocks(file: File) -> Iterator[tuple[HistoryEnd, int]]:
+    """Yield the position and the end offset of each block that ends a revision, up to the first damaged block."""
+    revision, offset, file_bytes = -1, 0, file.size()
     while True:
-        end = data.find(b"\n", offset, offset + 200)
-        fields = data[offset:end].split(b"\t") if end >= 0 else []
+        line, newline, _ = file.read(offset, min(_MAX_HEAD_BYTES, file_bytes - offset)).partition(b"\n")
+        fields = line.split(b"\t")
         if len(fields) != 6 or fields[2] != HEAD.encode() or not all(fields[i].isdigit() for i in (0, 1, 3, 4, 5)):
-            return stand, offset
-        found = HistoryEnd(int(fields[0]), int(fields[5]), int(fields[1]))
-        lines = data[end + 1 : end + 1 + int(fields[3])]
-        if data[offset : end + 1] != _head(lines, found) or len(lines) != int(fields[3]):
-            return stand, offset
-        stand, offset = found, end + 1 + len(lines)
+            return
+        found, size = HistoryEnd(int(fields[0]), int(fields[5]), int(fields[1])), int(fields[3])
+        start = offset + len(line) + 1
+        offset = start + size
+        if offset > file_bytes or line + newline != _head_of_pieces(_read(file, start, offset), size, found):
+            return
+        if not size or found.revision != revision:
+            yield found, offset
+        revision = found.revision
+
+
+def _read(file: File, start: int, end: int) -> Iterator[bytes]:
+    """Yield a range of a file in pieces. One revision can make a file, or an earlier release's block, of any size."""
+    for offset in range(start, end, MIB):
+        yield file.read(offset, min(MIB, end - offset))
 
 
 _COLUMNS = (

@@ -55,7 +55,16 @@ _READ_BYTES: Final = 64 << 10
 # The child has the same module search path as this process.
 _START: Final = "import sys; sys.path[:] = sys.argv[4:]; from tauraft.sql import process; process.serve(*sys.argv[1:4])"
 _WRITES: Final = frozenset(
-    {"load_rows", "load_changes", "add_changes", "set_oldest", "set_sealed", "forget_recent", "set_views"}
+    {
+        "load_rows",
+        "load_changes",
+        "stage_changes",
+        "add_changes",
+        "set_oldest",
+        "set_sealed",
+        "forget_recent",
+        "set_views",
+    }
 )
 
 
@@ -211,6 +220,9 @@ class DatabaseProcess:
 
     def load_changes(self, lines: bytes) -> None:
         self._write("load_changes", lines)
+
+    def stage_changes(self, lines: bytes) -> None:
+        self._write("stage_changes", lines)
 
     def add_changes(self, lines: bytes, revision: int, index: int) -> None:
         self._write("add_changes", lines, revision, index)

@@ -1,47 +1,50 @@
 """Records one replica's history and answers its SQL queries, without blocking the engine's loop.
 
-Recording is always on, and cheap. The changes of each entry are kept by reference (rows are immutable) until there are
-``FLUSH_CHANGES`` of them, a snapshot is taken, or a query arrives. A worker thread then converts them to lines and
-appends them to the history file. This needs neither DuckDB nor a sync, because replaying the log after a crash records
-the lost changes again.
+Recording is always on, and cheap. The changes of each entry are kept by reference (rows are immutable) until they reach
+``FLUSH_CHANGES`` or ``FLUSH_BYTES``, a snapshot is taken, or a query arrives. A worker thread then converts them to
+lines, one block at a time, and appends them to the history file. This needs neither DuckDB nor a sync, because replaying
+the log after a crash records the lost changes again.
 
 The first query starts DuckDB in a child process (``sql.process``). DuckDB is loaded from a copy-on-write view of the
 tables, and receives all later changes. If the child exits for any reason, the next query starts a new one.
 
-The engine's loop never waits for this work. If the worker falls ``MAX_CHANGES`` behind, the pending changes are
-dropped, which leaves a *gap* in the history. Installing a snapshot from the leader also leaves a gap. Older changes
-remain in ``history``, but ``as_of`` only reaches back to the gap, and the next query reloads DuckDB.
+The engine's loop never waits for this work. If the worker falls ``MAX_CHANGES`` or ``MAX_BYTES`` behind, the pending
+changes are dropped, which leaves a *gap* in the history. So does an entry whose changes are larger than the whole
+history may be, and so does installing a snapshot from the leader. Older changes remain in ``history``, but ``as_of``
+only reaches back to the gap, and the next query reloads DuckDB.
 
 When a plugin is upgraded or retired, its older rows no longer fit its tables. A ``RESHAPED`` line records that, and
 limits ``as_of`` for that plugin alone. Earlier releases cannot read such a line, so below level 3 this is a gap for all
 plugins.
 
-If writing the history fails, the node logs a warning and continues without history on disk.
+No failure here may stop the replica (SAFETY 24), because the entry that caused it would be replayed at each start. If
+writing the history fails for any reason, the node logs a warning and resumes after a gap, at most once in ``RESUME_NS``.
+If loading DuckDB fails, the query is refused.
 
-See ``sql.database`` and ``sql.process`` for what queries may do, ``sql.history`` for the files, and ``sql.columns`` for
-the mapping of types.
+See ``sql.database`` and ``sql.process`` for what queries may do, ``sql.history`` for the files, and ``sql.lines`` for
+the conversion to text.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import trio
 
-from tauraft.errors import Refused, Unavailable
-from tauraft.fsm.shapes import view_name
-from tauraft.fsm.tables import ABSENT, Change
+from tauraft.errors import Refused, TauraftError, Unavailable
+from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine import Machine, RevisionChanges, levels, weigh_value
+from tauraft.machine import Machine, RevisionChanges, levels
 from tauraft.names import SYSTEM
 from tauraft.records import dataclass
-from tauraft.sql.columns import TableShape, any_to_json, describe_table
-from tauraft.sql.history import RESHAPED, HistoryEnd, HistoryFiles
+from tauraft.sql.columns import TableShape, describe_table
+from tauraft.sql.history import HistoryEnd, HistoryFiles
+from tauraft.sql.lines import change_blocks, reshaped_by, state_blocks
 from tauraft.sql.values import from_wire
 
 if TYPE_CHECKING:
@@ -52,15 +55,14 @@ if TYPE_CHECKING:
 
 FLUSH_CHANGES: Final = 512  # flushing thousands would pause all replicas for tens of milliseconds at once
 FLUSH_BYTES: Final = 4 << 20
-# How many bytes of rows are converted to lines at a time. As text, a byte takes up to 5, and three copies exist
-# briefly.
-BLOCK_BYTES: Final = 1 << 20
 MAX_CHANGES: Final = 100_000
+# The size of the pending rows, old and new. The largest entry is not counted, because the rows that it deleted were in
+# memory anyway, and a large deletion is what people most want to look up afterwards.
 MAX_BYTES: Final = 64 << 20
+RESUME_NS: Final = 60 * SECOND_NS  # a lasting failure causes one warning and one new file in this time
 ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
 ROWS_A_LOAD: Final = 4_000
 MAX_MEMORY_BYTES: Final = 64 << 20  # for a history in memory
-MANIFEST: Final = f"{SYSTEM}/manifest"
 
 RunInWorker = Callable[[Callable[[], Any]], Awaitable[Any]]
 _log = get_logger("tauraft.sql")
@@ -82,11 +84,11 @@ class _Segment:
 class _Batch:
     """The changes that a worker thread writes in one call. Afterwards the history is complete up to ``stand``."""
 
-    segments: Sequence[_Segment]
+    segments: list[_Segment]  # the worker removes each one that it writes
     stand: HistoryEnd
     shapes: dict[str, TableShape]
     short_names: tuple[tuple[str, str], ...]  # (name, SELECT) pairs; of two with the same name, the first wins
-    is_light: bool  # true if all rows fit into one block, so their sizes need not be estimated
+    now_ns: int
 
 
 class Recorder:
@@ -108,6 +110,9 @@ class Recorder:
         self._machine = machine
         self._run = run_in_worker
         self._files = files
+        self._failed_files: HistoryFiles | None = None  # takes the place of ``_files`` from a failure until the retry
+        self._resume_ns = 0  # the cluster time before which the failed files are not tried again
+        self._max_entry_bytes = max(MAX_BYTES, 0 if files is None else files.max_bytes)
         self._directory = directory
         self._memory_bytes = memory_bytes
         self._open_database = open_database
@@ -117,14 +122,14 @@ class Recorder:
         ] = ()  # the table views and short names that the database currently has
         self._lock = trio.Lock()
         self._segments = [_Segment()]
-        self._changes = 0
-        self._bytes_before = machine.applied_bytes
-        self._weight_before = machine.change_log.total_bytes
+        self._changes = self._bytes = self._largest_bytes = 0  # of the pending entries
+        self._counted = machine.applied_bytes, machine.change_log.total_bytes  # the totals after the previous entry
         self._known = 0  # up to this revision, history on disk is complete
         self._generation = machine.generation
         self._wake = trio.Event()
         self._shapes: dict[str, tuple[Any, TableShape]] = {}
         self._lines_kept: list[tuple[int, int]] = []  # for a history in memory: (revision, bytes)
+        self._unfinished_bytes = 0  # of the lines that DuckDB has staged
         self.gaps = 0
         self.is_recording = files is not None
         machine.on_changes.append(self.record)
@@ -158,13 +163,20 @@ class Recorder:
     def record(self, frames: Sequence[RevisionChanges]) -> None:
         """Queue the row changes of one log entry for writing. The machine calls this after applying each entry."""
         machine = self._machine
+        applied_bytes, row_bytes = self._counted
+        self._counted = machine.applied_bytes, machine.change_log.total_bytes
         if not self.is_recording or frames[-1].revision <= self._known:
             return
+        # The change log weighs the plugins' rows. The entry's own size stands in for the system's rows, such as timers.
+        size = max(self._counted[0] - applied_bytes, self._counted[1] - row_bytes)
+        self._bytes += size
+        if size > self._largest_bytes:
+            self._largest_bytes = size
         if machine.generation != self._generation:
             self._gap(HistoryEnd(frames[0].revision - 1, machine.applied_index - 1, frames[0].wall_ns // 1_000))
         pending = self._segments[-1].frames
         for frame in frames:
-            if plugin := _reshaped_by(frame.changes):
+            if plugin := reshaped_by(frame.changes):
                 if machine.level < levels.KEEPS_OTHERS_HISTORY:
                     self._gap(HistoryEnd(frame.revision, machine.applied_index, frame.wall_ns // 1_000))
                     pending = self._segments[-1].frames
@@ -173,12 +185,18 @@ class Recorder:
                 frame = frame._replace(changes=[one for one in frame.changes if not one[0].startswith(f"{plugin}/")])
             pending.append(frame)
             self._changes += len(frame.changes)
-        size = machine.applied_bytes - self._bytes_before
-        if self._changes > MAX_CHANGES or size > MAX_BYTES:
-            self._segments = []
-            self._gap(self._stand())
-        elif self._changes >= FLUSH_CHANGES or size >= FLUSH_BYTES:
+        if size > self._max_entry_bytes:
+            self._drop_pending(f"one log entry changed {size >> 20} MiB of rows, which is more than history can hold")
+        elif self._changes > MAX_CHANGES or self._bytes - self._largest_bytes > MAX_BYTES:
+            self._drop_pending("rows changed faster than they could be recorded")
+        elif self._changes >= FLUSH_CHANGES or self._bytes >= FLUSH_BYTES:
             self._wake.set()
+
+    def _drop_pending(self, reason: str) -> None:
+        _log.warning("history has a gap before revision %d, because %s", self._machine.revision, reason)
+        self._segments = []
+        self._changes = self._bytes = self._largest_bytes = 0
+        self._gap(self._stand())
 
     def _stand(self) -> HistoryEnd:
         machine = self._machine
@@ -187,8 +205,6 @@ class Recorder:
     def _gap(self, start: HistoryEnd) -> None:
         self.gaps += 1
         self._generation = self._machine.generation
-        if not self._segments:
-            self._changes, self._bytes_before = 0, self._machine.applied_bytes
         self._segments.append(_Segment(start))
 
     def _take(self) -> _Batch:
@@ -200,12 +216,10 @@ class Recorder:
         stand = self._stand()
         if machine.generation != self._generation:
             self._gap(stand)
-        segments, self._segments = self._segments, [_Segment()]
-        self._changes, self._bytes_before = 0, machine.applied_bytes
-        before, self._weight_before = self._weight_before, machine.change_log.total_bytes
-        # Changes around a gap may be missing from the change log, so its size says nothing about them.
-        is_light = len(segments) == 1 and not segments[0].is_reshaped and self._weight_before - before < BLOCK_BYTES
-        return _Batch(segments, stand, self.shapes(), self._short_names(), is_light)
+        batch = _Batch(self._segments, stand, self.shapes(), self._short_names(), machine.now_ns)
+        self._segments = [_Segment()]
+        self._changes = self._bytes = self._largest_bytes = 0
+        return batch
 
     def shapes(self) -> dict[str, TableShape]:
         """Return the SQL description of each plugin table, by table name. System tables are left out."""
@@ -240,13 +254,22 @@ class Recorder:
     async def _flush(self, *, durable: bool = False) -> None:
         if self._machine.revision < self._known:
             return  # the log is still being applied after a restart
-        batch = self._take()
-        await self._run(lambda: self._write(batch, durable))
+        try:
+            await self._write_in_worker(self._take(), durable=durable)
+        except Exception as error:
+            self._drop_pending(f"it could not be written: {error!r:.200}")
+
+    async def _write_in_worker(self, batch: _Batch, *, durable: bool = False) -> None:
+        try:
+            await self._run(lambda: self._write(batch, durable))
+        finally:
+            self._segments[:0] = batch.segments  # a query may be cancelled before the worker has begun
 
     async def ask(self, question: Question, timeout_s: float) -> Result:
         """Run a SQL query on the current state, or on a slightly later one.
 
-        Raises the errors of ``Cursor.run``, and ``Unavailable`` if the DuckDB process exits.
+        Raises the errors of ``Cursor.run``, ``Unavailable`` if the DuckDB process exits, and ``Refused`` if it cannot be
+        loaded.
         """
         from tauraft.sql.database import DatabaseGone
 
@@ -258,6 +281,13 @@ class Recorder:
                 "changed, and the next query starts a new process. Retry, or query less data",
                 outcome="not-applied",
             ) from None
+        except TauraftError:
+            raise
+        except Exception as error:
+            _log.warning("a SQL query was refused, because this node could not prepare it: %.200r", error)
+            raise Refused(
+                "sql", f"this node could not prepare the query: {error!r:.200}; retry, or ask another member"
+            ) from error
 
     async def _ask(self, question: Question, timeout_s: float) -> Result:
         async with self._lock:
@@ -294,7 +324,7 @@ class Recorder:
         view = self._machine.tables.freeze()
         database: AnyDatabase | None = None
         try:
-            await self._run(lambda: self._write(batch, False))
+            await self._write_in_worker(batch)
             directory = self._directory if self._files is not None else None
             made: AnyDatabase = await self._run(lambda: self._open_database(directory))
             database = made
@@ -303,14 +333,14 @@ class Recorder:
                 gathered += [row for row in rows if row[0] in batch.shapes]
                 if len(gathered) >= ROWS_A_LOAD:
                     load, gathered = gathered, []
-                    await self._run(lambda load=load: made.load_rows(_state_lines(load, batch.shapes)))  # type: ignore[misc]
+                    await self._run(lambda load=load: _load_rows(made, load, batch))  # type: ignore[misc]
                 else:
                     await trio.lowlevel.checkpoint()
                 if self._machine.generation != generation:
                     raise Unavailable(
                         "the replica's state was replaced while it was being loaded for SQL; retry the query"
                     )
-            await self._run(lambda: made.load_rows(_state_lines(gathered, batch.shapes)))
+            await self._run(lambda: _load_rows(made, gathered, batch))
             await self._run(lambda: self._finish(made, batch))
             self._database, database = made, None
         finally:
@@ -329,7 +359,8 @@ class Recorder:
 
     def _finish(self, database: AnyDatabase, batch: _Batch) -> None:
         if self._files is not None:
-            database.load_changes(self._files.live_lines())
+            for lines in self._files.live_lines():
+                database.load_changes(lines)
             self._show_files(database)
         else:
             database.set_oldest(batch.stand.revision, batch.stand.at_us)
@@ -358,16 +389,16 @@ class Recorder:
         database.set_oldest(*self._files.oldest())
 
     def _write(self, batch: _Batch, durable: bool) -> None:
-        for place, segment in enumerate(batch.segments):
-            if segment.start is not None or segment.is_reshaped:
-                self._drop_database()
-            if segment.start is not None:
-                with self._costs_only_history():
-                    if self._files is not None:
-                        self._files.begin(segment.start, continues=False)
-            is_last = place == len(batch.segments) - 1
-            self._write_frames(segment.frames, batch, batch.stand if is_last else None)
+        try:
+            while batch.segments:
+                self._write_segment(batch.segments.pop(0), batch)
+        except Exception as error:
+            # Some changes could not be converted to text, so both the files and DuckDB lack them.
+            batch.segments.clear()
+            self._drop_database()
+            self._stop_files(error)
         self._known = batch.stand.revision
+        self._resume_files(batch)
         with self._costs_only_sql():
             if self._database is not None:
                 self._show_views(self._database, batch)
@@ -375,27 +406,44 @@ class Recorder:
             if self._files is not None and durable:
                 self._files.sync()
 
-    def _write_frames(self, frames: Sequence[RevisionChanges], batch: _Batch, stand: HistoryEnd | None) -> None:
-        """Write the changes in ``frames`` to the history, in blocks.
-
-        Afterwards the history is complete up to ``stand``, or up to the last frame if ``stand`` is None.
-        """
-        blocks = list(_blocks(frames, is_light=batch.is_light)) or ([()] if stand is not None else [])
-        for block in blocks:
-            reached = stand
-            if reached is None or block is not blocks[-1]:
+    def _write_segment(self, segment: _Segment, batch: _Batch) -> None:
+        """Write the changes of one segment in blocks. After the last one, history is complete up to ``batch.stand``."""
+        if segment.start is not None or segment.is_reshaped:
+            self._drop_database()
+        if segment.start is not None:
+            with self._costs_only_history():
+                if self._files is not None:
+                    self._files.begin(segment.start, continues=False)
+        if self._files is None and self._database is None:
+            return
+        known = HistoryEnd(0, 0) if self._files is None else self._files.stand
+        frames = [frame for frame in segment.frames if frame.revision > known.revision]
+        is_last = not batch.segments
+        if is_last and not frames and batch.stand.revision >= known.revision:  # the position must not go back
+            self._write_block(b"", batch.stand)
+        for lines, last in change_blocks(frames, batch.shapes):
+            if last is None:
+                self._write_unfinished(lines)
+            elif is_last and last is frames[-1]:
+                self._write_block(lines, batch.stand)
+            else:
                 # The log index of this block is unknown. A value that is too low is safe, because changes that are
                 # replayed are skipped.
-                index = 0 if self._files is None else self._files.stand.index
-                reached = HistoryEnd(block[-1].revision, index, block[-1].wall_ns // 1_000)
-            self._write_block(block, batch, reached)
+                self._write_block(lines, HistoryEnd(last.revision, known.index, last.wall_ns // 1_000))
 
-    def _write_block(self, frames: Sequence[RevisionChanges], batch: _Batch, stand: HistoryEnd) -> None:
+    def _write_unfinished(self, lines: bytes) -> None:
+        """Write lines that end within a revision. They count only when ``_write_block`` has written the rest."""
+        with self._costs_only_history():
+            if self._files is not None:
+                self._files.append(lines, self._files.stand)
+        with self._costs_only_sql():
+            if self._database is not None:
+                self._database.stage_changes(lines)
+                self._unfinished_bytes += len(lines)
+
+    def _write_block(self, lines: bytes, stand: HistoryEnd) -> None:
         files = self._files
-        known = 0 if files is None else files.stand.revision
-        if stand.revision < known:
-            return  # these changes are recorded already; the recorded position must not go back
-        lines = change_lines([frame for frame in frames if frame.revision > known], batch.shapes)
+        size, self._unfinished_bytes = self._unfinished_bytes + len(lines), 0
         with self._costs_only_history():
             if files is not None and files.stand != stand:
                 files.append(lines, stand)
@@ -410,7 +458,7 @@ class Recorder:
                         self._show_files(self._database)
         with self._costs_only_sql():
             if self._files is None and self._database is not None:
-                self._bound_memory(self._database, stand.revision, len(lines))
+                self._bound_memory(self._database, stand.revision, size)
 
     def _bound_memory(self, database: AnyDatabase, revision: int, size: int) -> None:
         """Discard the older half of the in-memory history if it has outgrown its memory limit."""
@@ -425,102 +473,51 @@ class Recorder:
             self._database.close()
             self._database = None
         self._lines_kept.clear()
+        self._unfinished_bytes = 0
+
+    def _stop_files(self, error: Exception) -> None:
+        _log.warning("history has a gap, because it could not be written: %s", f"{type(error).__name__}: {error}"[:300])
+        self.gaps += 1
+        if self._files is not None:
+            with suppress(OSError):
+                self._files.close()
+            self._files, self._failed_files = None, self._files
+
+    def _resume_files(self, batch: _Batch) -> None:
+        """Continue the history on disk after a failure, with a file that is marked as following a gap."""
+        if self._failed_files is None or batch.now_ns < self._resume_ns:
+            return
+        self._resume_ns = batch.now_ns + RESUME_NS
+        self._files, self._failed_files = self._failed_files, None
+        with self._costs_only_history():
+            found = self._files.open()
+            if found is not None and found.revision > batch.stand.revision:
+                self._known = found.revision  # the log is still being applied after a restart, so nothing is missing
+            else:
+                self._files.begin(batch.stand, continues=False)
+            self._drop_database()
 
     @contextmanager
     def _costs_only_history(self) -> Iterator[None]:
-        """Catch an ``OSError`` from the history files, log it, and continue without history on disk."""
+        """Catch any failure of the history files, log it, and continue without history on disk."""
         try:
             yield
-        except OSError as error:
-            _log.warning(
-                "history is not kept on disk until the next restart, because a file operation failed: %s", error
-            )
-            self.gaps += 1
-            if self._files is not None:
-                self._files.close()
-            self._files = None
+        except Exception as error:
+            self._stop_files(error)
 
     @contextmanager
     def _costs_only_sql(self) -> Iterator[None]:
-        """Catch a failed update of DuckDB (it exited or ran out of memory), and drop it so the next query reloads
-        it.
-        """
-        from tauraft.sql.database import DatabaseGone
-
+        """Catch any failure to update DuckDB, and drop the database so that the next query reloads it."""
         try:
             yield
-        except (DatabaseGone, Refused) as error:
-            _log.warning("the SQL database will be reloaded for the next query: %s", str(error) or "its process ended")
+        except Exception as error:
+            _log.warning("the SQL database will be reloaded for the next query: %s", str(error) or type(error).__name__)
             self._drop_database()
 
 
-def _reshaped_by(changes: Iterable[Change]) -> str:
-    """Return the name of the plugin that these changes upgrade or retire, or an empty string."""
-    for table, name, old, new in changes:
-        if table == MANIFEST and name != SYSTEM and old is not ABSENT and (new is ABSENT or old.version != new.version):
-            return str(name)
-    return ""
-
-
-def _blocks(frames: Sequence[RevisionChanges], *, is_light: bool = False) -> Iterator[Sequence[RevisionChanges]]:
-    """Split frames into blocks of about ``FLUSH_CHANGES`` frames or ``BLOCK_BYTES`` of rows, never within a
-    revision.
-    """
-    start = size = 0
-    for end, frame in enumerate(frames, 1):
-        for _, _, old, new in () if is_light else frame.changes:
-            size += (0 if old is ABSENT else weigh_value(old)) + (0 if new is ABSENT else weigh_value(new))
-        if end < len(frames) and frames[end].revision == frame.revision:
-            continue
-        if end == len(frames) or end - start >= FLUSH_CHANGES or size >= BLOCK_BYTES:
-            yield frames[start:end]
-            start, size = end, 0
-
-
-def change_lines(frames: Iterable[RevisionChanges], shapes: dict[str, TableShape]) -> bytes:
-    """Format changes as history lines, one for each plugin row that changed in each revision."""
-    lines: list[bytes] = []
-    merged: dict[tuple[int, str, Any], tuple[int, Any, Any]] = {}
-    for frame in frames:
-        for table, key, old, new in frame.changes:
-            if not table.startswith(_SYSTEM_TABLES):
-                # One revision may have several frames, for example when a grant or an answer causes further changes.
-                place = (frame.revision, table, key)
-                first = merged.get(place)
-                merged[place] = (frame.wall_ns // 1_000, old if first is None else first[1], new)
-            elif table == MANIFEST and _reshaped_by([(table, key, old, new)]):
-                lines.append(f"{frame.revision}\t{frame.wall_ns // 1_000}\t{RESHAPED}\t{key}\t\t\n".encode())
-    # Remember each key's latest row with its JSON, because that is the old row of the key's next change.
-    written: dict[tuple[str, Any], tuple[Any, bytes]] = {}
-    for (revision, table, key), (at, old, new) in merged.items():
-        shape = shapes.get(table)
-        view = view_name(table) if shape is None else shape.view
-        key_to_json, row_to_json = (
-            (any_to_json, any_to_json) if shape is None else (shape.key_to_json, shape.row_to_json)
-        )
-        # The fields are encoded separately, because each copy of a large value's text takes megabytes.
-        last, before = written.get((table, key), (ABSENT, b""))
-        if last is not old:
-            before = b"" if old is ABSENT else _json(row_to_json, old).encode()
-        after = b"" if new is ABSENT else _json(row_to_json, new).encode()
-        written[table, key] = new, after
-        lines += (f"{revision}\t{at}\t{view}\t{_json(key_to_json, key)}\t".encode(), before, b"\t", after, b"\n")
-    return b"".join(lines)
-
-
-def _json(to_json: Callable[[Any], str], value: Any) -> str:
-    try:
-        return to_json(value)
-    except (AttributeError, TypeError, IndexError):
-        return any_to_json(value)  # a row of an older version of the plugin
-
-
-def _state_lines(rows: Iterable[tuple[str, Any, Any]], shapes: dict[str, TableShape]) -> bytes:
-    lines = []
-    for table, key, row in rows:
-        shape = shapes[table]
-        lines.append(f"{shape.view}\t{shape.key_to_json(key)}\t{shape.row_to_json(row)}\n")
-    return "".join(lines).encode()
+def _load_rows(database: AnyDatabase, rows: Sequence[tuple[str, Any, Any]], batch: _Batch) -> None:
+    for lines in state_blocks(rows, batch.shapes):
+        database.load_rows(lines)
 
 
 def as_of_from_wire(told: Any) -> int | datetime | None:
@@ -542,6 +539,3 @@ def _outcome(work: Callable[[], Any]) -> Any:
         return work()
     except Exception as error:
         return error
-
-
-_SYSTEM_TABLES = f"{SYSTEM}/"

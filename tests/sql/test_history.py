@@ -9,7 +9,7 @@ import duckdb
 import pytest
 
 from tauraft.limits import MIB
-from tauraft.sql.history import HistoryEnd, HistoryFiles, seal_lines, sound_prefix
+from tauraft.sql.history import HistoryEnd, HistoryFiles, _finished_blocks, seal_lines
 from tauraft.storage.file_system import FileSystem, MemoryFileSystem, PowerLost, read_whole
 
 DIRECTORY = "/projection"
@@ -54,7 +54,7 @@ def test_it_goes_on_where_it_was(disk: MemoryFileSystem) -> None:
     again, stand = opened(disk)
     assert stand == HistoryEnd(4, 12)
     again.append(line(5), HistoryEnd(5, 13))
-    assert again.live_lines().count(b'\t"k"\t') == 4
+    assert b"".join(again.live_lines()).count(b'\t"k"\t') == 4
     assert again.oldest() == (0, 0)
 
 
@@ -71,14 +71,14 @@ def test_what_is_synced_survives_a_power_cut(disk: MemoryFileSystem) -> None:
 def test_a_flipped_byte_ends_it_there(disk: MemoryFileSystem) -> None:
     history = begun(disk)
     history.append(line(1), HistoryEnd(1, 10))
-    at = len(history.live_lines())
+    at = len(b"".join(history.live_lines()))
     history.append(line(2), HistoryEnd(2, 11))
     history.append(line(3), HistoryEnd(3, 12))
     path = history.parts()[-1].path
     history.close()
     for offset in range(at, at + 60):
         disk.flip(path, offset)
-        stand, size = sound_prefix(read_whole(disk, path))
+        *_, (stand, size) = _finished_blocks(disk.open(path))
         assert (stand, size) == (HistoryEnd(1, 10), at), offset
         disk.flip(path, offset)
     disk.flip(path, at + 3)
@@ -86,7 +86,7 @@ def test_a_flipped_byte_ends_it_there(disk: MemoryFileSystem) -> None:
     assert stand == HistoryEnd(1, 10)
     assert [part.path for part in again.parts()] == [path]
     again.append(line(2), HistoryEnd(2, 11))
-    assert sound_prefix(again.live_lines())[0] == HistoryEnd(2, 11)
+    assert again.open() == HistoryEnd(2, 11)
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 4096, b"garbage\n", b"1\t2\t#\t3\t4\t5\nxyz", b"9" * 100_000])

@@ -17,7 +17,7 @@ from tauraft.errors import Compacted, Refused, TooLarge, Unavailable
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.machine.batch import Item
 from tauraft.protocol.system import Activate, Resume, Retire
-from tauraft.sql import recorder as sql
+from tauraft.sql import lines as text, recorder as sql
 from tauraft.sql.database import Database, Question, Result
 from tauraft.sql.history import HistoryFiles, seal_lines
 from tauraft.sql.recorder import Recorder
@@ -269,7 +269,7 @@ def test_entries_applied_again_are_recorded_once(tmp_path: Path) -> None:
 def test_an_entry_of_which_a_crash_left_a_part_is_completed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block: int
 ) -> None:
-    monkeypatch.setattr(sql, "FLUSH_CHANGES", 1)
+    monkeypatch.setattr(text, "BLOCK_BYTES", 1)
 
     def commit(desk: Desk) -> None:
         """Three commands in one entry."""
@@ -286,7 +286,7 @@ def test_an_entry_of_which_a_crash_left_a_part_is_completed(
     lines = content.splitlines(keepends=True)
     heads = [place for place, one in enumerate(lines) if one.split(b"\t")[2] == b"#"]
     live.write_bytes(b"".join(lines[: heads[-1]]))  # the last block of the entry never came to the disk
-    monkeypatch.setattr(sql, "FLUSH_CHANGES", block)
+    monkeypatch.setattr(text, "BLOCK_BYTES", block)
     with desk_at(tmp_path) as desk:
         commit(desk)
         found = desk.ask(
@@ -349,7 +349,7 @@ def test_a_disk_that_fails_costs_history_not_the_node(
 
 def test_a_revision_is_never_cut_in_two(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """A grant at a hand-over is a frame of its own, of the same revision."""
-    monkeypatch.setattr(sql, "FLUSH_CHANGES", 1)
+    monkeypatch.setattr(text, "BLOCK_BYTES", 1)
     alice, bob = on_disk.replica.open(), on_disk.replica.open()
     first = alice.run(Acquire("x", reason="a" * 10)).value
     bob.run(Acquire("x"))
@@ -602,38 +602,3 @@ def test_writes_while_duckdb_is_filled_are_seen_once(on_disk: Desk, monkeypatch:
 
     table = on_disk.replica.fsm(KeyValue).kv
     assert trio.run(story) == [(key, row.value) for key, row in table.items()]
-
-
-def test_large_rows_become_text_a_few_at_a_time() -> None:
-    """All that was pending at once made ten times its size of text: 400 MB of writes took 2.3 GB on every replica."""
-    harness = Harness(KeyValue)
-    frames: list[Any] = []
-    harness.machine.on_changes.append(frames.extend)
-    alice = harness.open()
-    for number in range(20):
-        alice.run(Put(f"k{number % 5}", bytes(sql.BLOCK_BYTES // 4)))
-    for _ in range(2 * sql.FLUSH_CHANGES):
-        alice.run(Put("small", b""))
-    blocks = list(sql._blocks(frames))
-    assert [frame for block in blocks for frame in block] == frames
-    assert max(len(block) for block in blocks) <= sql.FLUSH_CHANGES
-    assert all(
-        sum(len(row.value) for frame in block for *_, row in frame.changes if hasattr(row, "value")) <= sql.BLOCK_BYTES
-        for block in blocks
-    )
-    assert len(blocks) < 20
-
-
-def test_so_do_large_rows_that_small_commands_delete(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
-    session = on_disk.replica.open()
-    for number in range(8):
-        session.run(Put(f"k{number}", b"x" * (sql.BLOCK_BYTES // 2)))
-    trio.run(on_disk.recorder.flush)
-    frames_at_once, change_lines = [], sql.change_lines
-    monkeypatch.setattr(
-        sql, "change_lines", lambda frames, shapes: frames_at_once.append(len(frames)) or change_lines(frames, shapes)
-    )
-    for number in range(8):
-        session.run(Delete(f"k{number}"))
-    trio.run(on_disk.recorder.flush)
-    assert frames_at_once == [2, 2, 2, 2]
