@@ -28,6 +28,7 @@ FENCES_ANY_PLUGIN: Final = 3  # ``Context.is_held`` also asks third-party plugin
 DETAILED_ERRORS: Final = 3  # a stored refusal carries its class and all of its attributes
 KEEPS_OTHERS_HISTORY: Final = 3  # history files mark the upgrade of a plugin with a line instead of a gap
 KEEPS_TICKETS: Final = 3  # withdrawing an answer passes the original ticket, not one with the answer's revision
+SHARES_HEALTH: Final = 3  # a member that announces this level sends health frames, whatever the cluster's level
 NEWEST: Final = 3
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

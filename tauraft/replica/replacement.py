@@ -40,8 +40,8 @@ class DeadVoters:
         self._heard_ns: dict[Member, int] = {}
         self._replaced_ns: int | None = None
 
-    def heard(self, member: Member, now_ns: int) -> None:
-        self._heard_ns[member] = now_ns
+    def heard(self, member: Member, at_ns: int) -> None:
+        self._heard_ns[member] = max(at_ns, self._since_ns)
 
     def heard_ns(self, member: Member) -> int:
         """Return when ``member`` was last heard from, or the start of this leadership if it has been silent."""

@@ -54,6 +54,7 @@ from tauraft.replica.clock import ClusterClock
 from tauraft.replica.compaction import Compaction
 from tauraft.replica.disk_speed import DiskSpeed
 from tauraft.replica.disk_trust import MOVE_AWAY, DiskTrust, Finding
+from tauraft.replica.health_monitor import HealthMonitor
 from tauraft.replica.heartbeats import LeaderSays, MemberSays
 from tauraft.replica.leadership import Leadership
 from tauraft.replica.lost_tail import LostTail
@@ -131,8 +132,9 @@ class Replica:
         self._lost_tail = LostTail(raft, log, self.trust, self.read_index)
         self.admission = Admission(machine, parts.authority)
         self.trials = Trials(machine, me, parts.run_trial or snapshots.run_in_worker)
+        self.health = HealthMonitor(self, log, self._boot, channel.send)
         self.upkeep = Upkeep(
-            me, raft, machine, self.trials, parts.whereabouts, self.admission.fields, parts.max_voters, parts.forget_after_s,
+            me, raft, machine, self.trials, self.health, parts.whereabouts, self.admission.fields, parts.max_voters, parts.forget_after_s,
             parts.max_level,
         )  # fmt: skip
         self.refusals = Refusals(clock.monotonic_ns)
@@ -357,6 +359,8 @@ class Replica:
             if self.clock.monotonic_ns() > now_ns + LONG_TURN_NS and raft.has_ready():
                 self._loop.go_on_later()  # defer the rest, so that other tasks of the event loop can run
                 break
+        if pacer.has_ticked or self.health.is_due:
+            self.health.update(self.clock.monotonic_ns())
         if raft.is_leader:
             withheld.plan(now_ns)
 
@@ -403,6 +407,7 @@ class Replica:
         if leadership is not None:
             self.raft.set_heartbeat_payload(leadership.heartbeat_payload(now))
             leadership.tick(now)
+            self.health.heartbeats_sent(now)
             self._withheld.tick()
         self.raft.tick(ticks)
         self._reads.tick()
@@ -480,6 +485,7 @@ class Replica:
 
     def peer_at_work(self, peer_id: str) -> None:
         self.raft.peer_at_work(peer_id)
+        self.health.peer_at_work(peer_id)
 
     def introduce(self, peer_ids: Iterable[str]) -> None:
         """Accept frames from ``peer_ids``, which a trusted member has reported as the cluster's current members."""
@@ -520,6 +526,8 @@ class Replica:
                 self.compaction.offer_newest(sender, frame)
             elif kind == wire.UNATTENDED:
                 self._withheld.hear_unattended(sender)
+            elif kind in (wire.REPORT, wire.VIEW):
+                self.health.take_frame(sender, frame)
             elif kind == wire.EXCLUDED:
                 self._take_excluded(sender, frame)
             elif kind == wire.MISMATCH:
@@ -673,6 +681,7 @@ class Replica:
             self.raft.become_follower(self.raft.term, None)
             self._change_role(RoleChange(Role.FOLLOWER, self.raft.term, None))
         self._reads.give_up()
+        self.health.cannot_write(self.clock.monotonic_ns())
 
     def _try_again(self, ready: Ready) -> bool:
         # The core is waiting for the disk, so drop incoming frames. Their senders will resend them.
@@ -685,6 +694,7 @@ class Replica:
             self._suspend(ready, full)
             return False
         self._unwritten, self._full = None, ""
+        self.health.can_write()
         _log.warning("there is space again; this replica has resumed")
         self._written(ready)
         return True
@@ -722,6 +732,7 @@ class Replica:
 
     def _change_role(self, change: RoleChange) -> None:
         self._pacer.role_changed(self.clock.monotonic_ns())
+        self.health.is_due = True
         if self._leads():
             self.upkeep.begin_leading()
             self._propose_upkeep()
@@ -785,6 +796,7 @@ class Replica:
         self._cluster_clock.saw(says.now_ns)
         self._act_on_verdict(Verdict(says.verdict, says.digest) if says.verdict else None)
         self.trust.leader_has(message.term, says.last_index)
+        self.health.heard_leader(says.last_index, self.clock.monotonic_ns())
         checkpoint, digest = (0, b"") if self.applying.is_renewing else self.machine.checkpoints.answer(says.asked)
         mine = MemberSays(
             says.round, self.clock.monotonic_ns(), self.clock.wall_ns(), self._boot, self._log.last_index(),
@@ -797,6 +809,7 @@ class Replica:
         if not message.payload or leadership is None or message.term != leadership.term:
             return
         says, member = heartbeats.decode(MemberSays, message.payload), message.sender
+        self.health.heard_follower(member, says, self.clock.monotonic_ns())
         match leadership.heard(member, says, self.clock.monotonic_ns()):
             case Finding.LOST_TAIL:
                 self.raft.forget_progress(member)

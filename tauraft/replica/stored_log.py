@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from tauraft.core import Compacted, Entry, SnapshotMeta
 from tauraft.logs import get_logger
 from tauraft.storage.log_store import Compacted as StoreCompacted, LogStore, StorageFull
 
 log = get_logger("tauraft.replica")
+SAMPLE_BYTES: Final = 64 << 10
 
 
 class StoredLog:
@@ -18,6 +20,7 @@ class StoredLog:
         self._is_readable = True
         # A plugin's store may lack this method, because the first release did not require it.
         self.prepare: Callable[[], None] = getattr(store, "prepare", lambda: None)
+        self._bytes_after: Callable[[int], int] = getattr(store, "bytes_after", self._estimate_bytes_after)
 
     def first_index(self) -> int:
         return self.store.first_index
@@ -43,6 +46,16 @@ class StoredLog:
             return ()
         self._is_readable = True
         return entries
+
+    def bytes_after(self, index: int) -> int:
+        """Return the approximate size of the stored entries after ``index``."""
+        index = max(index, self.store.first_index - 1)
+        return self._bytes_after(index) if index < self.store.last_index else 0
+
+    def _estimate_bytes_after(self, index: int) -> int:
+        """Extrapolate from the first of the entries, for a plugin's store that cannot tell their size."""
+        sample = self.entries(index + 1, self.store.last_index + 1, SAMPLE_BYTES)
+        return sum(len(entry.data) for entry in sample) * (self.store.last_index - index) // max(1, len(sample))
 
     def snapshot_meta(self) -> SnapshotMeta:
         return self.snapshot

@@ -22,6 +22,8 @@ from tauraft.machine import AWAITED, Machine, ReplicaRow, Trials, TrialState, en
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, Announce, Describe, Resume, TryVersion
 from tauraft.records import dataclass
+from tauraft.replica.health import HealthState
+from tauraft.replica.health_monitor import HealthMonitor
 from tauraft.replica.replacement import DeadVoters, Domain, Replacement
 
 _log = get_logger("tauraft.node")
@@ -31,7 +33,6 @@ SETTLE_TICKS: Final = 10  # how long a later leader delays commands for a plugin
 STOPPED_ANNOUNCEMENT_TICKS: Final = 600  # how often a replica that has stopped applying repeats its announcement
 RUNG_SIZES: Final = (1, 3, 5)  # voters grow 1 -> 3 -> 5, each in one joint change (docs/internals/forming.md)
 STOPPED_NS: Final = 5 * SECOND_NS  # after this process was paused for so long, the others' silence is timed afresh
-MAX_LAG: Final = 1_000  # how many entries a learner may lag behind and still be promoted
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +72,7 @@ class Upkeep:
         raft: Raft,
         machine: Machine,
         trials: Trials,
+        health: HealthMonitor,
         whereabouts: Whereabouts,
         fields: Iterable[bytes],
         max_voters: int,
@@ -81,7 +83,7 @@ class Upkeep:
         self.is_settled = False  # for a leader: its plugins are active, and commands are accepted
         self.caught_up_at = -1  # the revision at which this process had applied all that the cluster had
         self._me, self._raft, self._machine, self._trials = me, raft, machine, trials
-        self._registry = machine.registry
+        self._registry, self._health = machine.registry, health
         self._fields = encode_fields(fields)
         self._max_voters, self._forget_after_ns = max_voters, int(forget_after_s * SECOND_NS)
         self._max_level = max_level or machine.registry.newest_level
@@ -297,16 +299,18 @@ class Upkeep:
             # Without a learner no voter can be replaced, so silence is only timed once a learner exists.
             self._dead_voters = None
             return None
-        progress = raft.status().progress
+        health = self._health.members()
         looked_ns, self._looked_ns = self._looked_ns, now_ns
         if self._dead_voters is None or now_ns - looked_ns > STOPPED_NS:
             self._dead_voters = DeadVoters(now_ns)
-        for member, seen in progress.items():
-            if seen.is_recently_active:
-                self._dead_voters.heard(member, now_ns)
+        for member, seen in health.items():
+            # A voter that stores nothing is as good as dead. A learner is only forgotten if it does not answer at all.
+            if seen.is_progressing or (member in membership.learners and seen.state is not HealthState.UNREACHABLE):
+                self._dead_voters.heard(member, self._health.last_heard_ns(member))
         if membership.is_joint or raft.has_pending_change:
             return None
-        caught_up = [member for member in sorted(membership.learners) if self._has_caught_up(member)]
+        caught_up = [member for member in sorted(membership.learners) if self._may_vote(member)]
+        caught_up.sort(key=lambda member: health[member].state is not HealthState.HEALTHY)  # slow disks come last
         return (
             self._promotion(membership, caught_up)
             or self._replacement(now_ns, membership, caught_up)
@@ -359,13 +363,9 @@ class Upkeep:
         row = self._machine.system.replicas.get(member.peer_id)
         return (member.peer_id, "") if row is None else (row.machine_id, row.disk)
 
-    def _has_caught_up(self, member: Member) -> bool:
-        status = self._raft.status()
-        progress = status.progress.get(member)
+    def _may_vote(self, member: Member) -> bool:
         return (
-            progress is not None
-            and progress.match + MAX_LAG >= status.commit
-            and progress.is_recently_active
+            self._health.is_stable(member)
             and member.peer_id not in self._machine.system.lasting_learners
             and self.runs_all(member)
         )

@@ -292,6 +292,21 @@ class SegmentLog:
             appended_bytes, self._appended_bytes = self._appended_bytes, 0
             self._prepare_step(appended_bytes)
 
+    def bytes_after(self, index: Index) -> int:
+        """Return the approximate size on disk of the entries after ``index``, without reading them.
+
+        The size of the last entry of a sealed segment is not known, so only its header counts.
+        """
+        entries, current, size = self._index, self._current, 0
+        while index < entries.last:
+            start = entries.place(index + 1)
+            index = entries.first_in((start >> 32) + 1) - 1
+            if current is not None and current.number == start >> 32:
+                size += current.end - (start & 0xFFFFFFFF)
+            else:
+                size += entries.place(index) - start + ENTRY_OVERHEAD
+        return size
+
     def confirm_tail(self) -> None:
         if self._state.is_tail_suspect:
             self._write_state(self._changed(last_index=self._index.last, is_tail_suspect=False))

@@ -1,0 +1,113 @@
+"""Defines a member's health, which depends on the progress that it makes and not only on being connected.
+
+Readiness, the status, metrics, the console and membership decisions all read this model, through
+``Replica.health.members()`` and ``Replica.health.own()``. This module has only the values and the pure functions on
+them. ``health_monitor`` collects the evidence. docs/monitoring.md describes the states for operators, and
+docs/internals/health.md explains the design.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final
+
+from tauraft.core import Member, Membership
+from tauraft.records import dataclass
+
+
+class HealthState(StrEnum):
+    """The states of a member. Their values are public: they appear in the status and in metrics."""
+
+    HEALTHY = "healthy"
+    CATCHING_UP = "catching-up"  # it has not been up to date since it started, joined or reconnected
+    SLOW = "slow"  # it was up to date and has fallen behind, or its disk is slow
+    DISK_FULL = "disk-full"
+    MISSING_PLUGIN = "missing-plugin"
+    UNREACHABLE = "unreachable"
+    UNKNOWN = "unknown"  # this replica has no current information, for example because there is no leader
+
+
+@dataclass(frozen=True, slots=True)
+class MemberHealth:
+    """The health of one member, as one replica knows it.
+
+    Attributes:
+        reason: The rest of a sentence that begins with the member's name. It is empty for a healthy member.
+        counts_for_quorum: The member stores new entries promptly, so writes can depend on it without stalling. This is
+            also set for a learner that does so.
+        is_ready: The member has also applied the log, so it can serve clients and take over as the leader.
+        is_progressing: The member is up to date or is advancing. This distinguishes a slow member from a dead one.
+        lag_bytes: The approximate size of the entries and the snapshot that the member has yet to store or apply.
+        lag_s: The age of the oldest entry that the member has yet to store or apply.
+        sync_ns: The recent duration of the member's log writes, or 0 if it is unknown.
+        since_s: How long the member has been in this state, as far as the current leader knows.
+    """
+
+    state: HealthState
+    reason: str = ""
+    counts_for_quorum: bool = False
+    is_ready: bool = False
+    is_progressing: bool = False
+    lag_bytes: int = 0
+    lag_s: float = 0.0
+    sync_ns: int = 0
+    since_s: float = 0.0
+
+    def describe(self) -> str:
+        """Return the reason together with the lag, such as "is catching up (19.1 MiB and 12 s behind)"."""
+        if not self.reason or self.state in (HealthState.UNREACHABLE, HealthState.UNKNOWN):
+            return self.reason
+        if self.is_ready or not (self.lag_bytes or self.lag_s >= 1):
+            return self.reason
+        size = f"{self.lag_bytes / (1 << 20):.1f} MiB" if self.lag_bytes >> 17 else f"{self.lag_bytes} bytes"
+        return f"{self.reason} ({size} and {self.lag_s:.0f} s behind)"
+
+
+HEALTHY: Final = MemberHealth(HealthState.HEALTHY, "", counts_for_quorum=True, is_ready=True, is_progressing=True)
+SLOW_DISK: Final = MemberHealth(
+    HealthState.SLOW, "has a slow disk", counts_for_quorum=True, is_ready=True, is_progressing=True
+)
+APPLIES_SLOWLY: Final = MemberHealth(
+    HealthState.SLOW, "stores entries in time but applies them slowly", counts_for_quorum=True, is_progressing=True
+)
+FALLEN_BEHIND: Final = MemberHealth(HealthState.SLOW, "does not keep up with the writes", is_progressing=True)
+STUCK: Final = MemberHealth(HealthState.SLOW, "answers heartbeats but stores no entries")
+CANNOT_COMMIT: Final = MemberHealth(
+    HealthState.SLOW, "is waiting for a majority to store its entries", counts_for_quorum=True, is_progressing=True
+)
+CATCHING_UP: Final = MemberHealth(HealthState.CATCHING_UP, "is catching up", is_progressing=True)
+RECEIVES_SNAPSHOT: Final = MemberHealth(HealthState.CATCHING_UP, "is receiving a snapshot", is_progressing=True)
+NOT_CATCHING_UP: Final = MemberHealth(HealthState.CATCHING_UP, "needs to catch up but makes no progress")
+DISK_FULL: Final = MemberHealth(HealthState.DISK_FULL, "stores nothing, because its disk is full")
+MISSING_PLUGIN: Final = MemberHealth(
+    HealthState.MISSING_PLUGIN, "lacks a plugin and applies nothing", counts_for_quorum=True, is_progressing=True
+)
+UNREACHABLE: Final = MemberHealth(HealthState.UNREACHABLE, "is not reachable")
+NOT_HEARD_YET: Final = MemberHealth(HealthState.UNKNOWN, "has not been assessed by the leader yet", is_progressing=True)
+NO_LEADER: Final = MemberHealth(HealthState.UNKNOWN, "cannot be assessed, because no leader is known")
+STALE: Final = MemberHealth(HealthState.UNKNOWN, "cannot be assessed, because the leader's messages are late")
+# A leader of release 0.3.0 or earlier does not share what it knows, so a connection is the only evidence.
+ONLY_CONNECTED: Final = MemberHealth(
+    HealthState.UNKNOWN,
+    "is connected; the leader runs an earlier release, which reports no more",
+    counts_for_quorum=True,
+    is_ready=True,
+    is_progressing=True,
+)
+
+
+def spare_voters(membership: Membership, health: Mapping[Member, MemberHealth]) -> int:
+    """Return how many more voters can fail while writes still work. The result is negative if they do not work now.
+
+    A majority must store entries promptly, and one voter must be able to lead. A member that is not in ``health``
+    counts as failed.
+    """
+
+    def spare(voters: frozenset[Member]) -> int:
+        found = [health.get(voter, UNREACHABLE) for voter in voters]
+        return min(
+            sum(one.counts_for_quorum for one in found) - (len(voters) // 2 + 1), sum(one.is_ready for one in found) - 1
+        )
+
+    return min((spare(voters) for voters in (membership.voters, membership.outgoing) if voters), default=-1)

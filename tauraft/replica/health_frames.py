@@ -1,0 +1,96 @@
+"""Encodes the two frames with which members share their health: a follower's ``Report`` and the leader's ``View``.
+
+Releases up to 0.3.0 ignore both kinds of frame. Decoding ignores fields beyond the known ones, so a later release can
+add fields at the end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from tauraft.core import Member, Term
+from tauraft.records import dataclass
+from tauraft.replica import wire
+from tauraft.replica.health import HealthState, MemberHealth
+
+_STATES: Final = {state.value: state for state in HealthState}
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """What a member knows about itself. It also asks the leader for a ``View``.
+
+    ``boot`` identifies the member's process, and ``sent_ns`` is on that process's clock. ``term`` and ``version``
+    identify the newest view that the member has.
+    """
+
+    incarnation: int
+    boot: int
+    sent_ns: int
+    term: Term
+    version: int
+    health: MemberHealth
+
+    def encode(self, cluster_id: bytes) -> bytes:
+        head = [cluster_id, self.incarnation, self.boot, self.sent_ns, self.term, self.version]
+        return wire.pack(wire.REPORT, [*head, _plain(self.health)])
+
+    @classmethod
+    def decode(cls, frame: bytes, cluster_id: bytes) -> Report | None:
+        """Decode a frame, or return None if it is from another cluster. Raise ``WireError`` if it is malformed."""
+        theirs, incarnation, boot, sent_ns, term, version, health = _leading(
+            wire.unpack(frame), bytes, int, int, int, int, int, list
+        )
+        return cls(incarnation, boot, sent_ns, term, version, _health(health)) if theirs == cluster_id else None
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """The leader's assessment of all members.
+
+    ``version`` rises within a term whenever an assessment changes in more than its numbers. ``boot`` and
+    ``answers_ns`` are copied from the receiver's newest report. If ``wants_report`` is set, the leader repeats the view
+    until a report confirms it.
+    """
+
+    term: Term
+    version: int
+    boot: int
+    answers_ns: int
+    wants_report: bool
+    members: Mapping[Member, MemberHealth]
+
+    def encode(self, cluster_id: bytes) -> bytes:
+        members = [[*member, _plain(health)] for member, health in self.members.items()]
+        head = [cluster_id, self.term, self.version, self.boot, self.answers_ns, self.wants_report]
+        return wire.pack(wire.VIEW, [*head, members])
+
+    @classmethod
+    def decode(cls, frame: bytes, cluster_id: bytes) -> View | None:
+        """Decode a frame, or return None if it is from another cluster. Raise ``WireError`` if it is malformed."""
+        theirs, term, version, boot, answers_ns, wants_report, listed = _leading(
+            wire.unpack(frame), bytes, int, int, int, int, bool, list
+        )
+        rows = [_leading(row, str, int, list) for row in listed]
+        members = {Member(peer_id, incarnation): _health(health) for peer_id, incarnation, health in rows}
+        return cls(term, version, boot, answers_ns, wants_report, members) if theirs == cluster_id else None
+
+
+def _plain(health: MemberHealth) -> list[Any]:
+    return [
+        health.state.value, health.reason, health.counts_for_quorum, health.is_ready, health.is_progressing,
+        health.lag_bytes, health.lag_s, health.sync_ns, health.since_s,
+    ]  # fmt: skip
+
+
+def _health(values: list[Any]) -> MemberHealth:
+    state, *rest = _leading(values, str, str, bool, bool, bool, int, float, int, float)
+    return MemberHealth(_STATES.get(state, HealthState.UNKNOWN), *rest)  # a later release may have more states
+
+
+def _leading(values: Any, *types: type) -> list[Any]:
+    """Return the first items of the list ``values``. Raise ``WireError`` unless they have exactly these ``types``."""
+    if type(values) is not list or tuple(map(type, values[: len(types)])) != types:
+        raise wire.WireError(f"expected a health frame with fields of types {[kind.__name__ for kind in types]}")
+    return values[: len(types)]

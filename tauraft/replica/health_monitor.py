@@ -1,0 +1,337 @@
+"""Keeps one replica's knowledge of its own health and of the other members' (``Replica.health``).
+
+Each replica assesses its own disk, plugins and applying. The leader assesses the others (``health_of_cluster``). A
+follower sends the leader a ``Report`` and gets the leader's ``View`` in return. It reports when its own condition or
+the leader changes, and once a second while commands arrive, so an idle cluster exchanges nothing.
+
+The exchange also shows a follower whether its knowledge is current. On a congested link, heartbeats queue behind
+entries and still arrive regularly, but they describe the past. A report that stays unanswered reveals this.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from tauraft.core import Index, Member, Term
+from tauraft.limits import SECOND_NS
+from tauraft.replica import health, wire
+from tauraft.replica.disk_speed import RECENT_NS
+from tauraft.replica.health import HealthState, MemberHealth
+from tauraft.replica.health_frames import Report, View
+from tauraft.replica.health_of_cluster import ClusterHealth, shares_health
+from tauraft.replica.heartbeats import MemberSays
+from tauraft.replica.lag import HealthLimits, LagTracker, Phase, Timeline
+from tauraft.replica.stored_log import StoredLog
+
+if TYPE_CHECKING:
+    from tauraft.replica.replica import Replica
+
+MAX_UNANSWERED: Final = 16  # reports whose times are remembered
+REPORTS_TO_OLD_LEADER: Final = 3  # a leader that has announced an earlier release is asked only this often
+
+
+class HealthMonitor:
+    """The health of all members, as one replica knows it. All methods are called in the engine's event loop."""
+
+    def __init__(self, replica: Replica, log: StoredLog, boot: int, send: Callable[[str, bytes], object]) -> None:
+        now_ns = replica.clock.monotonic_ns()
+        self.limits = HealthLimits(replica.timing)
+        self.is_due = False  # a frame has arrived that ``update`` must act on in this turn
+        self._replica, self._raft, self._log, self._boot, self._send = replica, replica.raft, log, boot, send
+        self._timeline = Timeline()
+        self._applied = LagTracker(self._timeline, self.limits, now_ns)
+        self._condition = health.CATCHING_UP  # from this replica's own evidence, without numbers
+        self._state_since_ns = now_ns
+        self._is_disk_full = self._is_disk_slow = False
+        self._cluster: ClusterHealth | None = None  # while this replica leads
+
+        # The state of a follower.
+        self._heard_ns: int | None = None  # the last heartbeat, or the last update as the leader
+        self._followed: tuple[Member, Term] | None = None
+        self._view: View | None = None
+        self._view_ns = now_ns
+        self._is_confirmed = False  # a leader has seen this replica catch up, and has not seen it fall behind since
+        self._unanswered_ns: deque[int] = deque(maxlen=MAX_UNANSWERED)
+        self._must_report = False
+        self._reported_ns = now_ns
+
+    # Results.
+
+    def own(self) -> MemberHealth:
+        """Return the health of this replica."""
+        return self._own(self._refresh())
+
+    def members(self) -> dict[Member, MemberHealth]:
+        """Return the health of every member, and of this replica even if it is no longer a member."""
+        now_ns = self._refresh()
+        if self._cluster is not None:
+            return self._cluster.members(now_ns)
+        me = self._replica.me
+        others = sorted(self._raft.membership.all_members() - {me})
+        return {member: self._other(member, now_ns) for member in others} | {me: self._own(now_ns)}
+
+    def failures_tolerated(self) -> int:
+        """Return how many more voters can fail while writes still work. It is also 0 if they do not work now."""
+        replica = self._replica
+        # A voter that only the leader can reach is of no use to this replica once the leader has failed.
+        usable = {
+            member: found
+            for member, found in self.members().items()
+            if member == replica.me or replica.is_connected(member.peer_id)
+        }
+        return max(0, health.spare_voters(self._raft.membership, usable))
+
+    def is_stable(self, member: Member) -> bool:
+        """Return whether this replica leads, and has seen ``member`` ready for long enough to make it a voter."""
+        now_ns = self._replica.clock.monotonic_ns()
+        return self._cluster is not None and self._cluster.is_stable(member, now_ns)
+
+    def last_heard_ns(self, member: Member) -> int:
+        """Return when this leader last heard from ``member``, or began to listen. Call ``members`` first."""
+        follower = None if self._cluster is None else self._cluster.followers.get(member)
+        return self._replica.clock.monotonic_ns() if follower is None else follower.heard_ns
+
+    def report_of(self, member: Member) -> tuple[Report, int] | None:
+        """Return the newest report of ``member`` and its arrival time, or None. Only the leader has reports."""
+        follower = None if self._cluster is None else self._cluster.followers.get(member)
+        report = None if follower is None else follower.current_report
+        return None if follower is None or report is None else (report, follower.report_ns)
+
+    def _refresh(self) -> int:
+        now_ns = self._replica.clock.monotonic_ns()
+        self.update(now_ns)
+        return now_ns
+
+    def _own(self, now_ns: int) -> MemberHealth:
+        own = self._measured(now_ns)
+        if self._cluster is not None or own.state in (HealthState.DISK_FULL, HealthState.MISSING_PLUGIN):
+            return own
+        doubt = self._doubt(now_ns)
+        if doubt is health.ONLY_CONNECTED:
+            return own
+        if doubt is health.NO_LEADER or doubt is health.STALE:
+            return self._doubted(doubt, own, now_ns) if own.is_ready or doubt is health.NO_LEADER else own
+        if own.is_ready and self._is_confirmed:
+            return own
+        # Only the leader knows how much has not arrived here yet.
+        seen = None if self._view is None else self._view.members.get(self._replica.me)
+        if seen is None or seen.is_ready:
+            return replace(health.CATCHING_UP, sync_ns=own.sync_ns) if own.is_ready else own
+        seen = self._aged(seen, now_ns)
+        return replace(seen, lag_bytes=max(seen.lag_bytes, own.lag_bytes), lag_s=max(seen.lag_s, own.lag_s))
+
+    def _doubted(self, doubt: MemberHealth, own: MemberHealth, now_ns: int) -> MemberHealth:
+        """Return ``doubt`` with this replica's numbers. It lags at least by the time that it has been out of touch."""
+        since_s = self._out_of_touch_ns(now_ns) / SECOND_NS
+        return replace(
+            doubt, lag_bytes=own.lag_bytes, lag_s=max(own.lag_s, since_s), sync_ns=own.sync_ns, since_s=since_s
+        )
+
+    def _other(self, member: Member, now_ns: int) -> MemberHealth:
+        doubt = self._doubt(now_ns)
+        if doubt is None and self._view is not None and member in self._view.members:
+            return self._aged(self._view.members[member], now_ns)
+        return (doubt or health.NOT_HEARD_YET) if self._replica.is_connected(member.peer_id) else health.UNREACHABLE
+
+    def _aged(self, seen: MemberHealth, now_ns: int) -> MemberHealth:
+        age_s = (now_ns - self._view_ns) / SECOND_NS
+        if seen.is_ready and age_s * SECOND_NS > self.limits.silent_ns:
+            # The cluster has been idle since that view, so whatever was in flight has arrived.
+            return replace(seen, lag_bytes=0, lag_s=0.0, since_s=seen.since_s + age_s)
+        lag_s = seen.lag_s + age_s if seen.lag_bytes and not seen.is_progressing else seen.lag_s
+        return replace(seen, lag_s=lag_s, since_s=seen.since_s + age_s)
+
+    def _doubt(self, now_ns: int) -> MemberHealth | None:
+        """Return the condition that explains why a follower has no usable view, or None if it has one."""
+        leader = self._raft.leader
+        if leader is None:
+            return health.NO_LEADER
+        if self._is_disk_full or self._out_of_touch_ns(now_ns) > self.limits.silent_ns:
+            return health.STALE
+        if self._view is None:
+            return health.ONLY_CONNECTED if self._is_leader_old() else health.NOT_HEARD_YET
+        return None
+
+    def _is_leader_old(self) -> bool:
+        leader, rows = self._raft.leader, self._replica.machine.system.replicas
+        if leader is None or self._view is not None:
+            return False
+        return leader.peer_id in rows and not shares_health(self._replica, leader)
+
+    def _out_of_touch_ns(self, now_ns: int) -> int:
+        """Return how long this follower has been waiting for a heartbeat, or for the answer to a report."""
+        silent_ns = now_ns - (self._state_since_ns if self._heard_ns is None else self._heard_ns)
+        if self._unanswered_ns and not self._is_leader_old():
+            return max(silent_ns, now_ns - self._unanswered_ns[0])
+        return silent_ns
+
+    def _measured(self, now_ns: int) -> MemberHealth:
+        """Return this replica's condition together with its numbers."""
+        return replace(
+            self._condition,
+            lag_bytes=self._log.bytes_after(self._replica.machine.applied_index),
+            lag_s=self._applied.lag_ns(now_ns) / SECOND_NS,
+            sync_ns=self._replica.disk_speed.sync_ns(now_ns),
+            since_s=(now_ns - self._state_since_ns) / SECOND_NS,
+        )
+
+    # Evidence.
+
+    def heard_leader(self, last_index: Index, now_ns: int) -> None:
+        """Record a heartbeat of the current leader, whose log ends at ``last_index``."""
+        if self._heard_ns is None or now_ns - self._heard_ns > self.limits.silent_ns:
+            self._applied.restart(last_index, now_ns)
+            self._is_confirmed, self._must_report, self.is_due = False, True, True
+        self._heard_ns = now_ns
+
+    def heartbeats_sent(self, now_ns: int) -> None:
+        if self._cluster is not None:
+            for follower in self._cluster.followers.values():
+                follower.heartbeat_sent(now_ns)
+
+    def heard_follower(self, member: Member, says: MemberSays, now_ns: int) -> None:
+        if self._cluster is not None and member in self._cluster.followers:
+            self._cluster.followers[member].answered(says, now_ns)
+
+    def peer_at_work(self, peer_id: str) -> None:
+        """Record that a part of a large message was transferred to or from ``peer_id``."""
+        now_ns, leader = self._replica.clock.monotonic_ns(), self._raft.leader
+        if self._cluster is not None:
+            for member, follower in self._cluster.followers.items():
+                if member.peer_id == peer_id:
+                    follower.is_at_work(now_ns)
+        elif leader is not None and leader.peer_id == peer_id:
+            self._applied.advanced_ns = now_ns
+
+    def take_frame(self, sender: str, frame: bytes) -> None:
+        """Handle a REPORT or VIEW frame. Raise ``WireError`` if it is malformed."""
+        replica, now_ns = self._replica, self._replica.clock.monotonic_ns()
+        self.is_due = True
+        if frame[0] == wire.REPORT:
+            report = Report.decode(frame, replica.cluster_id)
+            if report is not None and self._cluster is not None:
+                self._cluster.reported(Member(sender, report.incarnation), report, now_ns)
+            return
+        view, followed = View.decode(frame, replica.cluster_id), self._followed
+        if view is not None and followed is not None and (sender, view.term) == (followed[0].peer_id, followed[1]):
+            self._take_view(view, now_ns)
+
+    def _take_view(self, view: View, now_ns: int) -> None:
+        if self._view is not None and view.version < self._view.version:
+            return
+        self._must_report |= view.wants_report
+        if view.boot != self._boot:
+            return  # the leader has no report from this process yet, so the view may be older than the process
+        while self._unanswered_ns and self._unanswered_ns[0] <= view.answers_ns:
+            self._unanswered_ns.popleft()
+        self._view, self._view_ns = view, now_ns
+        seen = view.members.get(self._replica.me, health.NOT_HEARD_YET)
+        if seen.is_ready:
+            self._is_confirmed = True
+        elif not seen.is_progressing or seen.lag_s * SECOND_NS > self.limits.behind_ns:
+            # A new leader begins by finding every member catching up, which alone must not make them all unready.
+            self._is_confirmed = False
+
+    def cannot_write(self, now_ns: int) -> None:
+        """Record that a write has failed on a full disk. The replica calls this at each retry.
+
+        The report goes to all members, because a replica in this state does not notice a change of leader.
+        """
+        self._is_disk_full = True
+        self._assess_self(now_ns)
+        frame = self._report(now_ns)
+        for member in sorted(self._raft.membership.all_members() - {self._replica.me}):
+            self._send(member.peer_id, frame)
+
+    def can_write(self) -> None:
+        self._is_disk_full, self._heard_ns = False, None
+
+    # Assessing and reporting.
+
+    def update(self, now_ns: int) -> None:
+        """Assess the evidence, and send what is due. The replica calls this after a tick, and when ``is_due``."""
+        raft = self._raft
+        self.is_due = False
+        if raft.is_leader:
+            if self._cluster is None or self._cluster.term != raft.term:
+                self.heard_leader(raft.log.last_index, now_ns)
+                self._cluster = ClusterHealth(
+                    self._replica, self._log, self._timeline, self.limits, self._send, self._measured
+                )
+                self._followed = self._view = None
+                self._unanswered_ns.clear()
+            self._heard_ns = now_ns
+            self._timeline.note(raft.log.last_index, now_ns)
+            self._assess_self(now_ns)
+            self._is_confirmed = self._condition.is_ready
+            self._cluster.assess(self._condition, now_ns)
+            return
+        self._cluster = None
+        self._timeline.note(max(raft.log.commit, self._replica.trust.last_of_leader(raft.term)), now_ns)
+        self._assess_self(now_ns)
+        if raft.leader is not None and not self._is_disk_full:
+            self._report_to(raft.leader, now_ns)
+
+    def _assess_self(self, now_ns: int) -> None:
+        applying = self._replica.applying
+        # A replica without a plugin applies nothing, so its progress is what it stores.
+        is_applying = applying.missing_plugin is None
+        self._applied.observe(self._replica.machine.applied_index if is_applying else self._raft.log.stable, now_ns)
+        condition = self._own_condition(now_ns)
+        if condition is not self._condition:
+            if condition.state is not self._condition.state:
+                self._state_since_ns = now_ns
+            self._condition, self._must_report = condition, True
+
+    def _own_condition(self, now_ns: int) -> MemberHealth:
+        replica, applied = self._replica, self._applied
+        if self._is_disk_full:
+            return health.DISK_FULL
+        if replica.applying.missing_plugin is not None:
+            return health.MISSING_PLUGIN
+        if applied.phase is not Phase.KEEPING_UP or replica.applying.is_renewing or replica.trust.is_tail_suspect:
+            if replica.snapshots.is_receiving:
+                return health.RECEIVES_SNAPSHOT
+            if applied.phase is not Phase.BEHIND or replica.applying.is_renewing:
+                return health.NOT_CATCHING_UP if applied.is_stalled(now_ns) else health.CATCHING_UP
+            if self._raft.log.commit > applied.position:
+                return health.APPLIES_SLOWLY
+            if self._raft.is_leader:
+                return health.CANNOT_COMMIT
+            return health.STUCK if applied.is_stalled(now_ns) else health.FALLEN_BEHIND
+        slow_ns = replica.disk_speed.last_slow_ns
+        if slow_ns is None or now_ns - slow_ns > RECENT_NS:
+            self._is_disk_slow = False
+        else:
+            limit_ns = self.limits.slow_sync_ns // (2 if self._is_disk_slow else 1)
+            self._is_disk_slow = replica.disk_speed.sync_ns(now_ns) >= limit_ns
+        return health.SLOW_DISK if self._is_disk_slow else health.HEALTHY
+
+    def _report_to(self, leader: Member, now_ns: int) -> None:
+        unanswered_ns = self._unanswered_ns
+        if self._followed != (leader, self._raft.term):
+            self._followed, self._view, self._must_report = (leader, self._raft.term), None, True
+            unanswered_ns.clear()
+        if not self._must_report and (now_ns - self._reported_ns < self.limits.report_ns or not self._is_active()):
+            return
+        if len(unanswered_ns) >= REPORTS_TO_OLD_LEADER and self._is_leader_old():
+            return
+        self._must_report, self._reported_ns = False, now_ns
+        unanswered_ns.append(now_ns)
+        self._send(leader.peer_id, self._report(now_ns))
+
+    def _is_active(self) -> bool:
+        """Return whether anything is going on that calls for periodic reports."""
+        if self._unanswered_ns or self._replica.applying.news_ns > self._reported_ns or self._view is None:
+            return True
+        # The numbers of a member that is catching up change even without new writes.
+        return any(seen.is_progressing and not seen.counts_for_quorum for seen in self._view.members.values())
+
+    def _report(self, now_ns: int) -> bytes:
+        replica = self._replica
+        term, version = (0, 0) if self._view is None else (self._view.term, self._view.version)
+        report = Report(replica.me.incarnation, self._boot, now_ns, term, version, self._measured(now_ns))
+        return report.encode(replica.cluster_id)

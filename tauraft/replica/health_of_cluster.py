@@ -1,0 +1,160 @@
+"""Assesses all members on the leader, shares the result with them, and says which learners are stable enough to vote.
+
+The leader sends its ``View`` when an assessment changes and in answer to each ``Report``. It repeats a changed view
+until the member has confirmed it, so an idle cluster exchanges nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from tauraft.core import Member, Membership
+from tauraft.limits import SECOND_NS
+from tauraft.machine import levels
+from tauraft.replica.health import HealthState, MemberHealth
+from tauraft.replica.health_frames import Report, View
+from tauraft.replica.health_of_follower import FollowerHealth
+from tauraft.replica.lag import HealthLimits, Timeline
+from tauraft.replica.stored_log import StoredLog
+
+if TYPE_CHECKING:
+    from tauraft.replica.replica import Replica
+
+# A learner may vote after it has been ready for one election timeout, so that a new cluster gets its voters quickly. A
+# learner that has already been ready and has dropped out again must be ready for this many.
+ELECTIONS_AFTER_RELAPSE: Final = 10
+
+
+def shares_health(replica: Replica, member: Member) -> bool:
+    """Return whether ``member`` has announced a release that sends reports and views."""
+    row = replica.machine.system.replicas.get(member.peer_id)
+    return row is not None and levels.newest_of(row.supported) >= levels.SHARES_HEALTH
+
+
+class ClusterHealth:
+    """The health of all members, as the leader of one term assesses it."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        log: StoredLog,
+        timeline: Timeline,
+        limits: HealthLimits,
+        send: Callable[[str, bytes], object],
+        own: Callable[[int], MemberHealth],
+    ) -> None:
+        """``own`` returns the leader's own health at the given time."""
+        self.term = replica.raft.term
+        self.followers: dict[Member, FollowerHealth] = {}
+        self._replica, self._log, self._timeline, self._limits = replica, log, timeline, limits
+        self._send, self._own = send, own
+        self._membership: Membership | None = None
+        self._summary: list[object] = []
+        self._version = 0
+        self._is_view_confirmed = False  # by every member that can
+
+    def assess(self, own: MemberHealth, now_ns: int) -> None:
+        """Assess every follower, and send the view to those who lack it. ``own`` is the leader's own condition."""
+        replica = self._replica
+        if replica.raft.membership is not self._membership:
+            self._adopt_membership(now_ns)
+        first_index = replica.raft.log.first_index
+        summary: list[object] = [self._membership, own]
+        for member, match in replica.raft.acknowledged().items():
+            follower = self.followers[member]
+            if follower.current_report is None:
+                self._read_announcement(member, follower)
+            condition = follower.assess(match, first_index, replica.is_connected(member.peer_id), now_ns)
+            # A follower can extrapolate the lag of an absent member, once it knows that there is a lag.
+            summary += condition, condition.is_progressing or match >= self._timeline.newest
+        if summary != self._summary:
+            self._summary, self._is_view_confirmed = summary, False
+            self._version += 1
+            for follower in self.followers.values():
+                follower.view_sent_ns = None
+        if not self._is_view_confirmed:
+            self._spread_view(now_ns)
+
+    def _adopt_membership(self, now_ns: int) -> None:
+        self._membership = self._replica.raft.membership
+        self.followers = {
+            member: self.followers.get(member) or FollowerHealth(self._timeline, self._limits, now_ns)
+            for member in sorted(self._membership.all_members() - {self._replica.me})
+        }
+
+    def _read_announcement(self, member: Member, follower: FollowerHealth) -> None:
+        replica = self._replica
+        row = replica.machine.system.replicas.get(member.peer_id)
+        read = row, replica.machine.applied_index
+        if read != follower.announcement:
+            follower.announcement = read
+            is_its_own = row is not None and row.incarnation == member.incarnation
+            follower.sends_reports = is_its_own and shares_health(replica, member)
+            follower.lacks_plugin = is_its_own and not replica.upkeep.runs_all(member)
+
+    # Sharing.
+
+    def _spread_view(self, now_ns: int) -> None:
+        self._is_view_confirmed = True
+        for member, follower in self.followers.items():
+            sent_ns = follower.view_sent_ns
+            if self._has_view(follower) or not (follower.sends_reports or follower.current_report):
+                is_due = False
+            elif follower.condition.state in (HealthState.UNREACHABLE, HealthState.DISK_FULL):
+                is_due = sent_ns is None  # it may still hear the leader, and its return changes the view anyway
+            else:
+                self._is_view_confirmed = False
+                is_due = sent_ns is None or now_ns - sent_ns >= self._limits.report_ns
+            if is_due or follower.is_owed_view:
+                self._send_view(member, follower, now_ns)
+
+    def _has_view(self, follower: FollowerHealth) -> bool:
+        report = follower.current_report
+        return report is not None and (report.term, report.version) == (self.term, self._version)
+
+    def _send_view(self, member: Member, follower: FollowerHealth, now_ns: int) -> None:
+        follower.view_sent_ns, follower.is_owed_view = now_ns, False
+        boot, answers_ns = (0, 0) if follower.report is None else (follower.report.boot, follower.report.sent_ns)
+        view = View(self.term, self._version, boot, answers_ns, not self._has_view(follower), self.members(now_ns))
+        self._send(member.peer_id, view.encode(self._replica.cluster_id))
+
+    def reported(self, member: Member, report: Report, now_ns: int) -> None:
+        """Record a member's report. The next call of ``assess`` answers it."""
+        follower = self.followers.get(member)
+        if follower is not None:
+            follower.reported(report, now_ns)
+            follower.is_owed_view, self._is_view_confirmed = True, False
+
+    # Results.
+
+    def members(self, now_ns: int) -> dict[Member, MemberHealth]:
+        found = {member: self._measured(follower, now_ns) for member, follower in self.followers.items()}
+        return found | {self._replica.me: self._own(now_ns)}
+
+    def _measured(self, follower: FollowerHealth, now_ns: int) -> MemberHealth:
+        """Return a follower's condition together with its numbers."""
+        index, log = follower.stored_index, self._log
+        if index + 1 < log.first_index():
+            lag_bytes = self._replica.snapshots.state_bytes + log.bytes_after(log.snapshot.index)
+        else:
+            lag_bytes = log.bytes_after(index)
+        lag_s, sync_ns = follower.stored.lag_ns(now_ns) / SECOND_NS, 0
+        if not follower.stored.position:
+            since_ns = self._timeline.next_after_ns(index)
+            lag_s = 0.0 if since_ns is None else (now_ns - since_ns) / SECOND_NS
+        if (report := follower.current_report) is not None:
+            sync_ns = report.health.sync_ns
+            if not report.health.is_ready:
+                lag_bytes, lag_s = lag_bytes + report.health.lag_bytes, max(lag_s, report.health.lag_s)
+        since_s = (now_ns - follower.state_since_ns) / SECOND_NS
+        return replace(follower.condition, lag_bytes=lag_bytes, lag_s=lag_s, sync_ns=sync_ns, since_s=since_s)
+
+    def is_stable(self, member: Member, now_ns: int) -> bool:
+        """Return whether ``member`` has been ready for long enough, and is close enough now, to become a voter."""
+        follower = self.followers.get(member)
+        if follower is None or follower.ready_since_ns is None:
+            return False
+        needed_s = self._replica.timing.election_s * (ELECTIONS_AFTER_RELAPSE if follower.has_relapsed else 1)
+        return now_ns - follower.ready_since_ns >= needed_s * SECOND_NS and follower.is_prompt(now_ns)

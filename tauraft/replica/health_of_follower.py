@@ -1,0 +1,135 @@
+"""Assesses one follower on the leader, from its heartbeat replies, its acknowledged entries and its own reports.
+
+The leader sees for itself whether a follower answers and stores. Only the follower knows whether its disk is full or
+slow and how far it has applied. A follower of release 0.3.0 or earlier sends no reports, so it is assessed without
+them. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from tauraft.core import Index
+from tauraft.replica import health
+from tauraft.replica.health import HealthState, MemberHealth
+from tauraft.replica.health_frames import Report
+from tauraft.replica.heartbeats import MemberSays
+from tauraft.replica.lag import HealthLimits, LagTracker, Phase, Timeline
+
+FEWEST_UNANSWERED: Final = 3  # one or two heartbeats also go unanswered if it is the leader that was paused
+
+
+class FollowerHealth:
+    """The evidence that a leader has collected about one other member in the current term."""
+
+    def __init__(self, timeline: Timeline, limits: HealthLimits, now_ns: int) -> None:
+        self.stored = LagTracker(timeline, limits, now_ns)
+        self.report: Report | None = None
+        self.report_ns = now_ns  # when ``report`` arrived
+        self.condition = health.NOT_HEARD_YET  # the latest assessment, without its numbers
+        self.state_since_ns = self.heard_ns = now_ns
+        self.ready_since_ns: int | None = None
+        self.has_relapsed = False  # it was ready earlier in this term, and then was not
+        self.sends_reports = False  # according to the release that it has announced
+        self.lacks_plugin = False  # according to the plugins that it has announced
+        self.announcement: object = None  # what those two were derived from
+        self.view_sent_ns: int | None = None
+        self.is_owed_view = False  # its newest report has not been answered
+        self._timeline, self._limits = timeline, limits
+        self._says: MemberSays | None = None
+        self._reported = health.CATCHING_UP  # the condition in ``report``
+        self._is_away = False  # it was unreachable or could not write, and has not answered a heartbeat since
+        self._unanswered = 0  # heartbeats since the last sign of life
+        self._unanswered_since_ns = now_ns
+
+    # Evidence.
+
+    def heartbeat_sent(self, now_ns: int) -> None:
+        if not self._unanswered:
+            self._unanswered_since_ns = now_ns
+        self._unanswered += 1
+
+    def answered(self, says: MemberSays, now_ns: int) -> None:
+        before, self._says, self._unanswered = self._says, says, 0
+        if before is None or before.boot != says.boot or self._is_away:
+            self.stored.restart(self._timeline.newest, now_ns)
+        self._is_away, self.heard_ns = False, now_ns
+
+    def is_at_work(self, now_ns: int) -> None:
+        """Record that a part of a large message was transferred, behind which heartbeats may be queued."""
+        if not self._is_away:
+            self._unanswered, self.heard_ns, self.stored.advanced_ns = 0, now_ns, now_ns
+
+    def reported(self, report: Report, now_ns: int) -> None:
+        before = self.report
+        if before is None or before.boot != report.boot or before.sent_ns <= report.sent_ns:
+            self.report, self.report_ns, self.heard_ns = report, now_ns, now_ns
+            self._reported = replace(report.health, lag_bytes=0, lag_s=0.0, sync_ns=0, since_s=0.0)
+
+    @property
+    def current_report(self) -> Report | None:
+        """Return the newest report, unless an earlier process of the member sent it."""
+        report, says = self.report, self._says
+        return report if report is not None and (says is None or says.boot == report.boot) else None
+
+    # The assessment.
+
+    def assess(self, match: Index, first_index: Index, is_connected: bool, now_ns: int) -> MemberHealth:
+        """Update and return ``condition``.
+
+        ``match`` is the last index that the member has acknowledged, and ``first_index`` begins the leader's log.
+        """
+        self.stored.observe(match, now_ns)
+        condition = self._condition(first_index, is_connected, now_ns)
+        if condition is not self.condition:
+            if condition.state is not self.condition.state:
+                self.state_since_ns = now_ns
+            if condition.is_ready != self.condition.is_ready:
+                self.has_relapsed |= not condition.is_ready
+                self.ready_since_ns = now_ns if condition.is_ready else None
+            self.condition = condition
+        return condition
+
+    def _condition(self, first_index: Index, is_connected: bool, now_ns: int) -> MemberHealth:
+        stored, says, reported = self.stored, self._says, self._reported
+        # A member with a full disk answers no heartbeats, but repeats its report.
+        is_full = reported.state is HealthState.DISK_FULL and now_ns - self.report_ns <= self._limits.silent_ns
+        if is_full or not is_connected or (self._unanswered >= FEWEST_UNANSWERED and self._is_silent(now_ns)):
+            self._is_away = True
+        if self._is_away:
+            return health.DISK_FULL if is_full and is_connected else health.UNREACHABLE
+        if says is None:
+            return health.NOT_HEARD_YET
+        has_report = self.report is not None and self.report.boot == says.boot
+        if stored.phase is not Phase.KEEPING_UP:
+            if self.stored_index + 1 < first_index:
+                is_stalled = has_report and not reported.is_progressing
+                return health.NOT_CATCHING_UP if is_stalled else health.RECEIVES_SNAPSHOT
+            if stored.phase is Phase.BEHIND:
+                return health.STUCK if stored.is_stalled(now_ns) else health.FALLEN_BEHIND
+            return health.NOT_CATCHING_UP if stored.is_stalled(now_ns) else health.CATCHING_UP
+        if says.is_tail_suspect:
+            return health.CATCHING_UP
+        if has_report:
+            # The leader has seen the entries stored, so a member that finds itself behind is behind in applying them.
+            is_behind = reported.state is HealthState.SLOW and not reported.is_ready
+            return health.APPLIES_SLOWLY if is_behind else reported
+        if self.lacks_plugin:
+            return health.MISSING_PLUGIN
+        return health.CATCHING_UP if self.sends_reports else health.HEALTHY
+
+    def _is_silent(self, now_ns: int) -> bool:
+        # A member answers nothing while it waits for its disk, so one with a slow disk is given more time.
+        sync_ns = 0 if self.report is None else self.report.health.sync_ns
+        return now_ns - self._unanswered_since_ns >= self._limits.silent_ns + 2 * sync_ns
+
+    @property
+    def stored_index(self) -> Index:
+        """Return the end of the member's log. Until it has acknowledged something in this term, its own word counts."""
+        return self.stored.position or (0 if self._says is None else self._says.last_index)
+
+    def is_prompt(self, now_ns: int) -> bool:
+        """Return whether the member has no heartbeat or entry outstanding for more than a moment."""
+        silent_ns = now_ns - self._unanswered_since_ns if self._unanswered else 0
+        return max(silent_ns, self.stored.lag_ns(now_ns)) <= self._limits.caught_up_ns // 2
