@@ -8,6 +8,7 @@ A plugin sees a ``Table`` as a mapping. The engine uses ``TableSet``, which hold
   view is open, the view keeps the old row. A view is read in batches, so that it never blocks the event loop for long.
 - A *digest* of each table, which is the sum of its rows' hashes. The sum does not depend on row order, and a change
   only requires hashing the changed row. Hashing is deferred until ``fold`` or ``digest`` is called.
+- The *size* of each table (``tauraft.fsm.sizes``). It is updated together with the digest, from the same bytes.
 
 Keys and rows are validated on write, and stored in the form that decoding their bytes would produce. A handler
 therefore sees the same types on a replica that loaded them from a snapshot (SAFETY 39). They are immutable, so nothing
@@ -34,6 +35,7 @@ from tauraft.fsm.codec import CodecError, ValueCodec, codec_of, pack_bytes
 from tauraft.fsm.packing import is_same
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import HAS_CUSTOM, MAY_ALTER
+from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, is_flat, row_size
 from tauraft.fsm.uncollected import untrack, untrack_row
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tauraft.records import dataclass
@@ -86,12 +88,14 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         "_pack_row",
         "_set",
         "digest",
+        "is_flat",
         "key_codec",
         "name",
         "owner",
         "row_codec",
         "rows",
         "shape",
+        "size_bytes",
         "stale",
     )
 
@@ -103,12 +107,13 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         self._pack_key = self.key_codec.pack
         self._pack_row = self.row_codec.pack
         self._may_alter = bool((self.key_codec.schema.traits | self.row_codec.schema.traits) & MAY_ALTER)
+        self.is_flat = is_flat(self.key_codec.schema) and is_flat(self.row_codec.schema)
         self.rows: Any = SortedDict()  # read-only outside this class
         self._set: TableSet | None = None
         self.shape = 0  # changes whenever a key is added or removed
         self._is_torn = False  # true if a RecursionError interrupted a change
-        # For TableSet: the digest without the latest changes, and the old rows of the keys that changed since.
-        self.digest = 0
+        # For TableSet: the digest and size without the latest changes, and the old rows of the keys changed since.
+        self.digest = self.size_bytes = 0
         self.stale: dict[Any, Any] = {}
 
     def __getitem__(self, key: K) -> V:
@@ -153,13 +158,16 @@ class Table(MutableMapping[K, V], Generic[K, V]):
                 f"a row of {self.name} would change whenever it is read: its __post_init__ must be idempotent"
             )
         old = self.rows.get(key, ABSENT)
-        if old is ABSENT and len(pack_bytes(packed_key)) > MAX_KEY_BYTES:
+        key_bytes = len(pack_bytes(packed_key)) if old is ABSENT else 0
+        if key_bytes > MAX_KEY_BYTES:
             raise self._too_large("key", packed_key, MAX_KEY_BYTES)
-        if row is not None and len(pack_bytes(packed_row)) > MAX_ROW_BYTES:
+        row_bytes = 1 if row is None else len(pack_bytes(packed_row))
+        if row_bytes > MAX_ROW_BYTES:
             raise self._too_large("row", packed_row, MAX_ROW_BYTES)
         if is_tracked(row):
             untrack_row(row)
-        self._record(key, old)
+        tables = self._record(key, old)
+        tables.size_bound += ROW_BYTES + (key_bytes + row_bytes) * (1 if self.is_flat else 1 + VALUE_BYTES)
         if old is not ABSENT:
             _replace(self.rows, key, row)
             return
@@ -216,7 +224,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             if self.shape != shape:
                 raise RuntimeError(f"table {self.name} was changed while it was iterated: take list(...) of it first")
 
-    def _record(self, key: Any, old: Any) -> None:
+    def _record(self, key: Any, old: Any) -> TableSet:
         tables = self._set
         if tables is None or not tables.marks:
             raise RuntimeError(f"table {self.name} can only be changed by a command")
@@ -225,6 +233,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         tables.journal += (self, key, old)
         for view in tables.views:
             view.preserve(self, key, old)
+        return tables
 
     def _too_large(self, what: str, packed: Any, limit: int) -> TooLarge:
         size = len(pack_bytes(packed))
@@ -254,29 +263,46 @@ class Table(MutableMapping[K, V], Generic[K, V]):
                 self.shape += 1
             self.rows[key] = row
 
-    def adopt(self, rows: Any, digest: int) -> Any:
-        """Replace the table's contents with ``rows``, a SortedDict whose digest is ``digest``, and return the old
-        rows.
-        """
+    def adopt(self, rows: Any, digest: int, size_bytes: int) -> Any:
+        """Replace the table's contents with ``rows``, a SortedDict of that digest and size, and return the old rows."""
         before, self.rows = self.rows, rows
-        self.digest, self.stale = digest, {}
+        self.digest, self.size_bytes, self.stale = digest, size_bytes, {}
         self.shape += 1
         return before
 
-    def fold(self, max_rows: int) -> int:
-        """Update the digest for up to ``max_rows`` changed rows, and return how many were hashed."""
+    def fold(self, max_rows: int, committed: Mapping[Any, Any]) -> int:
+        """Update the digest and the size for up to ``max_rows`` changed rows, and return how many were hashed.
+
+        ``committed`` has the committed row of each key that an open scope has changed.
+        """
         count, total, stale = min(max_rows, len(self.stale)), self.digest, self.stale
         for _ in range(count):
             key, old = stale.popitem()
-            new = self.rows.get(key, ABSENT)
+            new = committed[key] if key in committed else self.rows.get(key, ABSENT)
             # Both rows were checked when they were set.
             encoded = self.key_codec.encode_accepted(key)
-            if old is not ABSENT:
-                total -= row_hash(self.name, encoded, self.row_codec.encode_accepted(old))
-            if new is not ABSENT:
-                total += row_hash(self.name, encoded, self.row_codec.encode_accepted(new))
+            for sign, row in ((-1, old), (1, new)):
+                if row is not ABSENT:
+                    data = self.row_codec.encode_accepted(row)
+                    total += sign * row_hash(self.name, encoded, data)
+                    self.size_bytes += sign * row_size(encoded, data, self.is_flat)
         self.digest = total % MODULUS
         return count
+
+    def size_of(self, key: Any, row: Any) -> int:
+        """Return the size of a row that this table has accepted, or 0 for ``ABSENT``."""
+        if row is ABSENT:
+            return 0
+        return row_size(self.key_codec.encode_accepted(key), self.row_codec.encode_accepted(row), self.is_flat)
+
+
+@dataclass(frozen=True, slots=True)
+class Growth:
+    """The net effect of the open scopes. ``size_bytes`` and ``added_rows`` are negative if they removed more."""
+
+    size_bytes: int
+    added_rows: int
+    changed_rows: int
 
 
 class TableSet:
@@ -289,6 +315,9 @@ class TableSet:
         self.views: list[_Observer] = []
         self._unfolded: dict[str, Table[Any, Any]] = {}  # tables with rows that their digest does not include yet
         self.writer = ""
+        # This is never below ``size_bytes()``, even with the changes of open scopes. Each write raises it, and the
+        # quota lowers it again when it has to know the exact size (``tauraft.machine.quota``).
+        self.size_bound = 0
         _all_sets.add(self)
         if _untrack_maps not in gc.callbacks:
             gc.callbacks.append(_untrack_maps)
@@ -376,11 +405,32 @@ class TableSet:
 
     def fold(self, max_rows: int) -> None:
         """Hash up to ``max_rows`` changed rows now, so that the next ``digest`` call has less to do."""
+        committed: dict[str, dict[Any, Any]] = {}
+        for table, key, old in _first_changes(self.journal) if self.journal else ():
+            committed.setdefault(table.name, {})[key] = old
         for name, table in list(self._unfolded.items()):
-            max_rows -= table.fold(max_rows)
+            max_rows -= table.fold(max_rows, committed.get(name, {}))
             if table.stale:
                 return
             del self._unfolded[name]
+
+    # Size.
+
+    def size_bytes(self) -> int:
+        """Return the size of all committed rows, and bring the ``size_bytes`` of each table up to date."""
+        self.fold(self.stale_rows)
+        return sum([table.size_bytes for table in self._tables.values()])
+
+    def growth(self) -> Growth:
+        """Return how the changes of the open scopes would change the size."""
+        size = added = changed = 0
+        for table, key, old in _first_changes(self.journal):
+            new = table.rows.get(key, ABSENT)
+            if new is not old:
+                size += table.size_of(key, new) - table.size_of(key, old)
+                added += (old is ABSENT) - (new is ABSENT)
+                changed += 1
+        return Growth(size, added, changed)
 
     # Views and loading.
 
@@ -411,22 +461,24 @@ class TableSet:
         before = []
         for table in self._tables.values():
             if id(table) not in kept:
-                before.append(table.adopt(SortedDict(), 0))
+                before.append(table.adopt(SortedDict(), 0, 0))
                 table._set = None
         self._tables = {table.name: table for table in tables}
         for table in tables:
             table._set = self
-            before.append(table.adopt(loaded.rows[table.name], loaded.digests[table.name]))
+            before.append(table.adopt(loaded.rows[table.name], loaded.digests[table.name], loaded.sizes[table.name]))
         self._unfolded = {}
+        self.size_bound = self.size_bytes()
         return before
 
 
 @dataclass(frozen=True, slots=True)
 class LoadedRows:
-    """The result of ``load_rows``: each table's decoded rows (a SortedDict) and digest, keyed by table name."""
+    """The result of ``load_rows``: each table's decoded rows (a SortedDict), digest and size, keyed by table name."""
 
     rows: dict[str, Any]
     digests: dict[str, int]
+    sizes: dict[str, int]
 
     @property
     def digest(self) -> int:
@@ -439,20 +491,23 @@ def load_rows(tables: Iterable[Table[Any, Any]], rows: Iterable[tuple[str, bytes
     The rows arrive in order and are inserted one at a time. Building a map of a million rows in one call would hold the
     GIL for a tenth of a second.
     """
-    found: dict[str, tuple[Any, Callable[[bytes], Any], Callable[[bytes], Any]]] = {
-        table.name: (SortedDict(), _decoder(table.key_codec), _decoder(table.row_codec)) for table in tables
+    found: dict[str, tuple[Any, Callable[[bytes], Any], Callable[[bytes], Any], bool]] = {
+        table.name: (SortedDict(), _decoder(table.key_codec), _decoder(table.row_codec), table.is_flat)
+        for table in tables
     }
-    digests = dict.fromkeys(found, 0)
+    digests, sizes = dict.fromkeys(found, 0), dict.fromkeys(found, 0)
     for name, key, row in rows:
-        loaded, decode_key, decode_row = found[name]
+        loaded, decode_key, decode_row, flat = found[name]
         decoded = decode_row(row)
         if is_tracked(decoded):
             untrack_row(decoded)
         loaded[decode_key(key)] = decoded
         digests[name] += row_hash(name, key, row)
+        sizes[name] += row_size(key, row, flat)
     return LoadedRows(
-        {name: loaded for name, (loaded, _, _) in found.items()},
+        {name: loaded for name, (loaded, *_) in found.items()},
         {name: digest % MODULUS for name, digest in digests.items()},
+        sizes,
     )
 
 

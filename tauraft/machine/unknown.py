@@ -14,6 +14,7 @@ from sortedcontainers import SortedDict
 
 from tauraft.fsm import FSM, Table
 from tauraft.fsm.attributes import own_tables
+from tauraft.fsm.sizes import row_size
 from tauraft.fsm.tables import MODULUS, LoadedRows, row_hash
 
 AWAITED: Final = "its state was restored, and waits for its code"
@@ -42,7 +43,9 @@ class Unknown(FSM, name="tauraft.unknown"):
         if table not in own_tables(self):
             made: Any = Table(self.fsm_name, table.rpartition("/")[2], bytes, bytes)
             made.key_codec = made.row_codec = _AsIs()
+            made.is_flat = False
             own_tables(self)[table] = made
-            loaded.rows[table], loaded.digests[table] = SortedDict(), 0
+            loaded.rows[table], loaded.digests[table], loaded.sizes[table] = SortedDict(), 0, 0
         loaded.rows[table][key] = row
         loaded.digests[table] = (loaded.digests[table] + row_hash(table, key, row)) % MODULUS
+        loaded.sizes[table] += row_size(key, row, False)

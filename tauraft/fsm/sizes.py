@@ -1,0 +1,57 @@
+"""Defines the size of a row, which the quota on the state counts (docs/internals/quota.md).
+
+The size estimates the row's memory, but depends only on its encoded bytes. It is therefore the same on every member and
+in every Python version, whether or not the row is decoded or its plugin is installed. Commands are refused by these
+sizes, so changing a number here needs a new cluster level.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final
+
+import msgpack
+
+from tauraft.fsm.schema import Enumeration, FixedTuple, OneOf, Record, Scalar, Schema, Union
+
+ROW_BYTES: Final = 256  # a row's place in its table, and the Python objects of a simple key and row
+FREE_VALUES: Final = 8  # ``ROW_BYTES`` covers this many fields and items in the key, and as many in the row
+VALUE_BYTES: Final = 48  # each further field or item, which is a Python object and a pointer to it
+
+_PLAIN: Final = (type(None), bool, int, float, str, bytes)
+
+
+def row_size(key: bytes, row: bytes, is_flat: bool) -> int:
+    """Return the size of an encoded row. ``is_flat`` only saves work, and False gives the same result for any row."""
+    size = ROW_BYTES + len(key) + len(row)
+    return size if is_flat else size + VALUE_BYTES * (_extra_values(key) + _extra_values(row))
+
+
+def is_flat(schema: Schema) -> bool:
+    """Return whether no value of this type has more than ``FREE_VALUES`` fields and items."""
+    return _most_values(schema) <= FREE_VALUES
+
+
+def _extra_values(data: bytes) -> int:
+    if len(data) <= FREE_VALUES:
+        return 0  # each value has at least one byte
+    arrays: list[Any] = []
+    maps: list[Any] = []
+    msgpack.unpackb(data, list_hook=arrays.append, object_pairs_hook=maps.append, strict_map_key=False)
+    return max(0, sum(map(len, arrays)) + 2 * sum(map(len, maps)) - FREE_VALUES)
+
+
+def _most_values(schema: Schema) -> float:
+    """Return an upper bound on the number of values inside an encoded value of this type, at all depths."""
+    match schema:
+        case Scalar() if schema.cls in _PLAIN:
+            return 0
+        case OneOf() if all(type(value) in _PLAIN for value in schema.values):
+            return 0
+        case Enumeration() if all(type(value) in _PLAIN for value in schema.members.values()):
+            return 0
+        case Record() | FixedTuple():
+            return len(schema.parts) + sum(map(_most_values, schema.parts))
+        case Union():
+            return max(map(_most_values, schema.parts)) + (0 if schema.tags is None else 2)
+    return math.inf
