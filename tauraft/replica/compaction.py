@@ -28,7 +28,7 @@ from tauraft.transport.transport import Channel
 
 FULL_PAUSE_S: Final = 10.0
 COMMAND_BYTES: Final = 8 << 10  # this many bytes take as long to apply as one command
-FEW_ROWS: Final = 10_000
+SMALL_SNAPSHOT_COST: Final = 10_000
 FEW_COMMANDS: Final = 5_000
 LAST_PART: Final = 10  # on shutdown, the snapshot threshold is divided by this number
 LAST_S: Final = 5.0  # how long shutdown waits for the final snapshot
@@ -43,12 +43,13 @@ class _Applied:
     index: Index
     revision: int
     size_bytes: int
-    rows: int
+    snapshot_cost: int  # of writing and reading a snapshot of the state, as a number of commands
 
     @classmethod
     def by(cls, machine: Machine) -> _Applied:
-        rows = sum(map(len, machine.tables))
-        return cls(machine.generation, machine.applied_index, machine.revision, machine.applied_bytes, rows)
+        # Writing and reading one row, or ``COMMAND_BYTES`` of rows, takes about as long as applying one command.
+        cost = sum(map(len, machine.tables)) + machine.tables.size_bytes() // COMMAND_BYTES
+        return cls(machine.generation, machine.applied_index, machine.revision, machine.applied_bytes, cost)
 
     def commands_since(self, machine: Machine) -> int:
         """Estimate the work that ``machine`` has applied since these counters were recorded, as a number of commands.
@@ -147,16 +148,16 @@ class Compaction:
         newest = self._newest
         if newest.generation != self._machine.generation:
             newest = self._newest_applied()
-        # Writing and reading one snapshot row takes about as long as applying one command. Snapshots are therefore
-        # taken less often for a large state, and sooner for a small one.
-        most = self.snapshot_commands + max(0, newest.rows - FEW_ROWS)
-        if newest.commands_since(self._machine) >= min(most, FEW_COMMANDS + newest.rows):
+        # Snapshots are taken less often for a large state, and sooner for a small one, so that they never cost more
+        # than the commands between them.
+        most = self.snapshot_commands + max(0, newest.snapshot_cost - SMALL_SNAPSHOT_COST)
+        if newest.commands_since(self._machine) >= min(most, FEW_COMMANDS + newest.snapshot_cost):
             self._wanted.set()
 
     async def take_last(self) -> None:
         """Take a snapshot before shutdown to speed up the next start, unless replaying the log would be faster."""
         newest = self._newest_applied()
-        if newest.commands_since(self._machine) >= max(self.snapshot_commands // LAST_PART, newest.rows):
+        if newest.commands_since(self._machine) >= max(self.snapshot_commands // LAST_PART, newest.snapshot_cost):
             tried = self._tried
             self._wanted.set()
             with trio.move_on_after(LAST_S):

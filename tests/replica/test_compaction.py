@@ -101,7 +101,7 @@ def test_each_life_lets_the_log_go_up_to_the_snapshot_that_it_started_from() -> 
 
 
 def test_a_large_state_is_written_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tauraft.replica.compaction.FEW_ROWS", 50)
+    monkeypatch.setattr("tauraft.replica.compaction.SMALL_SNAPSHOT_COST", 50)
     taken: list[int] = []
     take = SnapshotMover.take
 
@@ -120,3 +120,27 @@ def test_a_large_state_is_written_less_often(monkeypatch: pytest.MonkeyPatch) ->
     run_world(5, story, replicas=1)
     often = len(taken)
     assert 2_000 // 250 <= often <= 2_000 // 120
+
+
+def test_small_commands_do_not_rewrite_a_few_large_rows_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tauraft.replica.compaction.FEW_COMMANDS", 50)
+
+    async def story(world: World) -> None:
+        world.snapshot_commands = 10_000
+        world.start_all()
+        await world.wait_for_leader()
+        async with world.client(ttl_s=600, has_choice=True) as client:
+            await client.opened()
+            for number in range(8):
+                await client.submit(Put(f"large-{number}", bytes(1_000_000)))
+        [node] = world.nodes
+        assert node.replica is not None
+        index = await node.replica.compaction.take()
+        await put(world, 500)
+        await trio.sleep(5)
+        assert node.replica.compaction._log.snapshot.index == index
+        await put(world, 700)
+        await trio.sleep(5)
+        assert node.replica.compaction._log.snapshot.index > index
+
+    run_world(6, story, replicas=1)
