@@ -1,4 +1,4 @@
-"""Sends an administrative request to another member, usually the leader, and returns the answer. It never retries.
+"""Sends an administrative request to another member, usually the leader, and returns the answer. It sends it only once.
 
 The request uses the namespace's command stream, as a client's does. A forwarded request is marked, so that two replicas
 that each take the other for the leader do not pass it back and forth. It also carries the original caller and its rank,
@@ -28,9 +28,17 @@ from tauraft.protocol import (
     encode,
 )
 from tauraft.replica import LeaderInfo
-from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed, Transport, protocol_of
+from tauraft.transport.transport import (
+    CONNECT_TIMEOUT_S,
+    MessageStream,
+    PeerUnreachable,
+    StreamClosed,
+    Transport,
+    protocol_of,
+)
 
 TIMEOUT_S: Final = 15.0
+CONNECT_ATTEMPTS: Final = 3
 
 
 async def forward_call(
@@ -61,7 +69,7 @@ async def ask_member(
     Raises ``PeerUnreachable`` if the request was not sent. After ``StreamClosed`` or ``MalformedFrame``, the outcome is
     unknown.
     """
-    stream = await transport.connect(namespace, peer_id=member.peer_id, addresses=member.addresses)
+    stream = await _connect(transport, namespace, member)
     try:
         stream.send(encode(Hello(protocol_of(stream), "", socket.gethostname(), os.getpid())))
         stream.send(encode(Call(1, method, arguments)))
@@ -69,6 +77,19 @@ async def ask_member(
     finally:
         with trio.CancelScope(shield=True):
             await stream.aclose()
+
+
+async def _connect(transport: Transport, namespace: str, member: LeaderInfo) -> MessageStream:
+    """Open a stream to ``member``. After a timeout, try again if its connection still works, because it is only slow."""
+    attempts = 0
+    while True:
+        began_s, attempts = trio.current_time(), attempts + 1
+        try:
+            return await transport.connect(namespace, peer_id=member.peer_id, addresses=member.addresses)
+        except PeerUnreachable:
+            has_timed_out = trio.current_time() >= began_s + CONNECT_TIMEOUT_S
+            if attempts == CONNECT_ATTEMPTS or not has_timed_out or member.peer_id not in transport.connected_peers():
+                raise
 
 
 async def _answer(stream: MessageStream) -> Any:

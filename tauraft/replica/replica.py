@@ -52,7 +52,7 @@ from tauraft.replica.admission import Admission
 from tauraft.replica.applying import Applying
 from tauraft.replica.clock import ClusterClock
 from tauraft.replica.compaction import Compaction
-from tauraft.replica.disk_speed import DiskSpeed
+from tauraft.replica.disk_speed import SLOW_SYNC_NS, DiskSpeed
 from tauraft.replica.disk_trust import MOVE_AWAY, DiskTrust, Finding
 from tauraft.replica.health_monitor import HealthMonitor
 from tauraft.replica.heartbeats import LeaderSays, MemberSays
@@ -81,6 +81,10 @@ MAX_FOLDED_ROWS: Final = 2_000  # changed rows hashed into the digest per tick, 
 FEW_STALE_ROWS: Final = 200  # this many changed rows wait for the next checkpoint; most will change again or be deleted
 QUIET_NS: Final = 2 * SECOND_NS  # after this long without activity, a leader sends heartbeats at its idle rate
 LONG_TURN_NS: Final = 10_000_000  # after this long, remaining work is deferred to the next turn
+# After a slow write, the replica takes no turn for a twentieth of the write's duration, up to this limit. A write blocks
+# the event loop, and under load every pass of the loop would contain one. A handshake or an operator's request needs
+# many passes, and would always time out.
+MAX_REST_NS: Final = 20_000_000
 WANT_SNAPSHOT_TICKS: Final = 10  # ticks between requests to the leader for a snapshot
 # After this many election timeouts without a leader, a replica abandons its state resync, because it may be the only
 # member that can be elected.
@@ -149,6 +153,7 @@ class Replica:
         self.leadership: Leadership | None = None  # for the last term in which this replica led
 
         self._has_written = False  # since the log was last prepared
+        self._owed_rest_ns = self._rests_until_ns = 0  # see ``MAX_REST_NS``
 
         # State while the disk is full.
         self._unwritten: Ready | None = None
@@ -317,6 +322,10 @@ class Replica:
 
     def turn(self) -> None:
         loop = self._loop
+        if self._rests_until_ns:
+            if self.clock.monotonic_ns() < self._rests_until_ns:
+                return
+            self._rests_until_ns = 0
         loop.is_turning, loop.is_behind = True, False
         self._engine.begin_turn()
         self._channel.cork()
@@ -331,6 +340,8 @@ class Replica:
         if self._has_written and (not self.raft.is_leader or self.raft.log.commit == self.raft.log.last_index):
             self._has_written = False
             self._log.prepare()  # no caller is waiting for this replica now
+        if self._owed_rest_ns:
+            self._rests_until_ns, self._owed_rest_ns = self.clock.monotonic_ns() + self._owed_rest_ns, 0
 
     def _turn_raft(self) -> None:
         # Most turns handle one message. Each step is guarded by a check for work, because a check costs less than a
@@ -365,6 +376,8 @@ class Replica:
             withheld.plan(now_ns)
 
     def _next_deadline_ns(self) -> int:
+        if self._rests_until_ns:
+            return self._rests_until_ns
         if self._unwritten is not None:
             return self._retry_at_ns
         if not self.raft.is_leader:
@@ -648,7 +661,10 @@ class Replica:
         if ready.entries:
             began_ns = self.clock.monotonic_ns()
             self._log.store.append(ready.entries, ready.hard_state)
-            self.disk_speed.wrote(began_ns, self.clock.monotonic_ns())
+            ended_ns = self.clock.monotonic_ns()
+            self.disk_speed.wrote(began_ns, ended_ns)
+            if ended_ns - began_ns >= SLOW_SYNC_NS:
+                self._owed_rest_ns = min(MAX_REST_NS, (ended_ns - began_ns) // 20)
         elif ready.hard_state is not None and ready.snapshot is None:
             self._log.store.save_hard_state(ready.hard_state)
 
