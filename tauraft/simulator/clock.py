@@ -94,6 +94,7 @@ class SimulatedClock:
     def __init__(self, rate: float = 1.0) -> None:
         self.rate = rate
         self.wall_offset_s = 0.0  # the error of its wall clock
+        self.busy_until_s = 0.0  # see ``spend``
         self._started_s = 0.0
         self._world_s = trio.lowlevel.current_clock().current_time  # cached: a run calls it about 30,000 times
 
@@ -101,11 +102,19 @@ class SimulatedClock:
         """Simulate a reboot: the monotonic clock restarts from zero, and the wall clock continues."""
         self._started_s = self._world_s()
 
+    def spend(self, duration_s: float) -> None:
+        """Let time pass within a blocking call, during which the world's time cannot advance.
+
+        This clock jumps ahead to ``busy_until_s``, and stands still until the world's time has caught up.
+        """
+        self.busy_until_s = max(self._world_s(), self.busy_until_s) + duration_s
+
     def monotonic_ns(self) -> int:
-        return int((self._world_s() - self._started_s) * self.rate * SECOND_NS)
+        return int((max(self._world_s(), self.busy_until_s) - self._started_s) * self.rate * SECOND_NS)
 
     def boottime_ns(self) -> int:
         return self.monotonic_ns()
 
     def wall_ns(self) -> int:
-        return EPOCH_NS + int(self._world_s() * SECOND_NS) + int(self.wall_offset_s * SECOND_NS)
+        now_s = max(self._world_s(), self.busy_until_s)
+        return EPOCH_NS + int(now_s * SECOND_NS) + int(self.wall_offset_s * SECOND_NS)

@@ -79,6 +79,9 @@ class SimulatedNode:
         # Returns whether the process with the given presence (see ``storage.presence``) has exited.
         self.has_ended: Callable[[str], bool] = lambda presence: presence != self.presence
         self.is_far = False  # all its messages have the delay ``FAR_S``
+        self.is_paused = False
+        self._is_syncing = False  # a slow sync blocks its process
+        self._worker_sync_s: float | None = None  # while work of a worker thread runs: the time of its syncs
         self._scope: trio.CancelScope | None = None
         self._task: trio.lowlevel.Task | None = None
         self._ended = trio.Event()
@@ -144,13 +147,69 @@ class SimulatedNode:
     def pause(self) -> None:
         """Simulate SIGSTOP. The node's tasks stop, messages to it queue up, and its clocks keep running."""
         if self._task is not None and self.is_running:
+            self.is_paused = True
             self.world.pauses.begin(self._task)
 
     def resume(self) -> None:
         """Simulate SIGCONT. Everything that became due during the pause runs at once."""
-        self.world.pauses.end(self._task)
+        self.is_paused = False
+        if not self._is_syncing:
+            self.world.pauses.end(self._task)
+
+    def slow_disk(self, sync_s: Callable[[], float] | None) -> None:
+        """Make each sync of the present disk take ``sync_s()`` seconds. None makes syncs instant again.
+
+        As in a real node, a sync of the log blocks the whole process, and a sync in a worker thread only that work.
+        """
+        self.disk.slow_syncs(None if sync_s is None else lambda: self._wait_for_sync(sync_s()))
+
+    def _wait_for_sync(self, duration_s: float) -> None:
+        if self._worker_sync_s is not None:
+            self._worker_sync_s += duration_s
+        elif self._task is not None and duration_s > 0:
+            # The call cannot really block. It returns at once with the node's clock ahead, and the node's tasks and
+            # messages are held back until the world has reached that time.
+            self.clock.spend(duration_s)
+            self.world.network.hold_output(self.peer_id, self.clock.busy_until_s)
+            if not self._is_syncing:
+                self._is_syncing = True
+                self.world.pauses.begin(self._task)
+                self.world.nursery.start_soon(self._end_sync, self._task)
+
+    async def _end_sync(self, task: trio.lowlevel.Task) -> None:
+        try:
+            await self._until_synced()
+        finally:
+            self._is_syncing = False
+            if not self.is_paused:
+                self.world.pauses.end(task)
+
+    async def _until_synced(self) -> None:
+        while trio.current_time() < self.clock.busy_until_s:
+            await trio.sleep_until(self.clock.busy_until_s)
+
+    async def _run_in_worker(self, work: Callable[[], Any]) -> Any:
+        """Run ``work`` in the calling task, and then wait for as long as its syncs take.
+
+        A real worker thread would make the order of events nondeterministic.
+        """
+        await trio.lowlevel.checkpoint()
+        self._worker_sync_s = 0.0
+        try:
+            result = work()
+        finally:
+            sync_s, self._worker_sync_s = self._worker_sync_s, None
+        if sync_s:
+            await trio.sleep(sync_s)
+        return result
 
     async def _stop(self) -> None:
+        if self._is_syncing:
+            # The sync has already taken effect, so the process ends just after it.
+            self.pause()
+            while self._is_syncing:
+                await trio.lowlevel.checkpoint()
+                await self._until_synced()
         self.resume()
         self.is_doomed = True
         self.world.network.stop(self.peer_id)
@@ -175,7 +234,8 @@ class SimulatedNode:
                         fresh.close()
                         save_member(self.disk, "/node", record)
                     store = SegmentLog("/node/log", files=self.disk, segment_bytes=1 << 16, must_exist=True)
-                    mover = SnapshotMover(SnapshotStore("/node/snapshots", files=self.disk), self.clock, run_inline)
+                    snapshots = SnapshotStore("/node/snapshots", files=self.disk)
+                    mover = SnapshotMover(snapshots, self.clock, self._run_in_worker)
                     parts = ReplicaConfig(
                         world.namespace,
                         self.clock,
@@ -460,12 +520,6 @@ class _Reply:
             raise self._error
         assert self._data is not None
         return decode_answer(message, self._data)
-
-
-async def run_inline(work: Callable[[], Any]) -> Any:
-    """Run ``work`` in the calling task. A worker thread would make the order of events nondeterministic."""
-    await trio.lowlevel.checkpoint()
-    return work()
 
 
 class Livelock(AssertionError):

@@ -23,7 +23,7 @@ import os
 import posixpath
 import stat
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from random import Random
@@ -350,8 +350,8 @@ class MemoryFileSystem:
                   disk.write_back(sector)
               disk.reboot()
 
-    All three also work after ``lose_power_after`` has taken effect. ``fail_syncs``, ``fill_up_after``, ``set_capacity``
-    and ``flip`` simulate other faults.
+    All three also work after ``lose_power_after`` has taken effect. ``fail_syncs``, ``slow_syncs``,
+    ``fill_up_after``, ``set_capacity`` and ``flip`` simulate other faults.
     """
 
     def __init__(self, capacity_bytes: int = 1 << 40) -> None:
@@ -367,6 +367,7 @@ class MemoryFileSystem:
         self._written_when_full = 0
         self._failing_syncs = 0
         self._failing_prefix = ""
+        self._wait_for_sync: Callable[[], object] | None = None
 
     # -- faults
 
@@ -444,6 +445,10 @@ class MemoryFileSystem:
         """
         self._failing_syncs = -1 if count is None else count
         self._failing_prefix = prefix
+
+    def slow_syncs(self, wait: Callable[[], object] | None) -> None:
+        """Call ``wait`` during each sync, so that it can let simulated time pass. None makes syncs instant again."""
+        self._wait_for_sync = wait
 
     def fill_up_after(self, operations: int, written: int = 0) -> None:
         """Simulate a full disk after ``operations`` more modifying operations, until ``make_room`` is called.
@@ -554,7 +559,7 @@ class MemoryFileSystem:
     def sync_directory(self, path: str) -> None:
         inode = self._find(path)
         with self._changing(path, takes_space=False):
-            self._maybe_fail_sync(path)
+            self._inject_sync_faults(path)
             inode.durable_children = dict(inode.children)
             inode.unsynced_children.clear()
 
@@ -585,7 +590,7 @@ class MemoryFileSystem:
             self._is_off = self._is_off or sum(end - start for start, end in inode.dirty) >= self._fatal_sync_bytes
         with self._changing(path, takes_space=False):
             try:
-                self._maybe_fail_sync(path)
+                self._inject_sync_faults(path)
             except OSError:
                 # The kernel now considers these pages written, although they never reached the disk.
                 inode.dirty.clear()
@@ -615,7 +620,9 @@ class MemoryFileSystem:
     def _is_full(self) -> bool:
         return self._full_from is not None and self._operations > self._full_from
 
-    def _maybe_fail_sync(self, path: str) -> None:
+    def _inject_sync_faults(self, path: str) -> None:
+        if self._wait_for_sync is not None:
+            self._wait_for_sync()
         if self._failing_syncs and path.startswith(self._failing_prefix):
             self._failing_syncs -= 1 if self._failing_syncs > 0 else 0
             raise OSError(errno.EIO, os.strerror(errno.EIO), path)

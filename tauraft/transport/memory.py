@@ -109,10 +109,11 @@ class Link:
     cuts: int = 0  # distinguishes one long cut from a cut that was healed and then repeated
     is_silent: bool = False  # the cut lasted long enough to be noticed
     last_due_s: float = 0.0
+    held_until_s: float = 0.0  # see ``MemoryNetwork.hold_output``
 
     def due_s(self, random: Random, *, in_order: bool = True) -> float:
         low, high = self.delay_s
-        due = trio.current_time() + (low if low == high else random.uniform(low, high))
+        due = max(trio.current_time(), self.held_until_s) + (low if low == high else random.uniform(low, high))
         if in_order:
             due = self.last_due_s = max(due, self.last_due_s)
         return due
@@ -229,6 +230,12 @@ class MemoryNetwork:
         for stream in list(self._streams):
             if not self.is_cut(stream.peer_id, stream.own_id):
                 stream.release()
+
+    def hold_output(self, source: str, until_s: float) -> None:
+        """Make whatever ``source`` sends from now on leave no earlier than ``until_s``, as if its process were busy."""
+        for (sender, _), link in self._links.items():
+            if sender == source:
+                link.held_until_s = until_s
 
     def is_cut(self, source: str, target: str) -> bool:
         link = self._links.get((source, target))

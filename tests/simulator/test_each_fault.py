@@ -35,6 +35,7 @@ FAULTS: dict[str, tuple[int, int]] = {
     "fail_sync": (1, 1),
     "fail_all_syncs": (1, 1),
     "fill_disk": (1, 1),
+    "slow_disk": (1, 2),
     "lose_disk": (1, 1),
     "halves": (1, 1),
     "isolate_leader": (2, 1),

@@ -2,7 +2,7 @@
 
 What it can do to a machine: kill its process (what was written stays, synced or not), also in quick succession, stop it and let it go on,
 cut its power (what was not synced is lost or torn), do either in the middle of a write, also to all machines at one time, fail a sync or
-all of them, fill the disk, lose it whole, step its wall clock.  To the network: split it, isolate the leader, cut one direction or one link
+all of them, fill the disk, slow it down, lose it whole, step its wall clock.  To the network: split it, isolate the leader, cut one direction or one link
 of a mesh, flap, lose, duplicate and delay, slow one follower down.  To the cluster: hand leadership over, once or again and again, take a
 member out and in again, update its members and set some of them back.  To clients: kill one that may hold something, or all that live in the members'
 own processes.
@@ -26,9 +26,15 @@ from tests.simulator.chaos.tally import Release
 OF_ONE = frozenset((
     "kill_one", "power_off_leader", "kill_while_writing", "cut_power_while_writing", "fail_sync", "fail_all_syncs", "fill_disk",
     "step_wall", "kill_client", "cut_power_of_all_while_writing", "pause_leader", "restart_again_and_again", "roll_out",
-    "kill_all_workers",
+    "kill_all_workers", "slow_disk",
 ))  # fmt: skip
 JOIN_S = 60.0  # a member that was taken out or lost its disk is in again by then
+
+
+def draw_sync_times(random: Random) -> Callable[[], float]:
+    """Choose how a disk is slow: always or now and then, and by less or more than an election timeout."""
+    typical_s, share = random.choice((0.03, 0.2, 0.6, 1.0, 2.5)), random.choice((0.3, 1.0, 1.0))
+    return lambda: typical_s * random.uniform(0.7, 1.3) if random.random() < share else 0.0
 
 
 class Nemesis:
@@ -63,7 +69,7 @@ class Nemesis:
             self._kill_follower, self._kill_majority, self._kill_all, self._fail_all_syncs, self._fill_disk,
             self._cut_a_mesh, self._slow_follower,
             self._cut_power_of_all_while_writing, self._elect_again_and_again, self._pause_leader, self._restart_again_and_again,
-            self._stay_away, self._roll_out, self._kill_all_workers,
+            self._stay_away, self._roll_out, self._kill_all_workers, self._slow_disk,
         )  # fmt: skip
         if len(world.nodes) == 1:
             self._faults = tuple(fault for fault in self._faults if fault.__name__.strip("_") in OF_ONE)
@@ -234,6 +240,16 @@ class Nemesis:
         node.disk.set_capacity(node.disk.used_bytes + self._random.randrange(2_000))
         await trio.sleep(self._pause())
         node.disk.set_capacity(1 << 40)
+
+    async def _slow_disk(self) -> None:
+        """Slow down the disk of one member or of all, in some runs for long enough that the leader hands over."""
+        nodes = self.world.nodes
+        slow = self._random.choice([[self._leader()], [self._leader()], [self._random.choice(nodes)], nodes])
+        for node in slow:
+            node.slow_disk(draw_sync_times(self._random))
+        await trio.sleep(self._random.choice((1, 6)) * self._pause())
+        for node in slow:
+            node.slow_disk(None)
 
     async def _lose_disk(self) -> None:
         """It comes back empty: another member, which replaces the one that it was (SAFETY 14)."""
