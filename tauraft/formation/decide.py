@@ -10,7 +10,8 @@ The *genesis* is the record that founds a cluster. These are the rules in order 
 - A node whose cluster was dissolved into another one joins only that cluster, or that cluster's own successor.
 - If a peer is already in a cluster, the node asks to join that cluster. A node with a join token does nothing else.
 - With ``expect=N``, the node waits for N nodes, refuses to continue if there are more, and then uses Paxos to choose
-  one genesis.
+  one genesis. If it meets an undecided node without ``expect``, it lets that node found the cluster, just as it would
+  have joined if that node had started a moment earlier.
 - Otherwise the node with the lowest peer id, among those that did not start late, writes the genesis. It does so only
   after *every* reachable undecided peer has reported that it defers to this node. A peer keeps deferring until the
   chosen node falls silent or defers to a third one. Of two nodes that can reach each other, at most one therefore
@@ -260,13 +261,22 @@ def successors(dissolved: tuple[Dissolved, ...], reports: Iterable[PeerReport]) 
 
 
 def _with_expect(situation: Situation, expect: int, own: Voter) -> Step:
+    reports = live_undecided(situation)
+    founders = [report.peer_id for report in reports if report.expect is None and report.defers_to is None]
+    if founders:
+        founder = situation.defers_to if situation.defers_to in founders else founders[0]
+        return DeferTo(founder, f"waiting for {founder}, which runs without `expect`, to form the cluster")
+    others = [report for report in reports if report.expect != expect]
+    reports = [report for report in reports if report.expect == expect]
+    if others and len(reports) + 1 <= expect // 2:
+        differing = ", ".join(f"{report.peer_id} has expect={report.expect}" for report in others)
+        return Wait(None, f"this node has expect={expect}, but {differing}; start all nodes with the same value")
     answered = [peer.report for peer in situation.peers if peer.report is not None]
     if len(answered) + 1 < expect:
         silent = sorted(peer.peer_id for peer in situation.peers if peer.report is None)
         silent += [one.address for one in situation.silent_addresses]
         not_reachable = f" (no answer from {', '.join(silent)})" if silent else ""
         return Wait(None, f"{len(answered) + 1} of {expect} expected nodes are running{not_reachable}")
-    reports = live_undecided(situation)
     if len(reports) + 1 <= expect // 2:
         return Wait(None, f"{len(reports) + 1} of {expect} expected nodes can be reached; more than half are needed")
     if reports and reports[0].peer_id < situation.peer_id:
@@ -286,7 +296,7 @@ def _without_expect(situation: Situation, own: Voter) -> Step:
         for peer in situation.peers
         if peer.peer_id not in heard and (peer.is_awaited or (peer.report is None and age < window))
     ]
-    author = _author(situation, reports)
+    author = _author(situation, [report for report in reports if report.expect is None])
     if author != situation.peer_id:
         return DeferTo(author, "waiting for another of the founding nodes to form the cluster")
     minimum_s = max((one.minimum_s for one in situation.discoverers), default=window)

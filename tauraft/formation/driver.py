@@ -399,6 +399,7 @@ class Formation:
             case steps.JoinCluster(via):
                 return await self._join(via)
             case steps.Propose(acceptors, voters):
+                self._defers_to = None  # otherwise a node without `expect` could found a cluster during the ballot
                 chosen = await self._propose(acceptors, self._new_genesis(voters))
                 if chosen is not None:
                     return await self._take_up(chosen)

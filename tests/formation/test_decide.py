@@ -41,6 +41,8 @@ def member(name: str, cluster: bytes = b"c" * 16) -> PeerView:
 
 def at(*peers: PeerView, age_s: float = 1.0, found_by: tuple[DiscovererView, ...] = LOCAL, **rest: object) -> Situation:
     options = Options(**{k: rest.pop(k) for k in ("expect", "force_bootstrap") if k in rest})  # type: ignore[arg-type]
+    if options.expect is not None:
+        peers = tuple(replace(one, report=one.report and replace(one.report, expect=options.expect)) for one in peers)
     return Situation("m", 1, age_s, options, peers=peers, discoverers=found_by, **rest)  # type: ignore[arg-type]
 
 
@@ -89,3 +91,9 @@ def test_what_a_node_does_next(situation: Situation, expected: type[Step]) -> No
     assert type(step) is expected
     if not isinstance(step, ContactKnownMembers | StartAlone | WriteGenesis):
         assert " " in step.reason, "whoever waits for it reads this in the log"
+
+
+def test_nodes_that_expect_different_numbers_say_so() -> None:
+    other = PeerView("a", PeerReport("a", 1, (), 1.0, State.UNDECIDED, expect=2))
+    step = decide(replace(at(expect=3), peers=(other,)))
+    assert isinstance(step, Wait) and "expect=3, but a has expect=2" in step.reason

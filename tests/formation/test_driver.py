@@ -208,6 +208,27 @@ def test_expect_3_waits_for_two_forms_of_three_and_refuses_four(started: int) ->
     run(story)
 
 
+@pytest.mark.parametrize(
+    "expects",
+    [(None, 2), (2, None), (None, 3), (3, None), (3, 3, None), (3, None, 3), (None, 3, None), (3, None, None)],
+)
+def test_nodes_with_and_without_expect_form_one_cluster(expects: tuple[int | None, ...]) -> None:
+    async def story() -> None:
+        world = World(len(expects))
+        names = ["a", "b", "c"][: len(expects)]
+        with anyio.move_on_after(60):
+            async with anyio.create_task_group() as tasks:
+                for name, expect in zip(names, expects, strict=True):
+                    tasks.start_soon(partial(world.node, name, names, options=Options(expect=expect)))
+                while len(world.formed) < len(names):
+                    await anyio.sleep(0.1)
+                tasks.cancel_scope.cancel()
+        assert set(world.formed) == set(names)
+        assert len({formed.genesis.cluster_id for formed in world.formed.values()}) == 1
+
+    run(story)
+
+
 def test_the_voters_of_a_genesis_are_told_by_one_that_finds_it_chosen_and_is_none_of_them() -> None:
     """b and c had accepted it, a being away; then all stopped before b, its one voter, knew that it was chosen."""
 
