@@ -34,13 +34,15 @@ def unavailable_reason(replica: Replica) -> str:
 
 
 def name_of(replica: Replica, member: Member) -> str:
-    """Return a readable name for a member: its host name, plus its label or peer id suffix if the host has several."""
+    """Return a readable name for a member: its host, and its label if that is unique there.
+
+    Without such a label, the end of the peer id distinguishes the members of one host.
+    """
     rows = replica.machine.system.replicas
     row = rows.get(member.peer_id)
     if row is None or not row.host:
         return f"peer ...{member.peer_id[-6:]}"
     there = [other.label for other in rows.values() if other.host == row.host]
-    if len(there) == 1:
-        return row.host
-    is_named = row.label and there.count(row.label) == 1
-    return f"{row.host} ({row.label if is_named else f'peer ...{member.peer_id[-6:]}'})"
+    if row.label and there.count(row.label) == 1:
+        return f"{row.host} ({row.label})"
+    return row.host if len(there) == 1 else f"{row.host} (peer ...{member.peer_id[-6:]})"

@@ -191,7 +191,8 @@ def tick_in_words(row: TickRow) -> str:
     if row.started is not None and row.finished is not None:
         parts.append(f"in {(row.finished - row.started).total_seconds():.3f} s")
     if row.runner is not None:
-        parts.append(f"on {row.runner.host} pid {row.runner.pid}")
+        label = f"{row.runner.label}@" if row.runner.label else ""
+        parts.append(f"on {label}{row.runner.host} pid {row.runner.pid}")
     if row.attempts > 1:
         parts.append(f"attempt {row.attempts}")
     if row.error is not None:

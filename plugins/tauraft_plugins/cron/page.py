@@ -77,13 +77,13 @@ async def _one(view: View) -> Sequence[Block]:
         Form("resume", "Resume", hidden=hidden) if is_paused else Form("pause", "Pause", hidden=hidden),
         Heading("Runs"),
         Grid(
-            ("due", "state", "attempts", "host", "duration, s", "error"),
+            ("due", "state", "attempts", "process", "duration, s", "error"),
             [
                 (
                     tick["key_1"],
                     _state(tick["state"]),
                     tick["attempts"],
-                    None if tick["runner"] is None else tick["runner"]["host"],
+                    None if tick["runner"] is None else str(Owner(**tick["runner"])),
                     _seconds(tick["started"], tick["finished"]),
                     (tick["error"] if view.has_signed_in else "")
                     or tick["reason"]
