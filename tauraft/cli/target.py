@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import fields
@@ -22,6 +23,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
 
 DEFAULT_TIMEOUT_S: Final = 10.0
+NO_NODE_S: Final = 1.0  # enough for a standby to take over
+NO_NODE_POLLS: Final = 10
 
 # What a ``pass_client`` command returns: the object for --json, the text for people, and optionally an exit code.
 Output: TypeAlias = tuple[Mapping[str, Any], str | bytes] | tuple[Mapping[str, Any], str | bytes, int]
@@ -74,8 +77,9 @@ class Target:
     def client(self, *, stale: bool = False, waits: bool = False) -> Iterator[Client]:
         """Connect to the cluster for the length of a ``with`` block. Raises ``NoLeader`` after ``timeout``.
 
-        With ``stale``, the client only reads, from one node's own state, and needs no leader. Set ``waits`` if the
-        command uses ``wait_timeout``: a very short ``--timeout`` then still leaves time to connect.
+        With ``stale``, the client only reads, from one node's own state, and needs no leader. Without
+        ``--timeout``, it fails after a second if this host's node is not running. Set ``waits`` if the command
+        uses ``wait_timeout``: a very short ``--timeout`` then still leaves time to connect.
         """
         import tauraft
 
@@ -89,6 +93,8 @@ class Target:
             timeout=min(timeout, 60.0),
             label="tauraft cli",
         )
+        if stale and self.wait_timeout is None and not client.options.addresses:
+            _must_have_node(client.options.data_dir, client.namespace)
         with warnings_hidden():  # This wait has a timeout, and its error gives the same reason.
             client.start(timeout=timeout)
         # Programs parse stderr when they pass --json, so only reports of long waits are added to the error object.
@@ -98,6 +104,23 @@ class Target:
     def show(self, value: Mapping[str, Any], text: str | bytes) -> None:
         """Print one result on stdout: ``value``, converted by ``to_json``, with ``--json``, and ``text`` without."""
         click.echo(json.dumps(to_json(value)) if self.as_json else text)
+
+
+def _must_have_node(data_dir: str | None, namespace: str) -> None:
+    """Raise ``NoLeader`` if no process runs the node of this data directory, or starts it within ``NO_NODE_S``."""
+    from tauraft.client.one_call import is_listening
+    from tauraft.errors import NoLeader
+    from tauraft.storage.data_dir import default_data_directory, is_held, why_halted
+
+    directory = data_dir or default_data_directory(namespace)
+    for _ in range(NO_NODE_POLLS):
+        if is_listening(directory) or is_held(directory):
+            return
+        time.sleep(NO_NODE_S / NO_NODE_POLLS)
+    advice = "start it, pass the --data-dir or --address of a running node, or pass --timeout to wait for it"
+    raise NoLeader(
+        f"no process runs a node of {namespace} in {directory}: {why_halted(directory, namespace) or advice}"
+    )
 
 
 def pass_target(function: Callable[Concatenate[Target, P], int | None]) -> Callable[..., int | None]:

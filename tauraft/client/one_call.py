@@ -38,6 +38,18 @@ def ask_node(directory: str, namespace: str, method: str, label: str, timeout_s:
         return None
 
 
+def is_listening(directory: str) -> bool:
+    """Return False if it is certain that no process listens on the socket of ``directory``."""
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+            sock.settimeout(TIMEOUT_S)
+            with short_path(os.path.join(directory, "socket")) as path:
+                sock.connect(path)
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError | ConnectionRefusedError)
+    return True
+
+
 def _ask(sock: socket.socket, namespace: str, method: str, label: str) -> Any:
     splitter = FrameSplitter()
     sock.sendall(packed(msgpack.packb([PROTOCOLS[0], namespace, {}, ""]), Kind.HELLO))

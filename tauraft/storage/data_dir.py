@@ -457,6 +457,12 @@ class DataDirectory:
         return NamespacePaths(os.path.join(self.path, encode_namespace(namespace)))
 
 
+def is_held(path: str) -> bool:
+    """Return whether a process that is visible from here has locked the data directory ``path``."""
+    pid = _pid_in(path)
+    return pid is not None and locks(pid, os.path.join(path, "lock"))
+
+
 def why_holder_is_away(path: str) -> str:
     """Return text for an error message if the process that has locked the data directory ``path`` is stopped.
 
