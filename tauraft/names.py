@@ -1,16 +1,21 @@
-"""Validates the names that users choose for clusters (namespaces) and for the components that plugins add."""
+"""Validates the names that users choose for clusters (namespaces) and for the components that plugins add.
+
+It also resolves the names by which users refer to members.
+"""
 
 from __future__ import annotations
 
 import re
 import unicodedata
+from collections.abc import Collection, Mapping
 from typing import Final
 
-from tauraft.errors import InvalidNamespace
+from tauraft.errors import InvalidNamespace, Refused
 from tauraft.typed import clean
 
 MAX_NAMESPACE_BYTES: Final = 255
 SYSTEM: Final = "tauraft.system"  # the owner of the tables, timers and commands that belong to no plugin
+SHORT_ID_LENGTH: Final = 6  # how many characters of the end of a peer id are shown to people
 
 
 def check_namespace(namespace: object) -> str:
@@ -68,3 +73,30 @@ def is_plugin_name(name: str) -> bool:
     Whether an installed plugin provides that name is checked when the node starts.
     """
     return "." in name and all(part.isidentifier() for part in name.split("."))
+
+
+def peer_id_named(name: str, aliases: Mapping[str, Collection[str]], shortest: int = SHORT_ID_LENGTH) -> str | None:
+    """Return the peer id of the member that a user calls ``name``, or None if there is no such member.
+
+    ``aliases`` maps each member's peer id to its label and host. A member can also be named by its peer id, or by at
+    least the last ``shortest`` characters of it, with or without the leading dots that `tauraft members` prints.
+    Raises ``Refused`` if several members match.
+    """
+    if name in aliases:
+        return name
+    end = name.removeprefix("...")
+
+    def matches(at_least: int) -> list[str]:
+        return sorted(
+            peer_id
+            for peer_id, others in aliases.items()
+            if (name and name in others) or (len(end) >= at_least and peer_id.endswith(end))
+        )
+
+    found = matches(SHORT_ID_LENGTH) or matches(shortest)
+    if len(found) > 1:
+        ids = ", ".join(f"...{peer_id[-SHORT_ID_LENGTH:]}" for peer_id in found)
+        raise Refused(
+            "no-such-member", f"{name!r:.100} names {len(found)} members; nothing was done: pass one of {ids}"
+        )
+    return found[0] if found else None

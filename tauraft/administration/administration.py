@@ -1,8 +1,7 @@
 """Handles one replica's administrative requests: members, leadership, plugins, snapshots and SQL.
 
 The command line and the facades name a request, and ``Administration.call`` carries it out. A request that needs the
-leader is forwarded to it. A membership change is complete when this replica has applied it. A removal also waits until
-a majority of the remaining voters know that it is committed.
+leader is forwarded to it. A request is answered when it has had its effect, not when it has started.
 
 Failures are raised as ``TauraftError``, whose message says whether anything was done.
 """
@@ -19,18 +18,12 @@ from tauraft.administration.backups import Backups
 from tauraft.administration.browsing import browse, described
 from tauraft.administration.examination import Examination
 from tauraft.administration.healing import Healing
+from tauraft.administration.lookup import member_named
+from tauraft.administration.membership import MembershipChanges
 from tauraft.administration.surroundings import Surroundings
-from tauraft.core import (
-    Compacted,
-    EntryKind,
-    Member,
-    MembershipChange,
-    MembershipChangeRefused,
-    ProposalDropped,
-    Step,
-    StepKind,
-)
-from tauraft.errors import InvalidCommand, NoLeader, NotLeader, Refused, TauraftError, Unavailable
+from tauraft.administration.transfer import await_successor, transfer_leadership
+from tauraft.administration.waiting import must_lead, wait_or_raise
+from tauraft.errors import InvalidCommand, NoLeader, Refused, TauraftError
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.machine import levels
 from tauraft.protocol import FORWARDED
@@ -42,17 +35,8 @@ from tauraft.sql.values import from_wire
 FOR_THE_LEADER: Final = frozenset(
     {"add_voter", "remove_server", "transfer_leadership", "resume_plugin", "retire_plugin", "revoke_token"}
 )
-INVITE_TIMEOUT_S: Final = 8.0
 ANSWER_TIMEOUT_S: Final = 5.0
-KNOWN_TIMEOUT_S: Final = 10.0
 ALONE: Final = Surroundings()
-
-
-class IdentityInUse(Refused):
-    """Two running nodes have copies of the same identity."""
-
-    def __init__(self, message: str) -> None:
-        super().__init__("identity-in-use", message)
 
 
 # The arguments of each request and their types. They are checked because a client can send any plain value.
@@ -81,14 +65,16 @@ class Administration:
     def __init__(self, replica: Replica, around: Surroundings = ALONE) -> None:
         self._replica, self._around = replica, around
         self.backups = Backups(replica, around)
+        membership = MembershipChanges(replica, around)
+        self.add = membership.add
         healing, examination = Healing(replica, around), Examination(replica, around)
         self._calls: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
             "status": self._status,
             "members": self._members,
             "metrics": self._metrics,
             "keys": self._keys,
-            "add_voter": self._add_voter,
-            "remove_server": self._remove_server,
+            "add_voter": membership.add_voter,
+            "remove_server": membership.remove_server,
             "transfer_leadership": self._transfer_leadership,
             "resume_plugin": self._resume_plugin,
             "retire_plugin": self._retire_plugin,
@@ -126,18 +112,23 @@ class Administration:
             if leader is None:
                 raise NoLeader(f"no leader is known, so {method} could not be sent to it; nothing was done")
             if FORWARDED not in arguments:
-                return await self._around.forward(leader, method, arguments)
+                return await self._forward(leader, method, arguments)
         return await found(arguments)
 
-    def _must_lead(self) -> None:
-        if not self._replica.is_leader:
-            leader = self._replica.leader
-            error = NotLeader(
-                "this replica is not the leader, and nothing was done: send the request to "
-                + ("the leader, once there is one" if leader is None else leader.peer_id)
-            )
-            error.leader = leader
-            raise error
+    async def _forward(self, leader: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
+        """Forward a request to the leader, and return its answer once the effect is visible on this replica too."""
+        replica = self._replica
+        assert self._around.forward is not None
+        for name in ("peer_id", "to"):  # a leader of release 0.3.0 or earlier accepts only full peer ids
+            if isinstance(arguments.get(name), str) and (member := member_named(replica, arguments[name])):
+                arguments = {**arguments, name: member.peer_id}
+        answer = await self._around.forward(leader, method, arguments)
+        if method == "transfer_leadership":
+            await await_successor(replica, leader.peer_id, arguments.get("to"))
+        elif (method, arguments.get("peer_id")) != ("remove_server", replica.peer_id):
+            with trio.move_on_after(replica.timing.election_s):
+                await confirm_read(replica)
+        return answer
 
     async def _status(self, arguments: dict[str, Any]) -> Any:
         return report.status(self._replica)
@@ -176,173 +167,6 @@ class Administration:
             for member in report.members(self._replica):
                 tasks.start_soon(ask, member)
         return sorted(found, key=lambda about: about["peer_id"])
-
-    def _member_named(self, peer_id: str) -> Member | None:
-        for member in sorted(self._replica.raft.membership.all_members()):
-            if member.peer_id == peer_id:
-                return member
-        return None
-
-    async def add(self, member: Member, *, is_voter: bool, timeout_s: float) -> None:
-        """Add ``member``, replacing any older incarnation of its peer, and wait until this replica has applied the
-        change.
-
-        Raises ``NotLeader`` on a follower, ``IdentityInUse`` if the older incarnation is alive, ``Refused`` while
-        another change is in progress, and ``Unavailable`` after the timeout.
-        """
-        self._must_lead()
-        membership = self._replica.raft.membership
-        if member in membership.all_members() and (not is_voter or member in membership.voters):
-            return
-        older = [m for m in sorted(membership.all_members()) if m.peer_id == member.peer_id and m != member]
-        for one in older:
-            await self._refuse_if_alive(one)
-        steps = [Step(StepKind.REMOVE, m) for m in older]
-        steps.append(Step(StepKind.ADD_VOTER if is_voter else StepKind.ADD_LEARNER, member))
-        await self._change(MembershipChange(tuple(steps)), timeout_s)
-
-    async def _refuse_if_alive(self, member: Member) -> None:
-        """Raise ``IdentityInUse`` if ``member`` still answers heartbeats.
-
-        A new incarnation implies that the member's disk was lost. If the member still answers, its identity was copied
-        instead.
-        """
-        leadership = self._replica.leadership
-        assert leadership is not None  # this replica is the leader
-        has_answered, timing = leadership.new_answer_from(member), self._replica.timing
-        with trio.move_on_after(timing.election_s):
-            while not has_answered():
-                await trio.sleep(timing.heartbeat_s)
-            raise IdentityInUse(
-                f"a member with the identity {member.peer_id} is running already, and this node has a copy of it; nothing changed: "
-                "give this node a data directory that is empty, not one copied from another node or from an image"
-            )
-
-    async def _change(self, change: MembershipChange, timeout_s: float = 10.0) -> None:
-        # A new leader refuses changes until it has applied its first entry, which takes some milliseconds.
-        await self._wait_until(lambda: self._replica.machine.applied_term >= self._replica.raft.term, timeout_s / 2)
-        try:
-            index = self._replica.propose_change(change)
-        except MembershipChangeRefused as refused:
-            raise Refused(
-                "change-refused", f"{refused}; nothing changed, try again shortly", retry_after=0.5
-            ) from refused
-        term = self._replica.raft.term
-        await self._wait_or_raise(
-            lambda: self._replica.machine.applied_index >= index,
-            timeout_s,
-            "the membership change was proposed, and is not committed yet",
-        )
-        try:
-            found = self._replica.raft.log.term(index)
-        except Compacted as gone:
-            raise Unavailable(
-                "the leader changed during the membership change, which may have taken effect: check `tauraft members`"
-            ) from gone
-        if found != term:
-            # Another leader has overwritten the entry: the change did not happen.
-            self._must_lead()
-            raise NotLeader(
-                "the leader changed before the membership change was committed; nothing was changed, try again"
-            )
-
-    async def _wait_or_raise(self, is_done: Callable[[], bool], timeout_s: float, what: str) -> None:
-        """Wait until ``is_done()`` is true, or raise ``Unavailable`` with the text ``what`` after the timeout."""
-        if not await self._wait_until(is_done, timeout_s):
-            raise Unavailable(f"{what}: it may still take effect")
-
-    async def _wait_until(self, is_done: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait until ``is_done()`` is true, checking after each applied entry. Return False after the timeout."""
-        with trio.move_on_after(timeout_s):
-            while not is_done():
-                applied = trio.Event()
-                self._replica.when_applied(self._replica.machine.applied_index + 1, applied.set)
-                await applied.wait()
-        return is_done()
-
-    async def _add_voter(self, arguments: dict[str, Any]) -> Any:
-        """Make ``peer_id`` a voter. It is either a learner, or a node at ``address`` that is invited to join first."""
-        self._must_lead()
-        peer_id, address = arguments["peer_id"], arguments.get("address")
-        known = self._member_named(peer_id)
-        if known is None and address is not None and self._around.invite is not None:
-            known = await self._invite(peer_id, address)
-        if known is None:
-            raise Refused(
-                "not-a-member",
-                f"{peer_id} is not a member, and nothing changed: start it with `peers` or `discovery`, or pass its address",
-            )
-        await self.add(known, is_voter=True, timeout_s=10.0)
-
-    async def _invite(self, peer_id: str, address: str) -> Member | None:
-        assert self._around.invite is not None
-        with trio.move_on_after(INVITE_TIMEOUT_S):
-            while True:
-                if not await self._around.invite(peer_id, (address,)):
-                    raise Refused(
-                        "not-reachable", f"{peer_id} does not answer at {address}; nothing changed", retry_after=1.0
-                    )
-                with trio.move_on_after(0.2):
-                    await self._replica.members_changed.wait()
-                known = self._member_named(peer_id)
-                if known is not None:
-                    return known
-        return None
-
-    async def _remove_server(self, arguments: dict[str, Any]) -> Any:
-        self._must_lead()
-        me, member = self._replica.me, self._member_named(arguments["peer_id"])
-        if member == me and self._around.forward is not None and self._replica.raft.membership.voters > {me}:
-            # A removed leader may be shut down as soon as the call returns, before the others know of the removal. It
-            # therefore transfers leadership first, and the new leader removes it.
-            return await self._around.forward(await self._transfer_to_another(), "remove_server", arguments)
-        if member is not None:
-            await self._change(MembershipChange((Step(StepKind.REMOVE, member),)))
-            if member != me:
-                await self._wait_until_known()
-        return None
-
-    async def _wait_until_known(self) -> None:
-        """Wait until a majority of the remaining voters have stored that the removal is committed, or raise
-        ``Unavailable``.
-
-        If this leader failed earlier, they would still need the vote of the removed member, which may be switched off
-        by then.
-        """
-        term, said_at = self._replica.raft.term, 0
-        with trio.move_on_after(KNOWN_TIMEOUT_S):
-            while not said_at:
-                try:
-                    # A member that has this entry on disk also knows that the change before it is committed.
-                    said_at, _ = self._replica.raft.propose(b"", EntryKind.NOOP)
-                    self._replica.wake()
-                except ProposalDropped:
-                    # Leadership is being transferred. The next leader's first entry serves as well; or the transfer
-                    # fails, and this one tries again.
-                    if await self._wait_until(
-                        lambda: self._replica.machine.applied_term > term, self._replica.timing.election_s
-                    ):
-                        return
-        if said_at and await self._wait_until(lambda: self._replica.machine.applied_index >= said_at, KNOWN_TIMEOUT_S):
-            return
-        raise Unavailable(
-            "the member was removed, but a majority of the remaining voters has not confirmed that yet: leave it running until they do"
-        )
-
-    async def _transfer_to_another(self) -> LeaderInfo:
-        """Transfer leadership to another voter and return that voter. Raises ``Refused`` if none takes over in time."""
-        await self._transfer_leadership({})
-        with trio.move_on_after(2 * self._replica.timing.election_s):
-            while self._replica.is_leader or self._replica.leader is None:
-                await self._replica.leader_known.wait()
-        successor = self._replica.leader
-        if self._replica.is_leader or successor is None:
-            raise Refused(
-                "no-successor",
-                "this member is the leader, and no other voter has taken over in time, so it was not removed; try again shortly",
-                retry_after=1.0,
-            )
-        return successor
 
     async def _sql(self, arguments: dict[str, Any]) -> Any:
         """Run a SQL query. It sees every write acknowledged before the call, unless ``stale`` asks for this replica's
@@ -394,7 +218,7 @@ class Administration:
 
         Raises ``Unavailable`` or a subclass if the use cannot be committed.
         """
-        self._must_lead()
+        must_lead(self._replica)
         tokens = self._replica.machine.system.tokens
         self._replica.propose_system(UseToken(number, expires_s, peer_id, uses, may_vote))
 
@@ -402,12 +226,12 @@ class Administration:
             row = tokens.get(number)
             return row is not None and (peer_id in row.peer_ids or row.is_revoked or len(row.peer_ids) >= uses)
 
-        await self._wait_or_raise(is_decided, 5.0, "the use of the join token is not committed yet")
+        await wait_or_raise(self._replica, is_decided, 5.0, "the use of the join token is not committed yet")
         row = tokens.get(number)
         return row is not None and peer_id in row.peer_ids and not row.is_revoked
 
     async def _revoke_token(self, arguments: dict[str, Any]) -> Any:
-        self._must_lead()
+        must_lead(self._replica)
         number, expires_s = str(arguments["number"]), int(arguments["expires_s"])
         self._replica.propose_system(UseToken(number, expires_s))
 
@@ -415,10 +239,10 @@ class Administration:
             row = self._replica.machine.system.tokens.get(number)
             return row is not None and row.is_revoked
 
-        await self._wait_or_raise(is_revoked, 10.0, "the revocation was proposed, and is not committed yet")
+        await wait_or_raise(self._replica, is_revoked, 10.0, "the revocation was proposed, and is not committed yet")
 
     async def _resume_plugin(self, arguments: dict[str, Any]) -> Any:
-        self._must_lead()
+        must_lead(self._replica)
         name, system = arguments["name"], self._replica.machine.system
         if name not in system.manifest and name not in system.retired:
             raise Refused("no-such-plugin", f"no plugin {name!r} is active on this cluster; nothing was done")
@@ -428,7 +252,8 @@ class Administration:
             row = system.manifest.get(name)
             return name not in system.retired if row is None else not row.suspended
 
-        await self._wait_or_raise(
+        await wait_or_raise(
+            self._replica,
             runs,
             10.0,
             f"the request to resume {name} is not committed yet",
@@ -440,7 +265,7 @@ class Administration:
         The caller repeats the request with that index while ``writing`` is not 0. Until a member has a snapshot from
         after the retirement, it needs the plugin to replay its log.
         """
-        self._must_lead()
+        must_lead(self._replica)
         if arguments["name"] not in self._replica.machine.system.retired:
             await self._retire(arguments["name"])
         index = arguments.get("index", self._replica.applied_index)
@@ -480,28 +305,12 @@ class Administration:
                 "is-read", f"{', '.join(readers)} reads the tables of {name}: retire that first; nothing was done"
             )
         self._replica.propose_system(Retire(name))
-        await self._wait_or_raise(
-            lambda: name in machine.system.retired, 10.0, f"the request to retire {name} is not committed yet"
+        await wait_or_raise(
+            self._replica,
+            lambda: name in machine.system.retired,
+            10.0,
+            f"the request to retire {name} is not committed yet",
         )
 
     async def _transfer_leadership(self, arguments: dict[str, Any]) -> Any:
-        self._must_lead()
-        raft = self._replica.raft
-        wanted = arguments.get("to")
-        if wanted is not None:
-            target = self._member_named(wanted)
-        else:
-            progress = raft.status().progress
-            others = [m for m in sorted(raft.membership.voters) if m != self._replica.me and m in progress]
-
-            def fitness(member: Member) -> tuple[bool, bool, bool, int]:
-                known = progress[member]
-                is_there = self._replica.is_connected(member.peer_id)
-                return is_there, self._replica.upkeep.runs_all(member), known.is_recently_active, known.match
-
-            target = max(others, key=fitness, default=None)
-        if target is None or target not in raft.membership.voters:
-            raise Refused("no-target", "there is no other voter to transfer leadership to; nothing changed")
-        raft.transfer(target)
-        self._replica.wake()
-        return None
+        await transfer_leadership(self._replica, arguments.get("to"))

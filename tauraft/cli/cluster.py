@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from tauraft.cli import Output, Target, format_table, pass_client, pass_target, to_json
 from tauraft.facade.status import status_of
+from tauraft.names import SHORT_ID_LENGTH, peer_id_named
 
 if TYPE_CHECKING:
     from tauraft import Client
+    from tauraft.types import Member
+
+POLL_S: Final = 0.2
+TRANSFER_POLLS: Final = 25
 
 
 def _ask_local_node(target: Target, method: str) -> Any:
@@ -42,7 +49,7 @@ def status(target: Target) -> None:
     theirs = ", ".join(f"{name} {version}" for name, version in found.plugins_of_others.items())
     lines = [
         f"{found.namespace}  cluster {found.cluster_id[:12]}  term {found.term}",
-        f"leader    {f'{found.leader.host}  ...{found.leader.peer_id[-6:]}' if found.leader else 'none'}",
+        f"leader    {_in_words(found.leader) if found.leader else 'none'}",
         f"this node {found.state}  {found.peer_id}",
         f"members   {len(found.members)} on {found.hosts} host(s), {found.disks} disk(s)",
         f"commit    {found.commit_index}  applied {found.applied_index}  revision {found.revision}  level {found.level}",
@@ -78,31 +85,55 @@ def members(client: Client) -> Output:
     return {"members": [to_json(member) for member in found]}, "\n".join(lines)
 
 
-@click.command("remove-member")
-@click.argument("peer_id")
-@pass_client
-def remove_member(client: Client, peer_id: str) -> Output:
-    """Remove a member whose host is gone for good.
-
-    PEER_ID is the member's full id, or the end of it that `members` shows.
-    """
+def _named(found: Sequence[Member], name: str, shortest: int = SHORT_ID_LENGTH) -> Member:
+    """Return the member that the user calls ``name``. Raises ``Refused`` unless exactly one matches."""
     from tauraft.errors import Refused
 
-    meant = [member.peer_id for member in client.members() if member.peer_id.endswith(peer_id)]
-    if len(meant) != 1:
-        why = f"{len(meant) or 'no'} members have a peer id that ends in {peer_id!r}; nothing was done"
+    peer_id = peer_id_named(name, {member.peer_id: (member.label, member.host) for member in found}, shortest)
+    if peer_id is None:
+        why = f"no members have {name!r} as their id, label or host; nothing was done: see `tauraft members`"
         raise Refused("no-such-member", why)
-    client.remove_server(meant[0])
-    return {"removed": meant[0]}, f"{meant[0]} was removed from the cluster"
+    return next(member for member in found if member.peer_id == peer_id)
+
+
+def _in_words(member: Member) -> str:
+    return "  ".join(filter(None, (member.host, member.label, f"...{member.peer_id[-SHORT_ID_LENGTH:]}")))
+
+
+@click.command("remove-member")
+@click.argument("member")
+@pass_client
+def remove_member(client: Client, member: str) -> Output:
+    """Remove a member whose host is gone for good.
+
+    MEMBER is a peer id, or the short id, label or host that `members` shows.
+    """
+    peer_id = _named(client.members(), member, shortest=1).peer_id
+    client.remove_server(peer_id)
+    return {"removed": peer_id}, f"{peer_id} was removed from the cluster"
 
 
 @click.command("transfer-leadership")
-@click.argument("peer_id", required=False)
+@click.argument("member", required=False)
 @pass_client
-def transfer_leadership(client: Client, peer_id: str | None) -> Output:
-    """Transfer leadership to PEER_ID, or to the member whose log is most up to date."""
-    client.transfer_leadership(peer_id)
-    return {"transferred": True}, "leadership is being transferred to another member"
+def transfer_leadership(client: Client, member: str | None) -> Output:
+    """Transfer leadership to MEMBER, or to the voter whose log is most up to date, and wait until it leads.
+
+    MEMBER is a peer id, or the short id, label or host that `members` shows.
+    """
+    from tauraft.errors import Refused
+
+    before = client.members()
+    wanted = None if member is None else _named(before, member).peer_id
+    client.transfer_leadership(wanted)
+    acceptable = {wanted} if wanted else {one.peer_id for one in before if not one.is_leader}
+    # A node of release 0.3.0 or earlier answers as soon as the transfer has started.
+    for _ in range(TRANSFER_POLLS):
+        leader = client.status().leader
+        if leader is not None and leader.peer_id in acceptable:
+            return {"transferred": True, "leader": leader.peer_id}, f"the leader is now {_in_words(leader)}"
+        time.sleep(POLL_S)
+    raise Refused("no-successor", f"the transfer failed; the leader is {_in_words(leader) if leader else 'unknown'}")
 
 
 @click.command("resume-plugin")

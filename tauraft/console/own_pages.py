@@ -79,7 +79,7 @@ async def show_cluster(view: View) -> Sequence[Block]:
 async def have_lead(change: Change) -> str:
     peer_id = change.form["peer_id"]
     await change.reach("transfer_leadership", peer_id)
-    return f"Leadership is being transferred to ...{peer_id[-6:]}."
+    return f"Leadership was transferred to ...{peer_id[-6:]}."
 
 
 async def _health(view: View) -> Sequence[Block]:

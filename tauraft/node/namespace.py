@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 
 import trio
 
-from tauraft.administration.administration import Administration, IdentityInUse
+from tauraft.administration.administration import Administration
 from tauraft.administration.forwarding import ask_member, forward_call
+from tauraft.administration.membership import IdentityInUse
 from tauraft.administration.surroundings import Surroundings
 from tauraft.client.connector import WELCOME_TIMEOUT_S, LinkFailed, LinkObserver, Seen, StreamDialer
 from tauraft.config import ClusterOptions
@@ -161,7 +162,7 @@ class Namespace:
             return None
         row = None if replica is None else replica.machine.system.replicas.get(leader.peer_id)
         host = row.host if row is not None else socket.gethostname() if leader.peer_id == self.peer_id else ""
-        return Member(leader.peer_id, leader.addresses, "voter", host, True)
+        return Member(leader.peer_id, leader.addresses, "voter", host, True, "" if row is None else row.label)
 
     @property
     def unavailable_reason(self) -> str:
@@ -500,13 +501,21 @@ class Namespace:
         """Ask to rejoin, in case this member was removed while it was down. It returns as a learner with the same
         incarnation.
 
-        The requests stop once a leader has been heard, so a member that is removed while it runs stays out.
+        The requests stop once this process has found itself to be a member, so a member that is removed while it runs
+        stays out. Hearing a leader is not enough: that leader may be about to commit a removal from before the restart.
         """
         pause_s = 2 * self.options.timing.election_s
         while True:
             with trio.move_on_after(pause_s):
                 await replica.has_heard_leader.wait()
-                return
+                await confirm_read(replica)
+                applied = trio.Event()
+                replica.when_applied(replica.raft.last_index, applied.set)
+                await applied.wait()
+                if replica.me in replica.raft.membership.all_members():
+                    return
+                await trio.sleep_forever()
+            had_leader = replica.raft.leader is not None
             known = {
                 peer_id: KnownPeer(peer_id, row.addresses)
                 for peer_id, row in sorted(replica.machine.system.replicas.items())
@@ -519,6 +528,8 @@ class Namespace:
             known.pop(replica.peer_id, None)
             members = await formation.ask_again(list(known.values()))
             replica.introduce(member.peer_id for member in members)
+            if members and had_leader:
+                return  # the leader has confirmed the membership, although this replica is still behind
             pause_s = min(pause_s * 1.5, 10.0)
 
 

@@ -17,6 +17,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import groupby
 from random import Random
 from threading import local  # noqa: TID251 - starts no thread, and waits for none
@@ -25,6 +26,8 @@ from typing import Any
 import trio
 
 from tauraft.administration.administration import Administration
+from tauraft.administration.forwarding import ask_member, forward_call
+from tauraft.administration.surroundings import Surroundings
 from tauraft.client.connector import Connector, Dialer, LinkFailed, LocalDialer, StreamDialer
 from tauraft.client.session import Session
 from tauraft.core import Member
@@ -251,7 +254,11 @@ class SimulatedNode:
                     )
                     for number in range(len(world.nodes)):
                         transport.learn(f"node-{number}", [f"/memory/node-{number}"])
-                    administration = Administration(replica)
+                    around = Surroundings(
+                        forward=partial(forward_call, transport, world.namespace),
+                        ask=partial(ask_member, transport, world.namespace),
+                    )
+                    administration = Administration(replica, around)
                     service = CommandService(
                         replica, self.clock.monotonic_ns, call=administration.call, has_ended=self.has_ended
                     )

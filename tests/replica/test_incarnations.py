@@ -9,7 +9,7 @@ from random import Random
 import msgpack
 import pytest
 
-from tauraft.administration.administration import IdentityInUse
+from tauraft.administration.membership import IdentityInUse
 from tauraft.core.messages import (
     Append,
     EntryKind,

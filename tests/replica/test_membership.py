@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 import trio
 
-from tauraft.administration.administration import Administration
-from tauraft.administration.surroundings import Surroundings
 from tauraft.errors import NotLeader, Refused
-from tauraft.protocol import FORWARDED
-from tauraft.replica.served import LeaderInfo
 from tauraft.simulator.world import World, run_world
 from tauraft_primitives.kv.messages import Put
 
@@ -40,18 +34,6 @@ def test_a_change_that_the_next_leader_overwrote_is_not_reported_as_done() -> No
         assert len(new.replica.raft.membership.voters) == 3
 
     run_world(1, story)
-
-
-def hand_on(world: World) -> None:
-    """Replicas send administrative calls on to the leader, as those of a host do."""
-
-    async def forward(leader: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
-        (node,) = (node for node in world.nodes if node.peer_id == leader.peer_id)
-        return await node.administration.call(method, {**arguments, FORWARDED: True})
-
-    for node in world.nodes:
-        if node.replica is not None:
-            node.administration = Administration(node.replica, Surroundings(forward=forward))
 
 
 async def serves(world: World) -> None:
@@ -85,7 +67,6 @@ def test_the_others_go_on_when_a_leader_that_removed_itself_is_gone_the_moment_i
         for _ in range(2):
             leader = await world.wait_for_leader()
             await trio.sleep(1)
-            hand_on(world)
             await leader.administration.call("remove_server", {"peer_id": leader.peer_id})
             await leader.kill()
             await serves(world)
@@ -120,7 +101,6 @@ def test_a_leader_to_whom_nobody_succeeds_does_not_remove_itself() -> None:
         leader = await world.wait_for_leader()
         (other,) = (node for node in world.nodes if node is not leader)
         await trio.sleep(1)
-        hand_on(world)
         other.replica.raft.may_lead = False
         with pytest.raises(Refused, match="was not removed"):
             await leader.administration.call("remove_server", {"peer_id": leader.peer_id})

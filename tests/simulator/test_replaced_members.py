@@ -6,8 +6,11 @@ Covers: SAFETY 43.
 from __future__ import annotations
 
 import pytest
+import trio
 
+from tauraft.core import MembershipChange, Step, StepKind
 from tauraft.node.namespace import Namespace
+from tauraft.replica import Replica
 from tests.simulator.two_clusters import House, Town, play
 
 FIRST, LATER = ("n0", "n1", "n2"), ("n3", "n4")
@@ -16,6 +19,12 @@ FIRST, LATER = ("n0", "n1", "n2"), ("n3", "n4")
 def namespace_of(house: House) -> Namespace:
     assert house.namespace is not None
     return house.namespace
+
+
+def replica_of(house: House) -> Replica:
+    replica = namespace_of(house).replica
+    assert replica is not None
+    return replica
 
 
 async def voters_are(town: Town, *names: str) -> None:
@@ -87,3 +96,46 @@ def test_who_was_removed_meanwhile_finds_them_and_is_let_in_again() -> None:
         assert await away.has("meanwhile")
 
     play(1, 5, story)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("was_sent", [True, False])
+def test_a_removal_that_commits_only_after_a_restart_does_not_keep_the_member_out(was_sent: bool, seed: int) -> None:
+    """All nodes stop while the removal is in some logs but not committed. The next leader commits it."""
+
+    async def story(town: Town) -> None:
+        await form(town)
+        await trio.sleep(1)
+        houses = sorted(town.houses.values(), key=lambda house: not replica_of(house).is_leader)
+        leader, leaving, third = houses
+        town.network.partition([leader.name], [third.name] if was_sent else [leaving.name, third.name])
+        removal = MembershipChange((Step(StepKind.REMOVE, replica_of(leaving).me),))
+        index = replica_of(leader).propose_change(removal)
+        while replica_of(leaving if was_sent else leader).raft.log.stable < index:
+            await trio.sleep(0.0001)
+        assert replica_of(leader).raft.commit < index
+        for house in houses:
+            await house.kill()
+        town.network.heal()
+        leader.start()
+        leaving.start()
+        await town.until(lambda: len(leader.voters) == 2)
+        third.start()
+        await town.until(lambda: all(len(house.voters) == 3 for house in houses))
+        await leaving.write("back")
+        assert "back" in leaving.acknowledged
+
+    play(seed, 3, story)
+
+
+def test_a_member_that_is_removed_while_it_runs_stays_out() -> None:
+    async def story(town: Town) -> None:
+        await form(town)
+        leader, removed, _ = sorted(town.houses.values(), key=lambda house: not replica_of(house).is_leader)
+        administration = namespace_of(leader).administration
+        assert administration is not None
+        await administration.call("remove_server", {"peer_id": removed.name})
+        await trio.sleep(20)
+        assert len(replica_of(leader).raft.membership.all_members()) == 2
+
+    play(1, 3, story)

@@ -43,6 +43,7 @@ class _Unset:
 
 UNSET: Final[Any] = _Unset()  # typed so that signatures show the option's own type
 LEAVE_TIMEOUT_S: Final = 5.0
+TRANSFER_TIMEOUT_S: Final = 10.0  # how long the leader waits for its successor
 HEAL_TIMEOUT_S: Final = 40.0  # several commits in both clusters
 
 logger = get_logger("tauraft.cluster")
@@ -80,7 +81,11 @@ def _measurements(host: Any) -> Sequence[Sample] | None:
 
 
 class Administration(Primitives):
-    """The operations for administrators. Any node accepts them, and forwards them to the leader where necessary."""
+    """The operations for administrators. Any node accepts them, and forwards them to the leader where necessary.
+
+    A member is named by its peer id, or by the short id, label or host that `tauraft members` prints. A name that
+    matches several members is refused.
+    """
 
     def add_voter(self, peer_id: str, address: str | None = None) -> None:
         """Promote a member to a voter, or add the node at ``address`` that is looking for a cluster. This is
@@ -105,8 +110,12 @@ class Administration(Primitives):
         self._caller.call("revoke_token", {"number": invitation.number, "expires_s": invitation.expires_s}, None)
 
     def transfer_leadership(self, to: str | None = None) -> None:
-        """Transfer leadership to the member ``to``, or by default to the most up-to-date member."""
-        self._caller.call("transfer_leadership", {"to": to}, None)
+        """Transfer leadership to the voter ``to``, or by default to the most up-to-date one, and wait until it leads.
+
+        Raises ``Refused`` if the leader stays the same, and ``Unavailable`` if it has stepped down but the wanted member
+        is not known to lead.
+        """
+        self._caller.call("transfer_leadership", {"to": to}, self._caller.timeout + TRANSFER_TIMEOUT_S)
 
     def resume_plugin(self, name: str) -> None:
         """Resume a suspended plugin unchanged. This is idempotent.

@@ -1,0 +1,209 @@
+"""Carries out the membership changes that operators and joining nodes request from the leader.
+
+A change is complete when the leader has applied it. A removal also waits until a majority of the remaining voters know
+that it is committed. Automatic changes are decided in ``replica.upkeep``.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import trio
+
+from tauraft.administration.lookup import member_named
+from tauraft.administration.surroundings import Surroundings
+from tauraft.administration.transfer import transfer_leadership
+from tauraft.administration.waiting import must_lead, wait_or_raise, wait_until
+from tauraft.core import (
+    Compacted,
+    EntryKind,
+    Member,
+    MembershipChange,
+    MembershipChangeRefused,
+    ProposalDropped,
+    Step,
+    StepKind,
+)
+from tauraft.errors import NotLeader, Refused, Unavailable
+from tauraft.replica import LeaderInfo, Replica
+
+INVITE_TIMEOUT_S: Final = 8.0
+KNOWN_TIMEOUT_S: Final = 10.0
+
+
+class IdentityInUse(Refused):
+    """Two running nodes have copies of the same identity."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__("identity-in-use", message)
+
+
+class MembershipChanges:
+    """Adds, promotes and removes members. Each method raises ``NotLeader`` on a follower."""
+
+    def __init__(self, replica: Replica, around: Surroundings) -> None:
+        self._replica, self._around = replica, around
+
+    async def add(self, member: Member, *, is_voter: bool, timeout_s: float) -> None:
+        """Add ``member``, replacing any older incarnation of its peer, and wait until this replica has applied the
+        change.
+
+        Raises ``NotLeader`` on a follower, ``IdentityInUse`` if the older incarnation is alive, ``Refused`` while
+        another change is in progress, and ``Unavailable`` after the timeout.
+        """
+        await self._settle(timeout_s / 2)  # the change in progress may remove this very member
+        membership = self._replica.raft.membership
+        if member in membership.all_members() and (not is_voter or member in membership.voters):
+            return
+        older = [m for m in sorted(membership.all_members()) if m.peer_id == member.peer_id and m != member]
+        for one in older:
+            await self._refuse_if_alive(one)
+        steps = [Step(StepKind.REMOVE, m) for m in older]
+        steps.append(Step(StepKind.ADD_VOTER if is_voter else StepKind.ADD_LEARNER, member))
+        await self._change(MembershipChange(tuple(steps)), timeout_s)
+
+    async def _refuse_if_alive(self, member: Member) -> None:
+        """Raise ``IdentityInUse`` if ``member`` still answers heartbeats.
+
+        A new incarnation implies that the member's disk was lost. If the member still answers, its identity was copied
+        instead.
+        """
+        leadership = self._replica.leadership
+        assert leadership is not None  # this replica is the leader
+        has_answered, timing = leadership.new_answer_from(member), self._replica.timing
+        with trio.move_on_after(timing.election_s):
+            while not has_answered():
+                await trio.sleep(timing.heartbeat_s)
+            raise IdentityInUse(
+                f"a member with the identity {member.peer_id} is running already, and this node has a copy of it; nothing changed: "
+                "give this node a data directory that is empty, not one copied from another node or from an image"
+            )
+
+    async def _settle(self, timeout_s: float) -> None:
+        """Wait until no earlier change is in progress, or raise ``Refused``.
+
+        A new leader must first apply the entries of earlier terms, because any of them may be a change.
+        """
+        replica, raft = self._replica, self._replica.raft
+
+        def is_settled() -> bool:
+            is_new = replica.machine.applied_term < raft.term
+            return not raft.is_leader or not (is_new or raft.has_pending_change or raft.membership.is_joint)
+
+        if not await wait_until(replica, is_settled, timeout_s):
+            raise Refused(
+                "change-refused",
+                "another membership change or an election is still in progress; nothing changed, try again shortly",
+                retry_after=0.5,
+            )
+        must_lead(replica)
+
+    async def _change(self, change: MembershipChange, timeout_s: float = 10.0) -> None:
+        await self._settle(timeout_s / 2)
+        try:
+            index = self._replica.propose_change(change)
+        except MembershipChangeRefused as refused:
+            raise Refused(
+                "change-refused", f"{refused}; nothing changed, try again shortly", retry_after=0.5
+            ) from refused
+        term = self._replica.raft.term
+        await wait_or_raise(
+            self._replica,
+            lambda: self._replica.machine.applied_index >= index,
+            timeout_s,
+            "the membership change was proposed, and is not committed yet",
+        )
+        try:
+            found = self._replica.raft.log.term(index)
+        except Compacted as gone:
+            raise Unavailable(
+                "the leader changed during the membership change, which may have taken effect: check `tauraft members`"
+            ) from gone
+        if found != term:
+            # Another leader has overwritten the entry: the change did not happen.
+            must_lead(self._replica)
+            raise NotLeader(
+                "the leader changed before the membership change was committed; nothing was changed, try again"
+            )
+
+    async def add_voter(self, arguments: dict[str, Any]) -> Any:
+        """Make ``peer_id`` a voter. It is either a learner, or a node at ``address`` that is invited to join first."""
+        must_lead(self._replica)
+        peer_id, address = arguments["peer_id"], arguments.get("address")
+        known = member_named(self._replica, peer_id)
+        if known is None and address is not None and self._around.invite is not None:
+            known = await self._invite(peer_id, address)
+        if known is None:
+            raise Refused(
+                "not-a-member",
+                f"{peer_id} is not a member, and nothing changed: start it with `peers` or `discovery`, or pass its address",
+            )
+        await self.add(known, is_voter=True, timeout_s=10.0)
+
+    async def _invite(self, peer_id: str, address: str) -> Member | None:
+        assert self._around.invite is not None
+        with trio.move_on_after(INVITE_TIMEOUT_S):
+            while True:
+                if not await self._around.invite(peer_id, (address,)):
+                    raise Refused(
+                        "not-reachable", f"{peer_id} does not answer at {address}; nothing changed", retry_after=1.0
+                    )
+                with trio.move_on_after(0.2):
+                    await self._replica.members_changed.wait()
+                known = member_named(self._replica, peer_id)
+                if known is not None:
+                    return known
+        return None
+
+    async def remove_server(self, arguments: dict[str, Any]) -> Any:
+        await self._settle(5.0)  # the change in progress may add or remove this very member
+        me, member = self._replica.me, member_named(self._replica, arguments["peer_id"])
+        if member == me and self._around.forward is not None and self._replica.raft.membership.voters > {me}:
+            # A removed leader may be shut down as soon as the call returns, before the others know of the removal. It
+            # therefore transfers leadership first, and the new leader removes it.
+            return await self._around.forward(await self._step_down(), "remove_server", arguments)
+        if member is not None:
+            await self._change(MembershipChange((Step(StepKind.REMOVE, member),)))
+            if member != me:
+                await self._wait_until_known()
+        return None
+
+    async def _wait_until_known(self) -> None:
+        """Wait until a majority of the remaining voters have stored that the removal is committed, or raise
+        ``Unavailable``.
+
+        If this leader failed earlier, they would still need the vote of the removed member, which may be switched off
+        by then.
+        """
+        term, said_at = self._replica.raft.term, 0
+        with trio.move_on_after(KNOWN_TIMEOUT_S):
+            while not said_at:
+                try:
+                    # A member that has this entry on disk also knows that the change before it is committed.
+                    said_at, _ = self._replica.raft.propose(b"", EntryKind.NOOP)
+                    self._replica.wake()
+                except ProposalDropped:
+                    # Leadership is being transferred. The next leader's first entry serves as well; or the transfer
+                    # fails, and this one tries again.
+                    if await wait_until(
+                        self._replica,
+                        lambda: self._replica.machine.applied_term > term,
+                        self._replica.timing.election_s,
+                    ):
+                        return
+        if said_at and await wait_until(
+            self._replica, lambda: self._replica.machine.applied_index >= said_at, KNOWN_TIMEOUT_S
+        ):
+            return
+        raise Unavailable(
+            "the member was removed, but a majority of the remaining voters has not confirmed that yet: leave it running until they do"
+        )
+
+    async def _step_down(self) -> LeaderInfo:
+        """Transfer leadership to another voter, and return that voter."""
+        try:
+            return await transfer_leadership(self._replica, None)
+        except Refused as refused:
+            raise Refused(
+                "no-successor", f"this member is the leader, and was not removed: {refused}", retry_after=1.0
+            ) from refused

@@ -1,0 +1,103 @@
+"""Transfers leadership on request: chooses the successor, waits until it leads, and reports a failure with its cause."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from tauraft.administration.lookup import member_named
+from tauraft.administration.waiting import must_lead, poll_until
+from tauraft.core import Member
+from tauraft.errors import Refused, Unavailable
+from tauraft.replica import LeaderInfo, Replica, name_of
+
+TIMEOUT_S: Final = 10.0  # allows for a leader that needs seconds for each write
+MAX_ATTEMPTS: Final = 3  # each one holds back all writes for up to an election timeout
+
+
+async def transfer_leadership(replica: Replica, to: str | None) -> LeaderInfo:
+    """Transfer leadership to the voter named ``to``, or to the fittest one, and return it once it leads.
+
+    Raises ``Refused`` if this replica is still the leader, and ``Unavailable`` if it has stepped down but the wanted
+    member is not known to lead.
+    """
+    must_lead(replica)
+    raft = replica.raft
+    target = _target(replica, to)
+    with trio.move_on_after(TIMEOUT_S):
+        for _ in range(MAX_ATTEMPTS):
+            if target == replica.me or not raft.is_leader or target not in raft.membership.voters:
+                break
+            raft.transfer(target)
+            replica.wake()
+            await poll_until(replica, lambda: raft.status().transferee is None, TIMEOUT_S)
+            if to is None and raft.is_leader:
+                target = _target(replica, None)
+        await poll_until(replica, lambda: raft.leader is not None, TIMEOUT_S)
+    return _successor(replica, replica.me.peer_id, None if to is None else target.peer_id)
+
+
+async def await_successor(replica: Replica, former: str, wanted: str | None) -> LeaderInfo:
+    """Wait until this replica sees the result of a transfer that it forwarded to the leader ``former``.
+
+    A leader of release 0.3.0 or earlier answers as soon as the transfer has started. Raises like
+    ``transfer_leadership``.
+    """
+
+    def has_ended() -> bool:
+        leader = replica.raft.leader
+        return leader is not None and (leader.peer_id != former or wanted == former)
+
+    await poll_until(replica, has_ended, MAX_ATTEMPTS * replica.timing.election_s)
+    return _successor(replica, former, wanted)
+
+
+def _successor(replica: Replica, former: str, wanted: str | None) -> LeaderInfo:
+    leader, member = replica.leader, replica.raft.leader
+    if leader is None or member is None:
+        raise Unavailable(
+            "the leader has stepped down, but no successor has been elected yet: check `tauraft status`",
+            outcome="unknown",
+        )
+    if leader.peer_id == wanted or (wanted is None and leader.peer_id != former):
+        return leader
+    if leader.peer_id == former:
+        raise Refused(
+            "no-successor",
+            f"no other voter took over in time, so {name_of(replica, member)} is still the leader; `tauraft status` "
+            "shows the members' health",
+            retry_after=1.0,
+        )
+    raise Unavailable(
+        f"the leader has stepped down, but {name_of(replica, member)} was elected instead of the wanted member",
+        outcome="unknown",
+    )
+
+
+def _target(replica: Replica, name: str | None) -> Member:
+    """Return the voter called ``name``, or the fittest other voter. Raises ``Refused`` if it cannot take over."""
+    voters, progress = replica.raft.membership.voters, replica.raft.status().progress
+    if name is not None:
+        named = member_named(replica, name)
+        candidates = [named] if named in voters else []
+    else:
+        candidates = [member for member in sorted(voters) if member in progress]
+    if not candidates:
+        called = "" if name is None else f" called {name!r:.100}"
+        raise Refused("no-target", f"there is no other voter{called} to transfer leadership to; nothing changed")
+    if candidates == [replica.me]:
+        return replica.me
+    obstacles = {member: _obstacle(replica, member) for member in candidates}
+    able = [member for member in candidates if not obstacles[member]]
+    if not able:
+        why = "; ".join(f"{name_of(replica, member)} {obstacle}" for member, obstacle in obstacles.items())
+        raise Refused("no-successor", f"leadership was not transferred: {why}", retry_after=1.0)
+    return max(able, key=lambda member: (progress[member].is_recently_active, progress[member].match))
+
+
+def _obstacle(replica: Replica, member: Member) -> str:
+    """Return what keeps ``member`` from leading, or an empty string."""
+    if not replica.is_connected(member.peer_id):
+        return "is not reachable"
+    return "" if replica.upkeep.runs_all(member) else "lacks a plugin that the cluster runs"

@@ -1,0 +1,46 @@
+"""Lets an administrative request wait for its effect on a replica."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from tauraft.errors import NotLeader, Unavailable
+from tauraft.replica import Replica
+
+
+def must_lead(replica: Replica) -> None:
+    """Raise ``NotLeader`` unless ``replica`` is the leader."""
+    if not replica.is_leader:
+        leader = replica.leader
+        error = NotLeader(
+            "this replica is not the leader, and nothing was done: send the request to "
+            + ("the leader, once there is one" if leader is None else leader.peer_id)
+        )
+        error.leader = leader
+        raise error
+
+
+async def wait_or_raise(replica: Replica, is_done: Callable[[], bool], timeout_s: float, what: str) -> None:
+    """Wait until ``is_done()`` is true, or raise ``Unavailable`` with the text ``what`` after the timeout."""
+    if not await wait_until(replica, is_done, timeout_s):
+        raise Unavailable(f"{what}: it may still take effect")
+
+
+async def wait_until(replica: Replica, is_done: Callable[[], bool], timeout_s: float) -> bool:
+    """Wait until ``is_done()`` is true, checking after each applied entry. Return False after the timeout."""
+    with trio.move_on_after(timeout_s):
+        while not is_done():
+            applied = trio.Event()
+            replica.when_applied(replica.machine.applied_index + 1, applied.set)
+            await applied.wait()
+    return is_done()
+
+
+async def poll_until(replica: Replica, is_done: Callable[[], bool], timeout_s: float) -> bool:
+    """Wait like ``wait_until`` for a condition that can become true without a new entry."""
+    with trio.move_on_after(timeout_s):
+        while not is_done():
+            await trio.sleep(replica.timing.heartbeat_s / 4)
+    return is_done()

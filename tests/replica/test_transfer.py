@@ -1,0 +1,93 @@
+"""A request to transfer leadership reports its result, and accepts every name of a member."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from tauraft.errors import Refused
+from tauraft.names import peer_id_named
+from tauraft.simulator.world import SimulatedNode, World, run_world
+
+ALIASES = {
+    "12D3KooWaaa111": ("web", "host1"),
+    "12D3KooWbbb222": ("tauraft up", "host2"),
+    "12D3KooWccc332": ("tauraft up", "host2"),
+    "12D3KooWddd444": ("", ""),
+}
+
+
+async def started(world: World) -> list[SimulatedNode]:
+    """Start all nodes, and return them with the leader first."""
+    world.start_all()
+    leader = await world.wait_for_leader()
+    await trio.sleep(1)
+    return sorted(world.nodes, key=lambda node: node is not leader)
+
+
+@pytest.mark.parametrize("name", ["12D3KooWaaa111", "aaa111", "...aaa111", "web", "host1"])
+def test_a_member_is_found_by_its_id_short_id_label_or_host(name: str) -> None:
+    assert peer_id_named(name, ALIASES) == "12D3KooWaaa111"
+
+
+@pytest.mark.parametrize("name", ["", "...", "1", "12D3KooW", "nobody"])
+def test_an_empty_or_partial_name_matches_no_member(name: str) -> None:
+    assert peer_id_named(name, ALIASES) is None
+
+
+@pytest.mark.parametrize("name", ["tauraft up", "host2", "2"])
+def test_a_name_of_several_members_is_refused_with_their_short_ids(name: str) -> None:
+    with pytest.raises(Refused, match=r"\.\.\.bbb222, \.\.\.ccc332"):
+        peer_id_named(name, ALIASES, shortest=1)
+
+
+@pytest.mark.parametrize("asked", range(3))
+def test_the_asked_node_knows_the_new_leader_when_the_transfer_returns(asked: int) -> None:
+    async def story(world: World) -> None:
+        nodes = await started(world)
+        await nodes[asked].administration.call("transfer_leadership", {"to": f"...{nodes[1].peer_id}"})
+        assert nodes[asked].replica.leader.peer_id == nodes[1].peer_id
+
+    run_world(1, story)
+
+
+@pytest.mark.parametrize("asked", [0, 2])
+def test_a_transfer_to_the_leader_itself_succeeds_without_an_election(asked: int) -> None:
+    async def story(world: World) -> None:
+        nodes = await started(world)
+        term = nodes[0].replica.raft.term
+        await nodes[asked].administration.call("transfer_leadership", {"to": nodes[0].peer_id})
+        assert nodes[0].replica.is_leader and nodes[0].replica.raft.term == term
+
+    run_world(1, story)
+
+
+def test_a_transfer_to_a_dead_voter_is_refused_before_it_holds_back_writes() -> None:
+    async def story(world: World) -> None:
+        leader, dead, other = await started(world)
+        await dead.kill()
+        await trio.sleep(3)
+        with trio.fail_after(0.5), pytest.raises(Refused, match=f"not transferred: {dead.peer_id} is"):
+            await other.administration.call("transfer_leadership", {"to": dead.peer_id})
+        assert world.leader is leader
+
+    run_world(1, story)
+
+
+def test_a_transfer_that_the_target_does_not_take_up_is_reported_as_failed() -> None:
+    async def story(world: World) -> None:
+        leader, target, _ = await started(world)
+        target.replica.raft.may_lead = False
+        with pytest.raises(Refused, match=f"{leader.peer_id} is still the leader"):
+            await leader.administration.call("transfer_leadership", {"to": target.peer_id})
+
+    run_world(1, story)
+
+
+def test_a_follower_no_longer_lists_a_member_when_its_removal_returns() -> None:
+    async def story(world: World) -> None:
+        _, asked, removed = await started(world)
+        await asked.administration.call("remove_server", {"peer_id": removed.peer_id})
+        assert len(await asked.administration.call("members", {})) == 2
+
+    run_world(1, story)
