@@ -1,0 +1,9 @@
+"""Runs the same workloads against three tauraft nodes and three etcd nodes, and prints the tables of docs/speed.md.
+
+    uv pip install --group etcd          # etcd's client library; `etcd` itself must be on the PATH
+    python -m benchmarks.versus_etcd small
+    python -m benchmarks.versus_etcd large
+
+``servers`` has what the workloads need of a system, and ``of_tauraft`` and ``of_etcd`` provide it. ``small`` and ``large``
+are the workloads. All traffic stays on the loopback interface, and all data is in a temporary directory.
+"""
