@@ -3,7 +3,7 @@
 Any member of either cluster accepts the request. A member of the kept cluster passes it to a member of the discarded
 one, which then drives these steps:
 
-1. The kept cluster commits ``Keep``, which raises its revision above the discarded cluster's.
+1. The kept cluster commits ``Keep``, which raises its revision and its ids above the discarded cluster's.
 2. The discarded cluster commits the same ``Keep``, and then ``Dissolve``. From then on it accepts no commands, and its
    members leave it (``node.namespace``).
 
@@ -21,7 +21,7 @@ from tauraft.addresses import Contacts
 from tauraft.administration.surroundings import Surroundings
 from tauraft.errors import InvalidArgument, Refused, SplitBrain, Unavailable
 from tauraft.fsm import Message
-from tauraft.limits import RAISED_BY
+from tauraft.machine import choose_floor, levels
 from tauraft.protocol.system import Dissolve, Keep
 from tauraft.replica import LeaderInfo, Replica, Rival
 
@@ -31,6 +31,14 @@ COMMIT_TIMEOUT_S: Final = 8.0
 LOOK_TIMEOUT_S: Final = 3.0
 GREATEST: Final = 1 << 62  # the limit for revisions and decision numbers, safely below an overflow
 SHORTEST_ID: Final = 4  # the shortest prefix of a cluster id that is accepted
+IDS_MAY_REPEAT: Final = (
+    f"the kept cluster is below level {levels.HAS_ID_FLOOR}, so `cluster.ids` may issue ids again that the dissolved "
+    "cluster has issued; skip them with `ids.reserve`"
+)
+AHEAD_OF_THE_CLOCK: Final = (
+    "a clock is or was wrong, and fencing tokens are now ahead of it; if you restore an earlier backup, pass the "
+    "highest token that was issued with --tokens-above"
+)
 
 
 class Healing:
@@ -41,8 +49,8 @@ class Healing:
         """Keep one cluster and dissolve the others.
 
         ``keep`` is the id of the cluster to keep, or a prefix of it. ``contacts`` lists that cluster's members if one
-        of them passed the request on. Raises ``SplitBrain`` if there are two clusters and ``keep`` is empty, and
-        otherwise ``Refused`` or ``Unavailable``.
+        of them passed the request on. ``keep_ids`` leaves the kept cluster's ids as they are. Raises ``SplitBrain`` if
+        there are two clusters and ``keep`` is empty, and otherwise ``Refused`` or ``Unavailable``.
         """
         contacts = _contacts(arguments.get("contacts", ()))
         if not contacts:
@@ -50,17 +58,21 @@ class Healing:
                 await self._around.look_around()
         own, rivals = self._replica.cluster_id, self._replica.rivals.known()
         keep = self._meant(arguments.get("keep", ""), rivals, is_passed_on=bool(contacts))
+        keep_ids = bool(arguments.get("keep_ids"))
         dissolved: list[str] = []
+        warnings: list[str] = []
         if keep == own:
             for rival in () if contacts else rivals:
-                request = {"keep": own.hex(), "contacts": self._own_contacts()}
-                dissolved += (await self._ask(rival.contacts, "heal", request))["dissolved"]
+                request = {"keep": own.hex(), "contacts": self._own_contacts(), "keep_ids": keep_ids}
+                result = await self._ask(rival.contacts, "heal", request)
+                dissolved += result["dissolved"]
+                warnings += result.get("warnings", ())
                 self._replica.rivals.forget(rival.cluster_id)
         else:
             known = next((rival.contacts for rival in rivals if rival.cluster_id == keep), ())
-            await self._dissolve_into(keep, contacts or known)
+            warnings = await self._dissolve_into(keep, contacts or known, keep_ids=keep_ids)
             dissolved.append(own.hex())
-        return {"kept": keep.hex(), "dissolved": dissolved}
+        return {"kept": keep.hex(), "dissolved": dissolved} | ({"warnings": warnings} if warnings else {})
 
     async def keep(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Commit the decision to keep this cluster, and return its number. A member of the discarded cluster sends this
@@ -74,8 +86,9 @@ class Healing:
                 "another-cluster", f"this node is in cluster {self._replica.cluster_id.hex()}; nothing was done"
             )
         number = max(number, self._newest_number() + 1)
-        await self._decide(Keep(number, self._replica.cluster_id, floor))
-        return {"number": number}
+        raises_ids = self._replica.machine.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
+        await self._decide(Keep(number, self._replica.cluster_id, floor, raises_ids))
+        return {"number": number, "raised_ids": raises_ids}
 
     def _meant(self, said: Any, rivals: Sequence[Rival], *, is_passed_on: bool) -> bytes:
         own = self._replica.cluster_id
@@ -118,16 +131,22 @@ class Healing:
             f"no member of the other cluster completed the request ({why}): check the status of both, and run this again, perhaps on another node"
         )
 
-    async def _dissolve_into(self, keep: bytes, contacts: Contacts) -> None:
+    async def _dissolve_into(self, keep: bytes, contacts: Contacts, *, keep_ids: bool) -> list[str]:
+        """Dissolve this cluster into the cluster ``keep``. Return warnings about tokens or ids that may repeat."""
         machine = self._replica.machine
+        floor = choose_floor(machine.revision, self._replica.clock.wall_ns(), machine.wall_ns)
         request = {
             "cluster_id": keep.hex(),
             "number": self._newest_number() + 1,
-            "floor": machine.revision + RAISED_BY,
+            "floor": floor.revision,
+            "keep_ids": keep_ids,
         }
-        number = (await self._ask(contacts, "keep", request))["number"]
+        kept = await self._ask(contacts, "keep", request)
+        number = kept["number"]
         await self._decide(Keep(number, keep, 0))
         await self._commit(Dissolve(keep, contacts, number), lambda: machine.ending is not None)
+        warnings = [] if keep_ids or kept.get("raised_ids") else [IDS_MAY_REPEAT]
+        return warnings if floor.is_certain else [*warnings, AHEAD_OF_THE_CLOCK]
 
     def _newest_number(self) -> int:
         newest = self._replica.machine.system.decisions.get(0)

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from tauraft.cli import Target, pass_target
+from tauraft.cli.ways_back import keep_ids_option
 
 LOOK_AGAIN_S = 0.2
 PAGE = 500
@@ -16,13 +17,15 @@ PAGE = 500
 @click.command()
 @click.option("--keep", default="", metavar="ID", help="The id of the cluster to keep, or a prefix of it.")
 @click.option("--import-missing-keys", is_flag=True, help="Add the keys that only the discarded cluster had.")
+@keep_ids_option
 @pass_target
-def heal(target: Target, keep: str, import_missing_keys: bool) -> None:
+def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool) -> None:
     """Resolve a split brain: of two clusters with the same name that both have data, keep the one with this ID.
 
     `tauraft status` shows both ids. The other cluster stops accepting writes, and its nodes join the one you kept. Its
     data is not merged. Each of its nodes keeps the old data in a folder of its data directory that ends in .old-1, with
-    a backup named archive.tar. If this command is interrupted, run it again.
+    a backup named archive.tar. If this command is interrupted, run it again. Fencing tokens and ids continue above
+    those of both clusters.
 
     --import-missing-keys reads that backup, so run it on a host of the discarded cluster. You can do that later,
     without --keep.
@@ -30,10 +33,11 @@ def heal(target: Target, keep: str, import_missing_keys: bool) -> None:
     told: dict[str, Any] = {}
     if keep or not import_missing_keys:
         with target.client() as client:
-            told = dict(client.heal(keep))
+            told = dict(client.heal(keep, keep_ids=keep_ids))
     lines = [
         f"cluster {gone} is dissolved, and its nodes are joining {told['kept']}" for gone in told.get("dissolved", ())
     ]
+    lines += [f"warning: {warning}" for warning in told.get("warnings", ())]
     if told and not lines:
         lines.append(f"nothing had to be done: {told['kept']} is the only cluster with data that this node knows")
     if import_missing_keys:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -16,6 +16,9 @@ from tauraft.cli.plugins import loaded, plugin_option
 from tauraft.config import ClusterOptions
 from tauraft.errors import DataDirectoryError
 from tauraft.types import instant
+
+if TYPE_CHECKING:
+    from tauraft.node.new_cluster import NewCluster
 
 
 @click.command()
@@ -43,19 +46,35 @@ _without = click.option(
     multiple=True,
     help="Leave out this plugin and delete its data. May be repeated.",
 )
+keep_ids_option = click.option(
+    "--keep-ids",
+    is_flag=True,
+    help="Continue `cluster.ids` where this data left off. Ids stay small, but some may be issued again.",
+)
+_tokens_above = click.option(
+    "--tokens-above",
+    type=click.IntRange(0, 1 << 61),
+    default=0,
+    metavar="TOKEN",
+    help="Continue fencing tokens and ids above this number. It is only needed if a clock is or was wrong.",
+)
 
 
 @click.command()
 @click.argument("file")
 @_without
+@keep_ids_option
+@_tokens_above
 @plugin_option
 @pass_target
-def restore(target: Target, file: str, without: tuple[str, ...], plugins: tuple[str, ...]) -> None:
+def restore(
+    target: Target, file: str, without: tuple[str, ...], keep_ids: bool, tokens_above: int, plugins: tuple[str, ...]
+) -> None:
     """Begin a new cluster on this host from the backup FILE, which is a path or a URL.
 
     This node becomes the first member: start it as usual. Other nodes join when you start them without the old
-    cluster's data (see `tauraft set-aside`). All sessions have ended, so all locks are free. Revisions and fencing
-    tokens continue above the old ones.
+    cluster's data (see `tauraft set-aside`). All sessions have ended, so all locks are free. Fencing tokens and ids
+    continue above the old ones, at the current time in microseconds, so this host's clock must be right.
     """
     from tauraft.node import new_cluster
     from tauraft.storage.backup_file import BackupFile
@@ -66,16 +85,33 @@ def restore(target: Target, file: str, without: tuple[str, ...], plugins: tuple[
 
         async def work(node: Any, options: ClusterOptions) -> dict[str, Any]:
             old = await new_cluster.read_backup(node, options, found, without)
-            cluster_id, _ = await new_cluster.begin_cluster(node, options, old)
-            revision = old.machine.revision
-            return {"restored": namespace, "cluster_id": cluster_id, "data_dir": node.data_dir, "revision": revision}
+            new = await new_cluster.begin_cluster(node, options, old, keep_ids=keep_ids, tokens_above=tokens_above)
+            result = {
+                "restored": namespace,
+                "cluster_id": new.cluster_id,
+                "data_dir": node.data_dir,
+                "revision": old.machine.revision,
+                "warnings": list(new.warnings),
+            }
+            lines = [
+                f"{namespace} is restored to {node.data_dir}, as it was at {found.about.get('at')}.",
+                *_numbering(new, keep_ids),
+                "Start this node, then the others, without their old data (`tauraft set-aside` on each).",
+            ]
+            return {"found": result, "text": "\n".join(lines)}
 
-        done = _on_stopped_node(target, namespace, work, plugins)
-    target.show(
-        done,
-        f"{namespace} is restored to {done['data_dir']}, as it was at {found.about.get('at')}.\n"
-        "Start this node, then the others, without their old data (`tauraft set-aside` on each).",
+        told = _on_stopped_node(target, namespace, work, plugins)
+    target.show(told["found"], told["text"])
+
+
+def _numbering(new: NewCluster, keep_ids: bool) -> list[str]:
+    """Return the lines that say where fencing tokens and ids continue, and whether they may repeat."""
+    line = (
+        f"Fencing tokens continue above {new.floor}. Ids continue where this data left off."
+        if keep_ids
+        else f"Fencing tokens and ids continue above {new.floor}."
     )
+    return [line, *(f"Warning: {warning}" for warning in new.warnings)]
 
 
 def _parse_skipped(context: click.Context, option: click.Parameter, values: Sequence[str]) -> list[tuple[int, str]]:
@@ -100,6 +136,8 @@ def _parse_skipped(context: click.Context, option: click.Parameter, values: Sequ
     callback=_parse_skipped,
     help="Do not run this plugin's handlers in this log entry, because they crash the node. May be repeated.",
 )
+@keep_ids_option
+@_tokens_above
 @plugin_option
 @pass_target
 def recover(
@@ -108,6 +146,8 @@ def recover(
     yes: bool,
     without: tuple[str, ...],
     skip: list[tuple[int, str]],
+    keep_ids: bool,
+    tokens_above: int,
     plugins: tuple[str, ...],
 ) -> None:
     """Begin a new cluster from this node's disk.
@@ -115,6 +155,8 @@ def recover(
     Use it when the majority of the voters or a plugin is lost for good, or when a log entry crashes the nodes at each
     start. First run it with --dry-run on each surviving node. Then recover the node with the highest term, and among
     those the highest entry: it has everything that any survivor has. Writes that only the lost nodes had are lost.
+    Fencing tokens and ids continue above the old ones, at the current time in microseconds, so this host's clock must
+    be right.
     """
     from tauraft.node import new_cluster
 
@@ -123,7 +165,9 @@ def recover(
     async def work(node: Any, options: ClusterOptions) -> dict[str, Any]:
         old = await new_cluster.read_disk(node, options, without, skip)
         lost = "Writes that only the lost members had are lost. Each member's last entry shows which has the most."
-        return await _go_on_with(old, node, options, lost, target, dry_run=dry_run, yes=yes)
+        return await _go_on_with(
+            old, node, options, lost, target, dry_run=dry_run, yes=yes, keep_ids=keep_ids, tokens_above=tokens_above
+        )
 
     told = _on_stopped_node(target, namespace, work, plugins)
     target.show(told["found"], told["text"])
@@ -153,14 +197,25 @@ def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], 
             return {"found": {"namespace": namespace, "old_data": ""}, "text": text}
         advice = "Migrate only one member: the one with the highest term, and among those the highest entry."
         is_clear = len(old.members) == 1 and not old.is_tail_suspect
-        return await _go_on_with(old, node, options, advice, target, dry_run=dry_run, yes=yes or is_clear)
+        return await _go_on_with(
+            old, node, options, advice, target, dry_run=dry_run, yes=yes or is_clear, keep_ids=True
+        )
 
     told = _on_stopped_node(target, namespace, work, plugins)
     target.show(told["found"], told["text"])
 
 
 async def _go_on_with(
-    old: Any, node: Any, options: ClusterOptions, advice: str, target: Target, *, dry_run: bool, yes: bool
+    old: Any,
+    node: Any,
+    options: ClusterOptions,
+    advice: str,
+    target: Target,
+    *,
+    dry_run: bool,
+    yes: bool,
+    keep_ids: bool,
+    tokens_above: int = 0,
 ) -> dict[str, Any]:
     """Ask for confirmation, begin a new cluster from a disk's state, and return what to print.
 
@@ -187,14 +242,21 @@ async def _go_on_with(
         if target.as_json or not sys.stdin.isatty():
             raise click.UsageError("nothing was done: check the output of --dry-run, then pass --yes")
         click.confirm(f"{said}\nBegin a new cluster from this, with this node as its only member?", abort=True)
-    cluster_id, aside = await new_cluster.begin_cluster(node, options, old)
+    new = await new_cluster.begin_cluster(node, options, old, keep_ids=keep_ids, tokens_above=tokens_above)
     others = ", then the others, without their old data (`tauraft set-aside` on each)" if len(old.members) > 1 else ""
-    text = (
-        f"{options.namespace} is now a new cluster with this node as its only member; its old data is in {aside}.\n"
-        f"Start this node{others}."
-    )
-    found |= {"skipped": _skipped(old), "cluster_id": cluster_id, "old_data": aside}
-    return {"found": found, "text": "\n".join([*_skipped_lines(found), text])}
+    found |= {
+        "skipped": _skipped(old),
+        "cluster_id": new.cluster_id,
+        "old_data": new.old_folder,
+        "warnings": list(new.warnings),
+    }
+    lines = [
+        *_skipped_lines(found),
+        f"{options.namespace} is now a new cluster with this node as its only member; its old data is in {new.old_folder}.",
+        *_numbering(new, keep_ids),
+        f"Start this node{others}.",
+    ]
+    return {"found": found, "text": "\n".join(lines)}
 
 
 def _skipped(old: Any) -> list[dict[str, Any]]:

@@ -229,6 +229,14 @@ class Context(Protocol):
         """
 
     @property
+    def id_floor(self) -> int:
+        """The number above which a plugin's own sequences must continue, so that they never repeat.
+
+        It is 0 until `tauraft restore`, `recover` or `heal` discards writes, and with them the knowledge of which
+        numbers were issued. Take the next number as ``max(last, context.id_floor) + 1``. Revisions need no such care.
+        """
+
+    @property
     def index(self) -> int:
         """The index of the log entry being applied. One entry may contain several commands."""
 

@@ -7,6 +7,7 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Batch, BatchError, Item, decode_batch, encode_batch, pack_item, unpack_items
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.divergence import Jury, Verdict, unpack_parts
+from tauraft.machine.floors import Floor, choose_floor
 from tauraft.machine.handler_monitor import Handler, HandlerMonitor, handler_that_raised
 from tauraft.machine.image import SESSIONS, PreparedState, read_header, read_image
 from tauraft.machine.plugin_errors import PluginErrors
@@ -24,5 +25,6 @@ __all__ = [
     "Outcome", "PluginErrors", "PreparedState", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
     "StoredState", "Trial", "TrialState", "Trials", "Verdict", "decode_batch", "decode_fields", "encode_batch", "encode_fields",
     "judge", "load_plugins", "pack_item", "read_header", "read_image", "unpack_items", "unpack_parts", "weigh_value",
+    "Floor", "choose_floor",
     "Handler", "HandlerMonitor", "handler_that_raised",
 ]  # fmt: skip

@@ -462,7 +462,13 @@ class Machine(SessionRunner):
         if known is not None and (decision.number, decision.cluster_id) <= (known.number, known.cluster_id):
             return
         self.revision = max(self.revision + 1, command.floor)
-        self._in_own_scope(lambda: self.system.decisions.__setitem__(0, decision))
+
+        def keep() -> None:
+            self.system.decisions[0] = decision
+            if command.raises_ids:
+                self.system.raise_id_floor(self.revision)
+
+        self._in_own_scope(keep)
 
     def _dissolve(self, command: Dissolve) -> None:
         if command.decision:
@@ -474,13 +480,17 @@ class Machine(SessionRunner):
             ending = Ending(command.into, command.contacts, self.has_data)
             self._in_own_scope(lambda: self.system.endings.__setitem__(0, ending))
 
-    def begin_anew(self) -> None:
-        """Prepare a restored state to start a new cluster, by clearing the old cluster's dissolution records.
+    def begin_anew(self, floor: int, *, raises_ids: bool) -> None:
+        """Prepare a restored state to start a new cluster, whose revisions continue at ``floor``.
 
-        Plugins that this process lacks are suspended, and the other plugins' digests are updated.
+        The old cluster's dissolution records are cleared. Plugins that this process lacks are suspended, and the other
+        plugins' digests are updated.
         """
+        self.revision = floor
 
         def begin() -> None:
+            if raises_ids:
+                self.system.raise_id_floor(floor)
             self.system.endings.pop(0, None)
             self.system.decisions.pop(0, None)
             for name, fsm in self._fsms.items():

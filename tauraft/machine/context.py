@@ -54,6 +54,10 @@ class CommandContext:
     def level(self) -> int:
         return self._machine.level
 
+    @property
+    def id_floor(self) -> int:
+        return self._machine.system.id_floor
+
     def new_revision(self) -> int:
         self._machine.revision += 1
         return self._machine.revision

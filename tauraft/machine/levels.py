@@ -23,6 +23,7 @@ RETIRES_PLUGINS: Final = 2  # the command ``Retire``
 SPREADS_TIMERS: Final = 2  # ``Timers.schedule``
 HAS_LABELS: Final = 2  # of members: ``Announce.label``
 ENDS_IN_PORTIONS: Final = 2  # what a plugin's handler of ``@session_ended`` returns
+HAS_ID_FLOOR: Final = 3  # ``Context.id_floor``, which restore, recover and heal raise
 KEEPS_SCHEMAS: Final = 3  # the cluster stores the schema of each active plugin version
 FENCES_ANY_PLUGIN: Final = 3  # ``Context.is_held`` also asks third-party plugins, and no suspended ones
 DETAILED_ERRORS: Final = 3  # a stored refusal carries its class and all of its attributes

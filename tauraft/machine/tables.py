@@ -18,6 +18,9 @@ from tauraft.records import dataclass
 
 MAX_WALL_STEPS: Final = 100  # how many backward steps of the wall clock are kept for operators to see
 TOKENS_KEPT_S: Final = 86_400  # how long after expiry a join token is kept, since leaders' clocks differ
+# The floor of ids is a row of ``decisions`` because `restore` must be able to store it at any level. Older releases
+# carry an extra row along, whereas they would refuse a snapshot with a new table.
+ID_FLOOR: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +170,7 @@ class System(FSM, name=SYSTEM, version=1):
     missed_calls: Table[int, MissedCall]  # in their order
     replicas: Table[str, ReplicaRow]
     wall_steps: Table[int, WallStep]  # by revision; only the last hundred are kept
-    decisions: Table[int, Decision]  # the newest one, at 0
+    decisions: Table[int, Decision]  # the newest one, at 0; the floor of ids, at ``ID_FLOOR``
     endings: Table[int, Ending]  # at 0, once this cluster is dissolved
     tokens: Table[str, TokenRow]  # join tokens, by number
     # Retired plugins with their last version. They are not activated again until an operator resumes them, or until
@@ -180,6 +183,14 @@ class System(FSM, name=SYSTEM, version=1):
     def level(self) -> int:
         active = self.manifest.get(SYSTEM)
         return levels.OLDEST if active is None else active.version
+
+    @property
+    def id_floor(self) -> int:
+        row = self.decisions.get(ID_FLOOR)
+        return 0 if row is None or self.level < levels.HAS_ID_FLOOR else row.number
+
+    def raise_id_floor(self, floor: int) -> None:
+        self.decisions[ID_FLOOR] = Decision(floor, b"")
 
     def note_wall_step(self, revision: int, step: WallStep) -> None:
         self.wall_steps[revision] = step

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from random import Random
 from typing import Final
 
@@ -26,8 +26,16 @@ from tauraft.errors import DataDirectoryError, InvalidOption, PluginMissing
 from tauraft.formation import CLUSTER_ID_BYTES, Genesis, Voter
 from tauraft.fsm.codec import names_of
 from tauraft.fsm.payloads import encode_message
-from tauraft.limits import RAISED_BY
-from tauraft.machine import BETWEEN_WAITS_NS, Item, Machine, encode_batch, load_plugins
+from tauraft.machine import (
+    BETWEEN_WAITS_NS,
+    Item,
+    Machine,
+    choose_floor,
+    encode_batch,
+    levels,
+    load_plugins,
+    read_header,
+)
 from tauraft.names import SYSTEM
 from tauraft.node import directory_swap
 from tauraft.node.fatal_entries import OfflineReplay
@@ -38,13 +46,22 @@ from tauraft.records import dataclass
 from tauraft.replica import SnapshotMover, run_at_once
 from tauraft.storage import first_release
 from tauraft.storage.backup_file import BackupFile
-from tauraft.storage.data_dir import NamespacePaths, encode_namespace
+from tauraft.storage.data_dir import NamespacePaths, encode_namespace, folders_set_aside
 from tauraft.storage.file_system import RealFileSystem
 from tauraft.storage.member_record import MEMBER_FILE, MemberRecord, read_record, save_member
-from tauraft.storage.snapshot_store import SnapshotStore
+from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 
 SESSIONS_AT_ONCE: Final = 100
 MAX_READ_BYTES: Final = 4 << 20  # of the log at a time
+WRONG_CLOCK: Final = (
+    "this host's clock is behind the old cluster's data, so one of the clocks is or was wrong. Fencing tokens and ids "
+    "may repeat if the cluster was restored, recovered or healed after this data was written. In that case, run "
+    "`tauraft recover --tokens-above TOKEN` before you start the node, with the highest token that was issued."
+)
+LEVEL_TOO_LOW: Final = (
+    f"this data is below cluster level {levels.HAS_ID_FLOOR}. The node raises the level when it starts, unless you set "
+    "max_level. If you do, `cluster.ids` may issue ids again."
+)
 _files: Final = RealFileSystem()
 
 
@@ -58,6 +75,16 @@ class OldState:
     is_tail_suspect: bool = False  # the last records of the log may be lost
     not_run: int = 0  # commands since the last snapshot that needed a plugin which was left out
     replay: OfflineReplay | None = None  # set if the state came from a member's log
+
+
+@dataclass(frozen=True, slots=True)
+class NewCluster:
+    """The result of ``begin_cluster``."""
+
+    cluster_id: str
+    old_folder: str  # where the namespace's earlier folder is now; empty if there was none
+    floor: int  # fencing tokens continue above this
+    warnings: tuple[str, ...]  # about tokens or ids that may repeat
 
 
 @contextmanager
@@ -242,22 +269,30 @@ def _restore(backup: BackupFile, store: SnapshotStore, machine: Machine) -> None
         raise mover.missing
 
 
-async def begin_cluster(node: NodeHost, options: ClusterOptions, old: OldState) -> tuple[str, str]:
-    """Write the new cluster to disk. Return its id and the new path of the namespace's old folder ("" if there was
-    none).
+async def begin_cluster(
+    node: NodeHost, options: ClusterOptions, old: OldState, *, keep_ids: bool = False, tokens_above: int = 0
+) -> NewCluster:
+    """Write the new cluster to disk.
+
+    Its revisions continue above ``tokens_above`` and above those of earlier clusters (``machine.floors``). So do its
+    ids, unless ``keep_ids`` is set.
     """
     path, machine, peer_id = _path(node, options), old.machine, node.identify()
     cluster_id = os.urandom(CLUSTER_ID_BYTES)
+    highest = max(machine.revision, tokens_above, *_revisions_set_aside(node, options))
+    floor = choose_floor(highest, node.clock.wall_ns(), machine.wall_ns)
+    warnings = [] if floor.is_certain or tokens_above else [WRONG_CLOCK]
+    if not keep_ids and machine.level < levels.HAS_ID_FLOOR:
+        warnings.append(LEVEL_TOO_LOW)
     with directory_swap.making(_files, path) as made:
         paths = NamespacePaths(made)
         paths.make()
         me = Member(peer_id, incarnation_of(_files, paths, node.random))
-        machine.begin_anew()
+        machine.begin_anew(floor.revision, raises_ids=not keep_ids)
         with nullcontext() if old.replay is None else old.replay.watching():
             _end_sessions(machine, peer_id)
         if old.replay is not None:
             old.replay.check_all_matched()
-        machine.revision += RAISED_BY
         machine.membership = Membership(voters=frozenset({me}))
         meta = await _mover(node, paths.snapshots).take(machine, lambda: True)
         log = open_log(node.hook_calls, options, _files, paths, must_exist=False)
@@ -267,7 +302,21 @@ async def begin_cluster(node: NodeHost, options: ClusterOptions, old: OldState) 
         genesis = Genesis(cluster_id, options.namespace, (Voter(me.peer_id, me.incarnation),), peer_id)
         Records(_files, paths).save_genesis(genesis)
         save_member(_files, paths.path, MemberRecord(peer_id, me.incarnation, cluster_id, (me,)))
-        return cluster_id.hex(), directory_swap.put_in_place(_files, path)
+        old_folder = directory_swap.put_in_place(_files, path)
+    return NewCluster(cluster_id.hex(), old_folder, floor.revision, tuple(warnings))
+
+
+def _revisions_set_aside(node: NodeHost, options: ClusterOptions) -> list[int]:
+    """Return the revisions of the snapshots that earlier clusters of this namespace left in the data directory.
+
+    They keep tokens growing on this host even if its clock was set back. A folder that cannot be read is ignored.
+    """
+    revisions = []
+    for folder in folders_set_aside(node.data_dir, options.namespace):
+        with suppress(OSError, SnapshotCorrupt):
+            for manifest in _store(node, NamespacePaths(folder).snapshots).list():
+                revisions.append(read_header(manifest.extra).revision)
+    return revisions
 
 
 def set_aside(node: NodeHost, options: ClusterOptions) -> str:

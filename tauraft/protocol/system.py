@@ -165,12 +165,13 @@ class Keep(Command[None], fsm=SYSTEM):
 
     Both clusters commit this command before the other one dissolves (docs/internals/forming.md). If there are several
     decisions, the one with the highest ``number`` wins. Revisions, and therefore fencing tokens, continue from at least
-    ``floor``, which is above any that the other cluster issued.
+    ``floor``, which is above any that the other cluster issued. If ``raises_ids`` is set, so do ids.
     """
 
     number: int
     cluster_id: bytes
     floor: int
+    raises_ids: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -105,16 +105,18 @@ def default_data_directory(namespace: str, environment: Mapping[str, str] = os.e
     return os.path.join(make_state_directory("pass data_dir=", environment), encode_namespace(namespace))
 
 
-def newest_archive(data_dir: str, namespace: str) -> str | None:
-    """Return the path of the backup saved when this node's cluster was last dissolved, or None if there is none."""
+def folders_set_aside(data_dir: str, namespace: str) -> list[str]:
+    """Return the paths of the namespace's earlier folders (``.old-N``), the newest first."""
     folder = re.compile(re.escape(encode_namespace(namespace)) + r"\.old-(\d+)")
     names = os.listdir(data_dir) if os.path.isdir(data_dir) else []
-    found = [
-        (int(match[1]), path)
-        for match in map(folder.fullmatch, names)
-        if match and os.path.isfile(path := os.path.join(data_dir, match[0], ARCHIVE_FILE))
-    ]
-    return max(found)[1] if found else None
+    found = [(int(match[1]), match[0]) for match in map(folder.fullmatch, names) if match]
+    return [os.path.join(data_dir, name) for _, name in sorted(found, reverse=True)]
+
+
+def newest_archive(data_dir: str, namespace: str) -> str | None:
+    """Return the path of the backup saved when this node's cluster was last dissolved, or None if there is none."""
+    paths = (os.path.join(folder, ARCHIVE_FILE) for folder in folders_set_aside(data_dir, namespace))
+    return next(filter(os.path.isfile, paths), None)
 
 
 def make_state_directory(instead: str, environment: Mapping[str, str] = os.environ) -> str:

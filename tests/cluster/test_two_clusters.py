@@ -72,12 +72,14 @@ def test_two_with_data_are_reported_once_and_one_of_them_is_kept_by_command(proc
     with pytest.raises(WorkerError, match="not the id of a cluster"):
         one.ask("cluster.heal('ffff0000ffff')")
     token = other.ask("kept.update(hold=cluster.lock('nightly').acquire()) or kept['hold'].token")
+    issued = other.ask("cluster.ids('orders').reserve(500)[-1]")
 
     told = tauraft(processes, "heal", "--keep", keep[:8], "--import-missing-keys", directory="d1")
     assert told == {"kept": keep, "dissolved": [gone], "imported": 1}
     assert one.errors.count("SplitBrain") == 1
     assert one.ask("{e.key: e.value.decode() for e in cluster.kv.items()}") == {"one": "1", "other": "1", "both": "one"}
     assert one.ask("cluster.lock('nightly').acquire(timeout=5).token") > token
+    assert one.ask("cluster.ids('orders').next()") > issued
     eventually(lambda: other.ask("kept['hold'].lost.is_set()"), "its holder is told")
     assert other.ask("cluster.kv.get('both').value.decode()") == "one", "its program goes on, in the kept cluster"
     assert not reports(one)
@@ -92,6 +94,7 @@ def test_two_with_data_are_reported_once_and_one_of_them_is_kept_by_command(proc
         "    print(*[row[0] for row in cluster.sql('SELECT value FROM kv ORDER BY key')])\n"
     )
     assert restored.line().startswith("/raft/old is restored")
+    assert restored.line().startswith("Fencing tokens and ids continue above")
     restored.line()
     assert "other" in restored.line()
 

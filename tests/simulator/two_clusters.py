@@ -121,6 +121,8 @@ class House:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(node.run)
                     await node.is_settled.wait()
+                    # A node in memory draws a new secret at each start, but this one must read its earlier snapshots.
+                    node.snapshot_secret = self.name.encode()
                     self.namespace = node.enter(options)
                     connector = Connector(
                         self.namespace.dialer,

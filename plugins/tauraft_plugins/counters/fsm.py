@@ -46,7 +46,7 @@ class Ids(FSM, name=IDS, version=1):
 
     @applies(Reserve)
     def reserve(self, command: Reserve, context: Context) -> int:
-        last = self.reserved.get(command.name, 0)
+        last = max(self.reserved.get(command.name, 0), context.id_floor)
         if last + command.n > MOST:
             raise Refused("overflow", f"ids {command.name!r} has not {command.n} left in 64 bits; nothing changed")
         self.reserved[command.name] = last + command.n

@@ -2,7 +2,8 @@
 """The handles for counters and unique ids: ``Counter`` and ``Ids``.
 
 An id is never issued twice. ``next`` takes ids from a block that the handle has reserved, so most calls need no commit.
-The unused rest of a block is lost when the process exits, so there may be gaps.
+The unused rest of a block is lost when the process exits, so there may be gaps. After a restore, a
+recovery or the healing of a split brain, ids continue at about 2 * 10**15.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """

@@ -139,17 +139,20 @@ class Administration(Primitives):
             told = self._caller.call("retire_plugin", {"name": name, **index}, None)
         return tuple(told["away"])
 
-    def heal(self, keep: str = "") -> Mapping[str, Any]:
+    def heal(self, keep: str = "", *, keep_ids: bool = False) -> Mapping[str, Any]:
         """Resolve a split brain: of two clusters with this name that both have data, keep the one whose id begins with
         ``keep``.
 
         The discarded cluster stops accepting writes at once. Its members archive their data, which is not merged, and
         join the kept cluster. Its sessions are lost, possibly including this object's. The call can be repeated.
 
-        Returns ``{"kept": id, "dissolved": [id, ...]}``. Raises ``SplitBrain`` if there are two clusters and ``keep``
-        is not passed.
+        Fencing tokens and ids continue above those of both clusters, at about 2 * 10**15. With ``keep_ids=True``, the
+        kept cluster's ids stay as they are, and may repeat those of the discarded one.
+
+        Returns ``{"kept": id, "dissolved": [id, ...]}``, with a list of ``"warnings"`` if tokens or ids may repeat.
+        Raises ``SplitBrain`` if there are two clusters and ``keep`` is not passed.
         """
-        told: Mapping[str, Any] = self._caller.call("heal", {"keep": keep}, HEAL_TIMEOUT_S)
+        told: Mapping[str, Any] = self._caller.call("heal", {"keep": keep, "keep_ids": keep_ids}, HEAL_TIMEOUT_S)
         return told
 
     def snapshot(self) -> int:

@@ -1,0 +1,95 @@
+"""Fencing tokens and ids keep growing across restores and recoveries."""
+
+import json
+import time
+from itertools import pairwise
+
+import pytest
+from click.testing import CliRunner
+
+import tauraft
+from tauraft.cli.main import root
+from tauraft.engine.engine import SystemClock
+
+pytestmark = pytest.mark.middle
+NAMESPACE = "/raft/numbers"
+
+
+class Host:
+    def __init__(self, path):
+        self.data_dir = str(path)
+
+    def open(self, **options):
+        return tauraft.Cluster(NAMESPACE, data_dir=self.data_dir, discovery=[], force_bootstrap=True, **options)
+
+    def run(self, *words):
+        result = CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", self.data_dir, "--json", *map(str, words)])
+        assert result.exit_code == 0, result.output
+        return json.loads(result.stdout)
+
+    def issue(self, backup=None, **options):
+        """Return a new token, and new ids of a name that the first backup has and of one that it lacks."""
+        with self.open(**options) as cluster:
+            with cluster.lock("ledger") as hold:
+                first = hold.token, cluster.ids("orders").reserve(1_000)[0], cluster.ids("later").reserve(1_000)[0]
+            if backup is not None:
+                backup.write_bytes(b"".join(cluster.backup()))
+            return first
+
+
+def assert_grows(issued):
+    for (token, *ids), (next_token, *next_ids) in pairwise(issued):
+        assert next_token > token + 3
+        assert all(after >= before + 1_000 for before, after in zip(ids, next_ids, strict=True))
+
+
+@pytest.fixture
+def host(tmp_path):
+    return Host(tmp_path / "host")
+
+
+@pytest.fixture
+def backup(host, tmp_path):
+    with host.open() as cluster:
+        cluster.ids("orders").reserve(10)
+        (tmp_path / "first.tar").write_bytes(b"".join(cluster.backup()))
+    return tmp_path / "first.tar"
+
+
+def test_they_grow_when_backups_are_restored_in_any_order_on_hosts_that_know_nothing(host, backup, tmp_path):
+    issued, second = [host.issue()], tmp_path / "second.tar"
+    for number, file in enumerate([backup, second, backup]):
+        host = Host(tmp_path / f"host-{number}")
+        assert host.run("restore", file)["warnings"] == []
+        issued.append(host.issue(second))
+    host.run("recover", "--yes")
+    issued.append(host.issue())
+    assert_grows(issued)
+
+
+def test_they_grow_on_one_host_although_its_clock_was_ahead_during_an_earlier_restore(host, backup, monkeypatch):
+    host.run("set-aside")
+    with monkeypatch.context() as patch:
+        patch.setattr(SystemClock, "wall_ns", staticmethod(lambda: time.time_ns() + 10**17))
+        host.run("restore", backup)
+    issued = [host.issue()]
+    host.run("set-aside")
+    (warning,) = host.run("restore", backup)["warnings"]
+    assert "--tokens-above" in warning
+    assert_grows([*issued, host.issue()])
+
+
+def test_an_operator_can_name_the_highest_token_and_keep_the_ids_small(backup, tmp_path):
+    host = Host(tmp_path / "other")
+    host.run("restore", backup, "--tokens-above", 10**17, "--keep-ids")
+    token, order, later = host.issue()
+    assert token > 10**17 and (order, later) == (11, 1)
+
+
+def test_ids_of_an_older_level_are_raised_as_soon_as_the_level_is(tmp_path):
+    host = Host(tmp_path / "old")
+    host.issue(max_level=2)
+    (warning,) = host.run("recover", "--yes")["warnings"]
+    assert "max_level" in warning
+    assert host.issue(max_level=2)[1] == 1_001, "members of older releases must compute the same ids"
+    assert host.issue()[1] > 10**15
