@@ -23,6 +23,7 @@ R = TypeVar("R")
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 Consistency: TypeAlias = Literal["linearizable", "lease", "stale"]
+Health: TypeAlias = Literal["healthy", "catching-up", "slow", "disk-full", "missing-plugin", "unreachable", "unknown"]
 Revision: TypeAlias = int
 Bytes: TypeAlias = bytes | str  # str is stored as UTF-8; results are always bytes
 
@@ -67,6 +68,11 @@ class Member:
 
     ``host`` is its host name, and its ``addresses`` can be passed to ``peers=``. ``label`` is the name that the program
     running it chose for itself.
+
+    ``health`` is the member's state as the answering node knows it (docs/monitoring.md), and ``health_reason`` explains
+    any state but "healthy". ``is_ready`` is true if the member is up to date and serves clients. ``lag_bytes`` is the
+    approximate size of what it has yet to store or apply, and ``lag_s`` is the age of the oldest such entry. These five
+    fields change from moment to moment, so they are ignored when members are compared or hashed.
     """
 
     peer_id: str
@@ -75,6 +81,11 @@ class Member:
     host: str
     is_leader: bool
     label: str = ""
+    health: Health = field(default="unknown", compare=False)
+    health_reason: str = field(default="", compare=False)
+    is_ready: bool = field(default=False, compare=False)
+    lag_bytes: int = field(default=0, compare=False)
+    lag_s: float = field(default=0.0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +107,8 @@ class Status:
 
     ``hosts`` and ``disks`` count the distinct hosts and disks that the voters use. ``plugins`` maps each state machine
     to its active version. ``level`` is the cluster's feature level, which determines how log entries are applied. It
-    rises once all members run a release that supports a higher level.
+    rises once all members run a release that supports a higher level. ``failures_tolerated`` is the number of voters
+    that can still fail while writes work, or None if the node runs release 0.3.0 or earlier.
     """
 
     namespace: str
@@ -115,6 +127,7 @@ class Status:
     warnings: tuple[str, ...] = ()
     plugins: Mapping[str, int] = field(default_factory=dict)
     level: int = 1
+    failures_tolerated: int | None = None
 
     @property
     def plugins_of_others(self) -> dict[str, int]:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from tauraft.administration import report
 from tauraft.core import Role
-from tauraft.replica import Replica
+from tauraft.replica import HealthState, MemberHealth, Replica
 from tauraft.types import Sample
 
 
@@ -20,7 +20,9 @@ def measurements(replica: Replica) -> Iterator[Sample]:
     membership = raft.membership
     accepts = replica.suspension is None and replica.missing_plugin is None
     newest = max(raft.commit, replica.trust.last_of_leader(raft.term))
+    own = replica.health.own()
     for name, value in {
+        "is_ready": own.is_ready and accepts,
         "is_leader": raft.role is Role.LEADER,
         "has_leader": raft.leader is not None,
         "voters": len(membership.voters),
@@ -46,12 +48,14 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         yield Sample(f"tauraft_{name}", "counter", float(value), labels)
     yield from replica.disk_speed.histogram.samples("tauraft_log_fsync_seconds", labels)
     yield from replica.snapshots.taking.samples("tauraft_snapshot_seconds", labels)
+    yield from _of_health("tauraft", own, labels)
     if replica.is_leader and replica.leadership is not None:
-        for member in sorted(membership.all_members()):
+        for member, health in sorted(replica.health.members().items()):
+            row = machine.system.replicas.get(member.peer_id)
+            whose = (("host", "" if row is None else row.host), *labels, ("peer", member.peer_id))
+            yield from _of_health("tauraft_member", health, whose)
             taken_ns = replica.leadership.round_trips_ns.get(member.peer_id)
             if taken_ns is not None:
-                row = machine.system.replicas.get(member.peer_id)
-                whose = (("host", "" if row is None else row.host), *labels, ("peer", member.peer_id))
                 yield Sample("tauraft_peer_round_trip_seconds", "gauge", taken_ns / 1e9, whose)
     for (plugin, handler), calls in sorted(machine.monitor.slow.items()):
         which = (("handler", handler), *labels, ("plugin", plugin))
@@ -59,3 +63,11 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         yield Sample("tauraft_slow_handler_longest_seconds", "gauge", calls.longest_ns / 1e9, which)
     for sample in machine.measurements(replica.now_of_reads_ns(0)):
         yield Sample(sample.name, sample.kind, sample.value, tuple(sorted(sample.labels + labels)))
+
+
+def _of_health(prefix: str, health: MemberHealth, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:
+    # Every state has a sample, so that a series does not vanish when the state changes.
+    for state in HealthState:
+        yield Sample(f"{prefix}_health", "gauge", float(state is health.state), (*labels, ("state", state.value)))
+    yield Sample(f"{prefix}_lag_bytes", "gauge", float(health.lag_bytes), labels)
+    yield Sample(f"{prefix}_lag_seconds", "gauge", health.lag_s, labels)

@@ -13,9 +13,9 @@ from tauraft.addresses import is_loopback
 from tauraft.core import Member, Role
 from tauraft.machine import Trial, TrialState, judge, levels
 from tauraft.names import SYSTEM
-from tauraft.replica import Replica, name_of, unavailable_reason
+from tauraft.replica import HealthState, MemberHealth, Replica, name_of, unavailable_reason
 
-MAX_LAG: Final = 1_000  # entries
+WARN_AFTER_S: Final = 3.0  # every member catches up for a moment after a start or an election
 
 
 def status(replica: Replica) -> dict[str, Any]:
@@ -41,6 +41,7 @@ def status(replica: Replica) -> dict[str, Any]:
         "warnings": warnings(replica),
         "plugins": {fsm.fsm_name: fsm.version for fsm in replica.machine.active_fsms()},
         "level": replica.machine.level,
+        "failures_tolerated": failures_tolerated(replica),
     }
 
 
@@ -48,9 +49,10 @@ def members(replica: Replica) -> list[dict[str, Any]]:
     """Return the fields of ``tauraft.types.Member`` and the incarnation for each member, sorted by peer id."""
     membership = replica.raft.membership
     leader = replica.raft.leader
+    healths = replica.health.members()
     found = []
     for member in sorted(membership.all_members()):
-        row = replica.machine.system.replicas.get(member.peer_id)
+        row, health = replica.machine.system.replicas.get(member.peer_id), healths[member]
         found.append(
             {
                 "peer_id": member.peer_id,
@@ -60,6 +62,11 @@ def members(replica: Replica) -> list[dict[str, Any]]:
                 "host": "" if row is None else row.host,
                 "label": "" if row is None else row.label,
                 "is_leader": member == leader,
+                "health": health.state.value,
+                "health_reason": health.reason,
+                "is_ready": health.is_ready,
+                "lag_bytes": health.lag_bytes,
+                "lag_s": round(health.lag_s, 3),
             }
         )
     return found
@@ -91,18 +98,9 @@ def warnings(replica: Replica) -> list[str]:
         said.append(f"{who} data on one disk; if that disk fails, data is lost")
     if len(voters) == 2:
         said.append("two voters: the loss of either stops the cluster; add a third voter to tolerate one failure")
-    progress = replica.raft.status().progress
-    commit = replica.raft.commit
-    said += unreachable(replica)
-    said += [
-        f"{name_of(replica, member)} is {commit - progress[member].match} entries behind"
-        for member in sorted(membership.all_members() - {replica.me})
-        if replica.is_connected(member.peer_id) and member in progress and commit - progress[member].match > MAX_LAG
-    ]
-    for member in voters:
+    said += of_health(replica)
+    for member in sorted(membership.all_members()):
         said += _lacks(replica, member)
-    if commit - replica.machine.applied_index > MAX_LAG:
-        said.append(f"this replica has {commit - replica.machine.applied_index} committed entries still to apply")
     said += replica.refusals.texts(with_age=True)
     said += replica.rivals.texts()
     said += [
@@ -119,13 +117,36 @@ def warnings(replica: Replica) -> list[str]:
 
 def failures_tolerated(replica: Replica) -> int:
     """Return how many more voters can fail while writes still work. It is also 0 if the quorum is already lost."""
-    membership = replica.raft.membership
+    return replica.health.failures_tolerated()
 
-    def spare(voters: frozenset[Member]) -> int:
-        away = sum(member != replica.me and not replica.is_connected(member.peer_id) for member in voters)
-        return (len(voters) - 1) // 2 - away
 
-    return max(0, min((spare(voters) for voters in (membership.voters, membership.outgoing) if voters), default=0))
+def of_health(replica: Replica) -> list[str]:
+    """Return a warning for each member that is not healthy, unless another warning explains its state better."""
+    said = unreachable(replica)
+    for member, health in sorted(replica.health.members().items()):
+        is_me = member == replica.me
+        if _is_worth_a_warning(replica, member, health):
+            said.append(f"{'this member' if is_me else name_of(replica, member)} {health.describe()}")
+    return said
+
+
+def _is_worth_a_warning(replica: Replica, member: Member, health: MemberHealth) -> bool:
+    is_me, is_lasting = member == replica.me, max(health.since_s, health.lag_s) >= WARN_AFTER_S
+    match health.state:
+        case HealthState.HEALTHY:
+            return False
+        case HealthState.UNREACHABLE:
+            return is_me
+        case HealthState.DISK_FULL:
+            return not is_me or replica.suspension is None
+        case HealthState.MISSING_PLUGIN:
+            return not _lacks(replica, member)
+        case HealthState.UNKNOWN:
+            # The cause is the same for all members, so it is named once.
+            return is_me and is_lasting and replica.raft.leader is not None
+        case HealthState.CATCHING_UP:
+            return is_lasting
+    return True
 
 
 def _out_of_reach(replica: Replica) -> list[str]:
@@ -142,10 +163,16 @@ def _out_of_reach(replica: Replica) -> list[str]:
 
 
 def unreachable(replica: Replica) -> list[str]:
-    others = sorted(replica.raft.membership.all_members() - {replica.me})
-    return [
-        f"{name_of(replica, member)} is not reachable" for member in others if not replica.is_connected(member.peer_id)
-    ]
+    """Name the members that the leader cannot reach, and those that only this replica cannot."""
+    said = []
+    for member, health in sorted(replica.health.members().items()):
+        if member == replica.me:
+            continue
+        if health.state is HealthState.UNREACHABLE:
+            said.append(f"{name_of(replica, member)} is not reachable")
+        elif not replica.is_connected(member.peer_id):
+            said.append(f"{name_of(replica, member)} is not reachable from this member")
+    return said
 
 
 def held_back(replica: Replica) -> str:
@@ -176,8 +203,9 @@ def _lacks(replica: Replica, member: Member) -> list[str]:
     if row is None or row.incarnation != member.incarnation:
         return []
     has = {(name, version) for name, version, _ in row.supported} | {(SYSTEM, levels.OLDEST)}
+    votes = "" if member in replica.raft.membership.learners else "votes, "
     return [
-        f"{name_of(replica, member)} lacks {name} version {active.version}: it votes, applies nothing and cannot lead; install "
+        f"{name_of(replica, member)} lacks {name} version {active.version}: it {votes}applies nothing and cannot lead; install "
         f"{active.package} there and start it again"
         for name, active in replica.machine.system.manifest.items()
         if (name, active.version) not in has

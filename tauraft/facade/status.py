@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import fields
-from typing import Any
+from typing import Any, Final
 
 from tauraft.types import Member, Status
+
+_LATER_FIELDS: Final = ("label", "health", "health_reason", "is_ready", "lag_bytes", "lag_s")
 
 
 def member_of(told: Mapping[str, Any]) -> Member:
@@ -16,7 +18,8 @@ def member_of(told: Mapping[str, Any]) -> Member:
         role=told["role"],
         host=told["host"],
         is_leader=told["is_leader"],
-        label=told.get("label", ""),
+        # A node of an earlier release does not send all of these.
+        **{name: told[name] for name in _LATER_FIELDS if name in told},
     )
 
 

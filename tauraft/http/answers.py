@@ -8,13 +8,14 @@ from typing import Final
 
 from tauraft.types import Sample
 
-MAX_BEHIND: Final = 1_000  # in log entries; the status warns at the same threshold
+MAX_BEHIND: Final = 1_000  # in log entries, for a node of release 0.3.0 or earlier, which reports nothing better
 _PARTS_OF_HISTOGRAMS: Final = ("_bucket", "_sum", "_count")
 _ESCAPED: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 def why_not_ready(samples: Iterable[Sample]) -> str:
     """Return the reason why this node should not receive traffic now, or "" if it is ready."""
+    samples = list(samples)
     values = {sample.name: sample.value for sample in samples}
     if "tauraft_has_leader" not in values:
         return "the node is starting, or is waiting for other nodes to form a cluster"
@@ -22,8 +23,16 @@ def why_not_ready(samples: Iterable[Sample]) -> str:
         return "no leader is known"
     if values["tauraft_is_suspended"]:
         return "the node is suspended and accepts no commands; `tauraft status` shows why"
-    behind = values["tauraft_entries_behind"]
-    return f"the node is {behind:.0f} entries behind the leader" if behind > MAX_BEHIND else ""
+    if "tauraft_is_ready" not in values:  # this process is a standby, and an earlier release runs the node
+        behind = values["tauraft_entries_behind"]
+        return f"the node is {behind:.0f} entries behind the leader" if behind > MAX_BEHIND else ""
+    if values["tauraft_is_ready"]:
+        return ""
+    state = next(dict(one.labels)["state"] for one in samples if one.name == "tauraft_health" and one.value)
+    return (
+        f"the node's health is {state}, and it is {values['tauraft_lag_bytes']:.0f} bytes and "
+        f"{values['tauraft_lag_seconds']:.0f} s behind; `tauraft status` shows more"
+    )
 
 
 def exposition(samples: Iterable[Sample]) -> str:

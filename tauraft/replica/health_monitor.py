@@ -55,7 +55,8 @@ class HealthMonitor:
         self._view_ns = now_ns
         self._is_confirmed = False  # a leader has seen this replica catch up, and has not seen it fall behind since
         self._unanswered_ns: deque[int] = deque(maxlen=MAX_UNANSWERED)
-        self._must_report = False
+        self._must_report = False  # at once
+        self._is_report_wanted = False  # at the next regular occasion
         self._reported_ns = now_ns
 
     # Results.
@@ -83,6 +84,15 @@ class HealthMonitor:
             if member == replica.me or replica.is_connected(member.peer_id)
         }
         return max(0, health.spare_voters(self._raft.membership, usable))
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether all is well and nothing awaits an answer, so that no ticks are needed to retry or to measure."""
+        if self._condition is not health.HEALTHY or self.is_due:
+            return False
+        if self._cluster is not None:
+            return self._cluster.is_quiet
+        return self._is_leader_old() or (self._is_confirmed and not self._must_report and not self._is_active())
 
     def is_stable(self, member: Member) -> bool:
         """Return whether this replica leads, and has seen ``member`` ready for long enough to make it a voter."""
@@ -222,11 +232,13 @@ class HealthMonitor:
     def _take_view(self, view: View, now_ns: int) -> None:
         if self._view is not None and view.version < self._view.version:
             return
-        self._must_report |= view.wants_report
+        self._is_report_wanted = view.wants_report
         if view.boot != self._boot:
             return  # the leader has no report from this process yet, so the view may be older than the process
         while self._unanswered_ns and self._unanswered_ns[0] <= view.answers_ns:
             self._unanswered_ns.popleft()
+        # Only a new version is confirmed at once. Otherwise a report and its answer could trigger each other forever.
+        self._must_report |= self._view is None or view.version != self._view.version
         self._view, self._view_ns = view, now_ns
         seen = view.members.get(self._replica.me, health.NOT_HEARD_YET)
         if seen.is_ready:
@@ -319,13 +331,15 @@ class HealthMonitor:
             return
         if len(unanswered_ns) >= REPORTS_TO_OLD_LEADER and self._is_leader_old():
             return
-        self._must_report, self._reported_ns = False, now_ns
+        self._must_report, self._is_report_wanted, self._reported_ns = False, False, now_ns
         unanswered_ns.append(now_ns)
         self._send(leader.peer_id, self._report(now_ns))
 
     def _is_active(self) -> bool:
         """Return whether anything is going on that calls for periodic reports."""
-        if self._unanswered_ns or self._replica.applying.news_ns > self._reported_ns or self._view is None:
+        if self._view is None or self._unanswered_ns or self._is_report_wanted:
+            return True
+        if self._replica.applying.news_ns > self._reported_ns:
             return True
         # The numbers of a member that is catching up change even without new writes.
         return any(seen.is_progressing and not seen.counts_for_quorum for seen in self._view.members.values())

@@ -151,6 +151,10 @@ class ClusterHealth:
         since_s = (now_ns - follower.state_since_ns) / SECOND_NS
         return replace(follower.condition, lag_bytes=lag_bytes, lag_s=lag_s, sync_ns=sync_ns, since_s=since_s)
 
+    @property
+    def is_quiet(self) -> bool:
+        return self._is_view_confirmed and all(one.condition.is_ready for one in self.followers.values())
+
     def is_stable(self, member: Member, now_ns: int) -> bool:
         """Return whether ``member`` has been ready for long enough, and is close enough now, to become a voter."""
         follower = self.followers.get(member)

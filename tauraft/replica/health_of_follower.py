@@ -38,6 +38,7 @@ class FollowerHealth:
         self.is_owed_view = False  # its newest report has not been answered
         self._timeline, self._limits = timeline, limits
         self._says: MemberSays | None = None
+        self._newest_at_first = timeline.newest
         self._reported = health.CATCHING_UP  # the condition in ``report``
         self._is_away = False  # it was unreachable or could not write, and has not answered a heartbeat since
         self._unanswered = 0  # heartbeats since the last sign of life
@@ -126,8 +127,12 @@ class FollowerHealth:
 
     @property
     def stored_index(self) -> Index:
-        """Return the end of the member's log. Until it has acknowledged something in this term, its own word counts."""
-        return self.stored.position or (0 if self._says is None else self._says.last_index)
+        """Return the end of the member's log, as far as it is known.
+
+        Until the member has acknowledged something in this term, its own word counts. One that has not even answered
+        lacks at least what was written since the leader began to wait for it.
+        """
+        return self.stored.position or (self._newest_at_first if self._says is None else self._says.last_index)
 
     def is_prompt(self, now_ns: int) -> bool:
         """Return whether the member has no heartbeat or entry outstanding for more than a moment."""
