@@ -527,9 +527,12 @@ class AsyncPrimitives(AsyncWith):
         """Return a worker that shares ``partitions`` partitions with the other workers of ``group``."""
         return tauraft.AsyncPartitioner(self, group, partitions)
 
-    def once(self, name: str) -> tauraft.AsyncOnce:
-        """Return a handle for work that is done only once in the life of the cluster."""
-        return tauraft.AsyncOnce(self, name)
+    def once(self, name: str, *, ttl: float | None = None) -> tauraft.AsyncOnce:
+        """Return a handle for work that is done only once in the life of the cluster.
+
+        - ``ttl``: Seconds after which the stored result is deleted, so that the work can run again. None keeps it.
+        """
+        return tauraft.AsyncOnce(self, name, ttl=ttl)
 
     def rate_limit(self, name: str, rate: float, burst: int) -> tauraft.AsyncRateLimit:
         """Return a rate limit of ``rate`` tokens a second for the whole cluster, with bursts of up to ``burst`` tokens."""

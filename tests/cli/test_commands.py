@@ -332,6 +332,8 @@ def test_items_are_put_seen_and_purged(shell: Shell) -> None:
     assert shell.run("queue", "list").stdout == "jobs: 1 ready, 0 delayed, 0 claimed, 0 dead; paused\n"
     assert shell.json("queue", "resume", "jobs") == {"queue": "jobs", "paused": False}
     assert shell.json("queue", "purge", "jobs") == {"purged": 1}
+    shell.json("queue", "put", "jobs", "crop")
+    assert shell.json("queue", "delete", "jobs") == {"queue": "jobs", "deleted": 1}
     empty = shell.run("queue", "peek", "jobs")
     assert empty.returncode == 1
     assert "no item" in empty.stderr

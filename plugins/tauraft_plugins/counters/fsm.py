@@ -6,11 +6,13 @@ A result that does not fit in 64 bits is refused (``overflow``), because it woul
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context, Table, answers, applies
 from tauraft_primitives.counters.messages import COUNTERS, IDS, LEAST, MOST, Add, Count, Reserve, Reset
+
+DROPS_ZEROS: Final = 3  # from this cluster level on, a counter that ``Add`` brings to 0 loses its row
 
 
 class Counters(FSM, name=COUNTERS, version=1):
@@ -24,7 +26,10 @@ class Counters(FSM, name=COUNTERS, version=1):
             raise Refused(
                 "overflow", f"counter {command.counter!r} plus {command.n} does not fit 64 bits; nothing changed"
             )
-        self.counters[command.counter] = total
+        if total or context.level < DROPS_ZEROS:
+            self.counters[command.counter] = total
+        else:
+            self.counters.pop(command.counter, None)
         return total
 
     @applies(Reset)
@@ -46,6 +51,8 @@ class Ids(FSM, name=IDS, version=1):
 
     @applies(Reserve)
     def reserve(self, command: Reserve, context: Context) -> int:
+        if command.forget:
+            return self.reserved.pop(command.name, 0)
         last = max(self.reserved.get(command.name, 0), context.id_floor)
         if last + command.n > MOST:
             raise Refused("overflow", f"ids {command.name!r} has not {command.n} left in 64 bits; nothing changed")

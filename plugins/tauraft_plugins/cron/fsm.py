@@ -743,18 +743,22 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     # ---- metrics ----
 
     def measurements(self, context: QueryContext) -> Iterator[Sample]:
-        for job in self.jobs:
-            failed, succeeded = 0, 0.0
-            last = islice(self.ended.range((job, 0), (job, END), reverse=True), MAX_MEASURED)
-            for _, at in last:
-                tick = self.ticks[job, at]
-                if tick.state == "OK" and tick.finished is not None:
-                    succeeded = tick.finished.timestamp()
-                    break
-                failed += tick.state in ("FAILED", "LOST")
+        records = [(job, *self._since_success(job)) for job in self.jobs]
+        # Only the first samples are reported, so failing jobs come first.
+        for job, failed, succeeded in sorted(records, key=lambda record: not record[1]):
             labels = (("cron", job),)
             yield Sample("tauraft_cron_last_success_timestamp_seconds", "gauge", succeeded, labels)
             yield Sample("tauraft_cron_failures_since_success", "gauge", float(failed), labels)
+
+    def _since_success(self, job: str) -> tuple[int, float]:
+        """Return how many ticks have failed since the job's last success, and the time of that success or 0."""
+        failed = 0
+        for _, at in islice(self.ended.range((job, 0), (job, END), reverse=True), MAX_MEASURED):
+            tick = self.ticks[job, at]
+            if tick.state == "OK" and tick.finished is not None:
+                return failed, tick.finished.timestamp()
+            failed += tick.state in ("FAILED", "LOST")
+        return failed, 0.0
 
     # ---- runners ----
 

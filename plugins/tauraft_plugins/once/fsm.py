@@ -2,7 +2,8 @@
 
 The work is either not started, running under a fencing token, or done with a stored result. Other callers wait in a
 queue, and the commit that finishes the work sends the result to all of them. If the runner gives up, loses its session,
-or never learned that it had the turn, the next waiter runs the work.
+or never learned that it had the turn, the next waiter runs the work. A result is kept until it is forgotten, or until
+the ttl that its runner gave it has passed.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import ClassVar, Literal
 from tauraft.errors import NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, WouldWait, portion
+from tauraft.limits import SECOND_NS
 from tauraft.records import dataclass
 from tauraft.types import Owner, instant
 from tauraft_primitives.once.messages import (
@@ -90,6 +92,8 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         self._end_turn(command.name, run)
         done = replace(run, state="done", finished_ns=context.wall_ns, result=command.result)
         self.runs[command.name] = done
+        if command.ttl is not None:
+            context.schedule(command.name, context.now_ns + int(command.ttl * SECOND_NS), ForgetOnce(command.name))
         for key, waiter in list(self.waiters.under(command.name)):
             del self.waiters[key]
             context.answer(waiter.ticket, Begun(0, command.result))
@@ -111,6 +115,7 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         if run is None or run.state != "done":
             return False
         del self.runs[command.name]
+        context.cancel(command.name)  # the timer of this result's ttl must not delete a later result
         return True
 
     @session_ended

@@ -1,4 +1,4 @@
-"""`tauraft queue put|list|stats|peek|dead|redrive|purge|pause|resume|watch`."""
+"""`tauraft queue put|list|stats|peek|dead|redrive|purge|delete|pause|resume|watch`."""
 
 from __future__ import annotations
 
@@ -120,6 +120,15 @@ def purge(client: Client, name: str, dead: bool) -> Output:
     """Delete all ready and delayed items of the queue NAME."""
     count = client.queue(name).purge(dead=dead)
     return {"purged": count}, str(count)
+
+
+@queue.command()
+@click.argument("name")
+@pass_client
+def delete(client: Client, name: str) -> Output:
+    """Delete the queue NAME with its settings and all its items, including claimed and dead-lettered ones."""
+    count = client.queue(name).delete()
+    return {"queue": name, "deleted": count}, f"{name} is deleted, with {count} items"
 
 
 @queue.command()

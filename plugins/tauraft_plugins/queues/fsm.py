@@ -254,10 +254,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def pause(self, command: Pause, context: Context) -> None:
         queue = command.queue
         self._set_queue(queue, replace(self.queues.get(queue, NOTHING), is_paused=command.paused))
-        freed: list[Place] = []
-        for _, waiter in list(self.waiters.under(queue)):
-            freed += self._serve(queue, waiter, context)
-        self._offer(queue, freed, context)
+        self._serve_all(queue, context)
 
     @applies(Redrive)
     def redrive(self, command: Redrive, context: Context) -> Swept:
@@ -281,6 +278,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def purge(self, command: Purge, context: Context) -> Swept:
         queue = command.queue
         up_to = context.revision if command.up_to is None else command.up_to
+        if command.everything:
+            return self._delete(queue, command.after_id, up_to, context)
         rows = self.dead if command.dead else self.line
         most = _most_swept(context)
         step = list(islice(rows.range((queue, command.after + 1), (queue, up_to + 1)), most))
@@ -296,6 +295,28 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         self._offer(queue, freed, context)
         return _swept(step, purged.total(), up_to, most)
 
+    def _delete(self, queue: str, after_id: str, up_to: int, context: Context) -> Swept:
+        """Delete one batch of a queue's items. The last batch also resets the queue's settings."""
+        keys = [key for key, _ in islice(self.items.range((queue, after_id + "\0"), (queue + "\0", "")), MAX_SWEPT)]
+        freed: list[Place] = []
+        count = 0
+        for key in keys:
+            row = self.items.get(key)  # an earlier item of this batch may have pushed it out of the ledger
+            if row is None or row.ended is not None or row.order > up_to:
+                continue
+            if row.state == "acked":
+                context.cancel(f"dedupe/{row.order}")
+                self.forget(Forget(*key, row.order), context)
+            else:
+                freed += self._finish(key, row, "purged", context)
+                count += 1
+        if len(keys) == MAX_SWEPT:
+            self._offer(queue, freed, context)
+            return Swept(count, None, up_to, after_id=keys[-1][1])
+        self._set_queue(queue, replace(self.queues.get(queue, NOTHING), max_attempts=None, is_paused=False))
+        self._serve_all(queue, context)
+        return Swept(count, None, up_to)
+
     @applies(Stats)
     def stats(self, command: Stats, context: Context) -> QueueStats:
         row = self.queues.get(command.queue, NOTHING)
@@ -308,7 +329,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return None if oldest is None else (now_ns - self.items[queue, oldest[1]].put_ns) / NANOSECONDS
 
     def measurements(self, context: QueryContext) -> Iterator[Sample]:
-        for queue, row in self.queues.items():
+        # Only the first samples are reported, so queues that need attention come first, and empty ones last.
+        for queue, row in sorted(self.queues.items(), key=lambda item: _urgency(item[1]), reverse=True):
             for state in COUNTED:
                 labels = (("queue", queue), ("state", state))
                 yield Sample("tauraft_queue_items", "gauge", float(getattr(row, state)), labels)
@@ -432,6 +454,12 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             if place in self.ready and (queue, waiter.ticket.revision) not in self.waiters:
                 # The request took a better item that had just become claimable, so offer this one again.
                 heappush(waiting, place)
+
+    def _serve_all(self, queue: str, context: Context) -> None:
+        freed: list[Place] = []
+        for _, waiter in list(self.waiters.under(queue)):
+            freed += self._serve(queue, waiter, context)
+        self._offer(queue, freed, context)
 
     def _serve(self, queue: str, waiter: Waiter, context: Context) -> list[Place]:
         taken, freed = self._take(queue, waiter, context)
@@ -636,6 +664,10 @@ def _ns(seconds: float) -> int:
 
 def _place(queue: str, row: ItemRow) -> Place:
     return queue, -row.priority, row.order
+
+
+def _urgency(row: QueueRow) -> tuple[bool, int]:
+    return row.dead > 0, row.ready + row.delayed + row.claimed
 
 
 def _most_swept(context: Context) -> int:

@@ -88,3 +88,11 @@ class Ids:
                 return self._own.popleft()
             except IndexError:
                 self._own.extend(self.reserve(self._block, timeout=timeout))
+
+    def forget(self) -> bool:
+        """Delete this name's record, and return False if there was none.
+
+        Use this only for a name that will not be used again, because its ids would start over.
+        """
+        self._own.clear()
+        return bool(self._holder.submit(Reserve(self.name, 1, forget=True)))

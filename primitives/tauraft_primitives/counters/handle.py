@@ -87,3 +87,11 @@ class AsyncIds:
                 return self._own.popleft()
             except IndexError:
                 self._own.extend(await self.reserve(self._block, timeout=timeout))
+
+    async def forget(self) -> bool:
+        """Delete this name's record, and return False if there was none.
+
+        Use this only for a name that will not be used again, because its ids would start over.
+        """
+        self._own.clear()
+        return bool(await self._holder.submit(Reserve(self.name, 1, forget=True)))

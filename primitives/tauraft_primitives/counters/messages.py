@@ -43,7 +43,11 @@ class Count(Checked, Query[int], fsm=COUNTERS):
 
 @dataclass(frozen=True, slots=True)
 class Reserve(Checked, Command[int], fsm=IDS):
-    """Reserve the next ``n`` consecutive ids, and return the first of them."""
+    """Reserve the next ``n`` consecutive ids, and return the first of them.
+
+    With ``forget``, delete the name instead, and return the last id that was reserved, or 0 if there was none.
+    """
 
     name: Name
     n: Annotated[int, partial(check_count, most=MOST)]
+    forget: bool = False

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tauraft import errors
-from tauraft.fsm.checks import check_value
+from tauraft.fsm.checks import check_seconds, check_value
 from tauraft.handle import Calls, Holder, Returned, as_bytes, check_name, check_patience
 from tauraft.holds.blocking import Hold, SingleHoldBlock, next_attempt, wait_for
 from tauraft.types import Bytes
@@ -37,8 +37,8 @@ class Turn(Hold):
 
     result: bytes | None = None  # set when the work is done
 
-    def _finish(self, result: bytes) -> None:
-        command = Finish(self.name, self.token, result)
+    def _finish(self, result: bytes, ttl: float | None) -> None:
+        command = Finish(self.name, self.token, result, ttl)
         self.check()
         try:
             self._holder.submit(command)
@@ -58,11 +58,13 @@ class Turn(Hold):
 class Once:
     """A named piece of work that is completed only once in the cluster, and whose result is stored.
 
-    Creating the handle does no I/O, and tasks and threads may share it.
+    A result that this handle stores is deleted after ``ttl`` seconds, and the work can then run again. With None, it is
+    kept until ``forget``. Creating the handle does no I/O, and tasks and threads may share it.
     """
 
-    def __init__(self, holder: Holder, name: str) -> None:
+    def __init__(self, holder: Holder, name: str, *, ttl: float | None = None) -> None:
         self.name = check_name(name)
+        self._ttl = None if ttl is None else check_seconds(ttl, "ttl", least=1e-9)
         self._holder = holder
 
     def run(
@@ -79,10 +81,11 @@ class Once:
         """
         Calls.check(work, "work", ["turn"])
         wait_timeout = check_patience(timeout)
-        with _AsyncOneTurn(self._holder, self.name, wait_timeout) as turn:
+        with _AsyncOneTurn(self._holder, self.name, wait_timeout, expires=self._ttl is not None) as turn:
             if turn.result is None:
                 found = Calls.of(work, turn)
-                turn._finish(check_value(b"" if found is None else as_bytes(found, "result"), "result"))
+                result = check_value(b"" if found is None else as_bytes(found, "result"), "result")
+                turn._finish(result, self._ttl)
         assert turn.result is not None
         return turn.result
 
@@ -100,8 +103,9 @@ class Once:
 
 
 class _AsyncOneTurn(SingleHoldBlock[Turn]):
-    def __init__(self, holder: Holder, name: str, wait_timeout: float | None) -> None:
+    def __init__(self, holder: Holder, name: str, wait_timeout: float | None, *, expires: bool) -> None:
         super().__init__()
+        self._expires = expires
         self._holder = holder
         self._name = name
         self._wait_timeout = wait_timeout
@@ -125,5 +129,5 @@ class _AsyncOneTurn(SingleHoldBlock[Turn]):
                 turn._end()
             return turn
 
-        command = Begin(name, holder.whoami(), self._wait_timeout, attempt)
+        command = Begin(name, holder.whoami(), self._wait_timeout, attempt, self._expires)
         return wait_for(holder, command, self._wait_timeout, GiveBackTurn(name, attempt), build)

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Final, Literal
 
 from tauraft.fsm import Command, Query
-from tauraft.fsm.checks import Checked, Name, Value
+from tauraft.fsm.checks import Checked, Duration, Name, Value
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
@@ -52,22 +52,28 @@ class Begin(Checked, Command[Begun], fsm=ONCE):
     """Wait until the work is done, or until it is this caller's turn to run it.
 
     ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
-    instead of waiting.
+    instead of waiting. ``expires`` announces that the result will have a ttl. It has no effect, except that a cluster
+    whose members do not all support a ttl refuses this command, before the work has run.
     """
 
     name: Name
     who: Owner = NOBODY
     patience: float | None = None
     attempt: int = 0
+    expires: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Finish(Checked, Command[None], fsm=ONCE):
-    """Store the work's result, and send it to all waiters. Raises ``NotHolder`` unless ``token`` has the turn."""
+    """Store the work's result, and send it to all waiters. Raises ``NotHolder`` unless ``token`` has the turn.
+
+    The result is deleted after ``ttl`` seconds, or never if that is None.
+    """
 
     name: str
     token: int
     result: Value = b""
+    ttl: Duration | None = None
 
 
 @dataclass(frozen=True, slots=True)

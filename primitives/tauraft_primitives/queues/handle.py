@@ -223,10 +223,11 @@ class AsyncQueue:
     def __init__(self, holder: AsyncHolder, name: str, *, max_attempts: int | None = None) -> None:
         self.name = check_name(name)
         self._holder = holder
-        self._undeclared: Declare | None = None
+        self._declaration: Declare | None = None
         if max_attempts is not None:
             check_count(max_attempts, "max_attempts", MAX_PRIORITY)
-            self._undeclared = Declare(name, max_attempts)
+            self._declaration = Declare(name, max_attempts)
+        self._undeclared = self._declaration
 
     async def put(
         self,
@@ -346,6 +347,22 @@ class AsyncQueue:
             if swept.after is None:
                 return count
             after, up_to = swept.after, swept.up_to
+
+    async def delete(self) -> int:
+        """Delete the queue with its settings and all its items, and return how many items were deleted.
+
+        This includes dead-lettered items, and claimed ones, whose workers then get ``StaleClaim``. Ids no longer count
+        as duplicates. Items that are put after the call began are kept, and blocked ``claim`` calls keep waiting. A
+        large queue is deleted in batches, so call this again if it is interrupted.
+        """
+        count, after_id, up_to = 0, "", None
+        while True:
+            swept = await self._holder.submit(Purge(self.name, up_to=up_to, everything=True, after_id=after_id))
+            count += swept.count
+            if swept.after_id is None:
+                self._undeclared = self._declaration
+                return count
+            after_id, up_to = swept.after_id, swept.up_to
 
     async def pause(self) -> None:
         """Stop delivering items until ``resume``.

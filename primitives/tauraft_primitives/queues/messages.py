@@ -215,12 +215,14 @@ class Pause(Checked, Command[None], fsm=QUEUES):
 class Swept:
     """The result of one batch of ``Redrive`` or ``Purge``, which changed ``count`` items.
 
-    Pass ``after`` and ``up_to`` to the next command to continue. ``after`` is None after the last batch.
+    Pass ``after`` and ``up_to`` to the next command to continue. ``after`` is None after the last batch. A
+    ``Purge`` with ``everything`` continues at ``after_id`` instead.
     """
 
     count: int
     after: int | None
     up_to: int
+    after_id: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,12 +243,17 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
     """Delete one batch of ready and delayed items or, with ``dead``, of dead-lettered items.
 
     Only items put after revision ``after`` and up to ``up_to`` are included. None means the current revision.
+
+    ``everything`` deletes the queue: its items in any state, the ids that it remembers as duplicates, and with the last
+    batch its settings. These batches go in the order of ids, and begin after ``after_id``.
     """
 
     queue: Name
     dead: bool = False
     after: int = 0
     up_to: int | None = None
+    everything: bool = False
+    after_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -528,9 +528,12 @@ class Primitives(With):
         """Return a worker that shares ``partitions`` partitions with the other workers of ``group``."""
         return tauraft.Partitioner(self, group, partitions)
 
-    def once(self, name: str) -> tauraft.Once:
-        """Return a handle for work that is done only once in the life of the cluster."""
-        return tauraft.Once(self, name)
+    def once(self, name: str, *, ttl: float | None = None) -> tauraft.Once:
+        """Return a handle for work that is done only once in the life of the cluster.
+
+        - ``ttl``: Seconds after which the stored result is deleted, so that the work can run again. None keeps it.
+        """
+        return tauraft.Once(self, name, ttl=ttl)
 
     def rate_limit(self, name: str, rate: float, burst: int) -> tauraft.RateLimit:
         """Return a rate limit of ``rate`` tokens a second for the whole cluster, with bursts of up to ``burst`` tokens."""
