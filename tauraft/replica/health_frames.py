@@ -22,7 +22,7 @@ class Report:
     """What a member knows about itself. It also asks the leader for a ``View``.
 
     ``boot`` identifies the member's process, and ``sent_ns`` is on that process's clock. ``term`` and ``version``
-    identify the newest view that the member has.
+    identify the newest view that the member has. ``handover`` explains ``was_slow_leader``.
     """
 
     incarnation: int
@@ -31,18 +31,20 @@ class Report:
     term: Term
     version: int
     health: MemberHealth
+    was_slow_leader: bool = False
 
     def encode(self, cluster_id: bytes) -> bytes:
         head = [cluster_id, self.incarnation, self.boot, self.sent_ns, self.term, self.version]
-        return wire.pack(wire.REPORT, [*head, _plain(self.health)])
+        return wire.pack(wire.REPORT, [*head, _plain(self.health), self.was_slow_leader])
 
     @classmethod
     def decode(cls, frame: bytes, cluster_id: bytes) -> Report | None:
         """Decode a frame, or return None if it is from another cluster. Raise ``WireError`` if it is malformed."""
-        theirs, incarnation, boot, sent_ns, term, version, health = _leading(
-            wire.unpack(frame), bytes, int, int, int, int, int, list
+        theirs, incarnation, boot, sent_ns, term, version, health, was_slow_leader = _leading(
+            wire.unpack(frame), bytes, int, int, int, int, int, list, bool
         )
-        return cls(incarnation, boot, sent_ns, term, version, _health(health)) if theirs == cluster_id else None
+        report = cls(incarnation, boot, sent_ns, term, version, _health(health), was_slow_leader)
+        return report if theirs == cluster_id else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,6 +110,11 @@ class HealthMonitor:
         report = None if follower is None else follower.current_report
         return None if follower is None or report is None else (report, follower.report_ns)
 
+    def ask_for_reports(self) -> None:
+        """Make the followers of this leader report, even if no commands arrive."""
+        if self._cluster is not None:
+            self._cluster.ask_for_reports()
+
     def _refresh(self) -> int:
         now_ns = self._replica.clock.monotonic_ns()
         self.update(now_ns)
@@ -347,5 +352,6 @@ class HealthMonitor:
     def _report(self, now_ns: int) -> bytes:
         replica = self._replica
         term, version = (0, 0) if self._view is None else (self._view.term, self._view.version)
-        report = Report(replica.me.incarnation, self._boot, now_ns, term, version, self._measured(now_ns))
+        own, was_slow_leader = self._measured(now_ns), replica.handover.was_slow_leader(now_ns)
+        report = Report(replica.me.incarnation, self._boot, now_ns, term, version, own, was_slow_leader)
         return report.encode(replica.cluster_id)

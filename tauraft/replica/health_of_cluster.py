@@ -120,6 +120,10 @@ class ClusterHealth:
         view = View(self.term, self._version, boot, answers_ns, not self._has_view(follower), self.members(now_ns))
         self._send(member.peer_id, view.encode(self._replica.cluster_id))
 
+    def ask_for_reports(self) -> None:
+        """Make the next call of ``assess`` send a new view, which each follower confirms with a report."""
+        self._summary = []
+
     def reported(self, member: Member, report: Report, now_ns: int) -> None:
         """Record a member's report. The next call of ``assess`` answers it."""
         follower = self.followers.get(member)

@@ -54,6 +54,7 @@ from tauraft.replica.clock import ClusterClock
 from tauraft.replica.compaction import Compaction
 from tauraft.replica.disk_speed import SLOW_SYNC_NS, DiskSpeed
 from tauraft.replica.disk_trust import MOVE_AWAY, DiskTrust, Finding
+from tauraft.replica.handover import Handover
 from tauraft.replica.health_monitor import HealthMonitor
 from tauraft.replica.heartbeats import LeaderSays, MemberSays
 from tauraft.replica.leadership import Leadership
@@ -161,7 +162,7 @@ class Replica:
         self._retry_at_ns = 0
 
         self._ticks = 0
-        self.disk_speed = DiskSpeed()
+        self.disk_speed, self.handover = DiskSpeed(), Handover(self)
         self.leader_changes = 0
         self._leader: Member | None = None  # the leader last reported to the listeners
         self._listeners: list[ReplicaListener] = []
@@ -420,6 +421,7 @@ class Replica:
         if leadership is not None:
             self.raft.set_heartbeat_payload(leadership.heartbeat_payload(now))
             leadership.tick(now)
+            self.handover.tick(now)
             self.health.heartbeats_sent(now)
             self._withheld.tick()
         self.raft.tick(ticks)

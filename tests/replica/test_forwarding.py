@@ -7,13 +7,14 @@ from typing import Any, cast
 import msgpack
 import pytest
 import trio
+import trio.testing
 
 from tauraft import errors
 from tauraft.administration.forwarding import ask_member
 from tauraft.protocol import Response, encode
 from tauraft.replica.served import LeaderInfo
 from tauraft.service.client_ends import not_served
-from tauraft.transport.transport import StreamClosed, Transport
+from tauraft.transport.transport import CONNECT_TIMEOUT_S, PeerUnreachable, StreamClosed, Transport
 
 
 class Answering:
@@ -54,3 +55,32 @@ def test_a_member_that_turns_the_caller_away_says_why() -> None:
         ask(not_served("it stops"))
     with pytest.raises(StreamClosed):
         ask()
+
+
+class Slow(Answering):
+    """A transport on which the first ``timeouts`` attempts to open a stream time out."""
+
+    def __init__(self, timeouts: int, connected: list[str]) -> None:
+        super().__init__(Response(1, 0, msgpack.packb("answer")))
+        self.timeouts, self.connected_peers = timeouts, lambda: connected
+
+    async def connect(self, *place: object, **member: object) -> Answering:
+        if not self.timeouts:
+            return self
+        self.timeouts -= 1
+        await trio.sleep(CONNECT_TIMEOUT_S)
+        raise PeerUnreachable("B did not answer")
+
+    def ask(self) -> Any:
+        request = cast(Transport, self), "/raft/test", LeaderInfo("B", ()), "examine", dict[str, Any]()
+        return trio.run(ask_member, *request, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_member_that_is_connected_but_slow_to_accept_a_stream_is_tried_again() -> None:
+    assert Slow(2, ["B"]).ask() == "answer"
+
+
+@pytest.mark.parametrize(("timeouts", "connected"), [(1, []), (3, ["B"])])
+def test_a_member_that_is_disconnected_or_never_accepts_is_unreachable(timeouts: int, connected: list[str]) -> None:
+    with pytest.raises(PeerUnreachable):
+        Slow(timeouts, connected).ask()
