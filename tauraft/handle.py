@@ -25,6 +25,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar, overload
 
@@ -534,6 +535,15 @@ class _Watch(Generic[R]):
         self._is_entered = False
         self._events: deque[R] = deque()  # of the last frame
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether changes may be happening that this watch does not receive for now.
+
+        This becomes True 4 to 7 s after the watch last had contact with a leader through an up-to-date replica. The
+        watch keeps trying, and continues without a gap.
+        """
+        return self._entered().is_cut_off
+
     def _enter(self) -> None:
         if self._is_entered:
             raise errors.InvalidArgument("a watch is entered once; make a new one", option="watch")
@@ -555,6 +565,8 @@ class _Watch(Generic[R]):
             except IndexError:
                 arrived = subscription.feed.take()
             if arrived is None:
+                if self._request.requires_leader and subscription.is_cut_off:
+                    raise errors.NoLeader(f"{_CUT_OFF}; it continues without a gap when a leader can be reached")
                 return _NOTHING
             events.extend(self._translate(decode_arrived(self._request.table, arrived)))
 
@@ -563,6 +575,8 @@ class _Watch(Generic[R]):
             self._caller.close_watch(self._subscription)
 
     def _wait_timeout(self) -> errors.WaitTimeout:
+        if self.is_cut_off:
+            return errors.WaitTimeout(f"nothing came in time, and {_CUT_OFF}; it keeps trying to reach a leader")
         return errors.WaitTimeout("nothing came in time; the watch goes on")
 
 
@@ -586,6 +600,14 @@ class AsyncWatch(AsyncWith, _Watch[R]):
         return AsyncWatch(
             self._caller, self._request, lambda frame: (made for item in before(frame) for made in translate(item))
         )
+
+    def require_leader(self) -> AsyncWatch[R]:
+        """Return a new watch, not yet entered, that raises ``NoLeader`` instead of waiting while it ``is_cut_off``.
+
+        Events that have already arrived are yielded first. The watch remains usable after the error, and continues
+        without a gap when the cluster can be reached again.
+        """
+        return AsyncWatch(self._caller, replace(self._request, requires_leader=True), self._translate)
 
     async def __aenter__(self) -> Self:
         self._enter()
@@ -640,6 +662,14 @@ class Watch(With, _Watch[R]):
             self._caller, self._request, lambda frame: (made for item in before(frame) for made in translate(item))
         )
 
+    def require_leader(self) -> Watch[R]:
+        """Return a new watch, not yet entered, that raises ``NoLeader`` instead of waiting while it ``is_cut_off``.
+
+        Events that have already arrived are yielded first. The watch remains usable after the error, and continues
+        without a gap when the cluster can be reached again.
+        """
+        return Watch(self._caller, replace(self._request, requires_leader=True), self._translate)
+
     def __enter__(self) -> Self:
         self._enter()
         self._subscription = self._caller.open_watch(self._request)
@@ -671,6 +701,7 @@ class Watch(With, _Watch[R]):
 
 
 _NOTHING: Final[Any] = object()
+_CUT_OFF: Final = "the watch is cut off from the cluster, so it may be missing changes"
 
 
 # What a caller's own function returns: something to await, or the result at once.

@@ -26,10 +26,19 @@ from tauraft.cli.holding import run_while_held
 from tauraft.cli.listing import Fetch, Listing, fetch_all, fetch_by_name, fetch_rows, paginated
 from tauraft.cli.output import bytes_to_json, format_table, print_error, print_notice, to_json
 from tauraft.cli.target import Output, Seconds, Target, pass_client, pass_target
-from tauraft.cli.watching import Line, row_lines, since_option, state_line, watch_table
+from tauraft.cli.watching import (
+    Line,
+    follow_watch,
+    require_leader_option,
+    row_lines,
+    since_option,
+    state_line,
+    watch_table,
+)
 
 __all__ = [
     "CommandGroup", "Fetch", "Line", "Listing", "Output", "Seconds", "Target", "bytes_to_json", "fetch_all",
-    "fetch_by_name", "fetch_rows", "format_table", "paginated", "pass_client", "pass_target", "print_error",
-    "print_notice", "row_lines", "run_while_held", "since_option", "state_line", "to_json", "watch_table",
+    "fetch_by_name", "fetch_rows", "follow_watch", "format_table", "paginated", "pass_client", "pass_target",
+    "print_error", "print_notice", "require_leader_option", "row_lines", "run_while_held", "since_option", "state_line",
+    "to_json", "watch_table",
 ]  # fmt: skip

@@ -1,4 +1,4 @@
-"""What all `watch` commands share: the option ``--since``, and a line of output for each change in a table.
+"""What all `watch` commands share: their options, a line for each change in a table, and notices about outages.
 
 All lines of one revision are written at once, so a reader can resume after that revision with ``--since`` and miss
 nothing. Without ``--since`` the current state comes first, unless the command wants only changes. If the requested
@@ -14,22 +14,28 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import click
 
-from tauraft.cli.output import to_json
+from tauraft.cli.output import print_notice, to_json
 from tauraft.cli.target import Target
+from tauraft.errors import NoLeader, WaitTimeout
 
 if TYPE_CHECKING:
     from tauraft.fsm import TableName
-    from tauraft.handle import Frame, State
+    from tauraft.handle import Frame, State, Watch
 
 K = TypeVar("K")
 V = TypeVar("V")
+R = TypeVar("R")
 
 # One line of output: the object for --json, and the text for people.
 Line: TypeAlias = tuple[dict[str, Any], str]
 RESYNC: Final = " (resync: what changed before is gone)"
+CHECK_EVERY_S: Final = 0.5  # How often a quiet watch is checked for being cut off.
 
 since_option = click.option(
     "--since", type=click.IntRange(0), default=None, help="Resume after this revision, the last one printed."
+)
+require_leader_option = click.option(
+    "--require-leader", is_flag=True, help="Fail if the watch is cut off from the cluster, instead of waiting."
 )
 
 
@@ -39,6 +45,7 @@ def watch_table(
     lines_of: Callable[[Frame[K, V] | State[K, V], bool], Iterable[Line]],
     *,
     since: int | None,
+    require_leader: bool = False,
     is_state_first: bool = True,
     key: K | None = None,
     low: K | None = None,
@@ -46,19 +53,44 @@ def watch_table(
 ) -> None:
     """Watch ``table`` and print what ``lines_of(frame or state, is_resync)`` returns, until the user interrupts.
 
-    ``since`` is the value of ``since_option``. With ``is_state_first`` and without ``since``, the current state is
-    printed first. ``key``, or ``low`` and ``high``, select the rows as they do in ``client.watch``.
+    ``since`` and ``require_leader`` are the values of ``since_option`` and ``require_leader_option``. With
+    ``is_state_first`` and without ``since``, the current state is printed first. ``key``, or ``low`` and ``high``,
+    select the rows as they do in ``client.watch``.
     """
     begins_with_state = is_state_first and since is None
     with (
         target.client() as client,
         client.watch(table, key=key, low=low, high=high, since_revision=since, with_state=begins_with_state) as watch,
     ):
+        frames = follow_watch(watch, require_leader=require_leader)
         try:
-            for lines in lines_by_revision(watch, lines_of, begins_with_state=begins_with_state):
+            for lines in lines_by_revision(frames, lines_of, begins_with_state=begins_with_state):
                 click.echo("\n".join(json.dumps(to_json(line)) if target.as_json else text for line, text in lines))
         except KeyboardInterrupt:
             pass  # This is the normal way to end a watch.
+
+
+def follow_watch(watch: Watch[R], *, require_leader: bool = False) -> Iterator[R]:
+    """Yield the events of an entered watch, and print a notice on stderr when it is cut off and when it is back.
+
+    With ``require_leader``, raise ``NoLeader`` when it is cut off.
+    """
+    was_cut_off = False
+    while True:
+        try:
+            events = [watch.next(timeout=CHECK_EVERY_S)]
+        except WaitTimeout:
+            events = []
+        if was_cut_off and not watch.is_cut_off:
+            was_cut_off = False
+            print_notice("the watch has reached a leader again, and continues without a gap")
+        elif not was_cut_off and not events and watch.is_cut_off:
+            was_cut_off = True
+            problem = "the watch is cut off from the cluster, so it may be missing changes"
+            if require_leader:
+                raise NoLeader(f"{problem}; resume it with --since and the last revision printed")
+            print_notice(f"{problem}; it keeps trying to reach a leader")
+        yield from events
 
 
 def lines_by_revision(

@@ -87,6 +87,7 @@ from tauraft.protocol import (
     Withdraw,
 )
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT
+from tauraft.protocol.probe import PROBE_ANSWER
 
 GRACE_NS: Final = SECOND_NS  # How long a caller whose wait has timed out waits for the withdrawal to be confirmed.
 RETRY_NS: Final = SECOND_NS // 4  # The delay before resending a command that an overloaded replica refused.
@@ -169,7 +170,7 @@ class Session:
         # This returns whether callers have posted more calls, which can share a write with the current message.
         self._is_followed = is_followed
         self._requests = Requests(is_followed)
-        self._watches = Subscriptions()
+        self._watches = Subscriptions(clock, reschedule)
         self._deadlines = Deadlines()
         self._armed_ns = 0
         self._open_sent_ns: int | None = None
@@ -444,7 +445,7 @@ class Session:
         # An ended session keeps its deadline, because its holds compare against it, but it needs no wake-up.
         has_ended = self.state in (State.LOST, State.CLOSED)
         own = NEVER if has_ended else min(self.deadline_ns, self._renewals.due_ns, self._acknowledge_at_ns)
-        self._armed_ns = min(self._deadlines.next_ns(), own)
+        self._armed_ns = min(self._deadlines.next_ns(), own, self._watches.contact.due_ns)
         return self._armed_ns
 
     def on_time(self) -> None:
@@ -453,6 +454,8 @@ class Session:
             self._lose("it could not be renewed in time")
         if now >= self._renewals.due_ns:
             self._renew(now)
+        if now >= self._watches.contact.due_ns:
+            self._watches.contact.on_time()
         if now >= self._acknowledge_at_ns:
             self._acknowledge_at_ns = NEVER
             if self._is_followed():
@@ -847,7 +850,9 @@ class Session:
         self._reschedule()
 
     def _gone(self, gone: Gone) -> None:
-        if gone.session == self.id and self.state is State.OPEN:
+        if gone == PROBE_ANSWER:
+            self._watches.contact.answered()
+        elif gone.session == self.id and self.state is State.OPEN:
             self._lose("the cluster has ended it")
         elif gone.session == self.id:
             self._closed(Closed(self.id))

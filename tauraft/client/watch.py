@@ -7,7 +7,8 @@ all earlier rows, and the frames after that revision follow.
 ``Subscription`` is one watch in the engine's loop. It registers with the session's current replica, reassembles frames
 that arrive in parts, and keeps a *cursor*, the revision up to which everything has arrived. On a new link it resumes
 from the cursor. Its ``feed`` passes frames to the caller's loop or thread. The replica gets credit only for what the
-caller has taken, which bounds the buffered frames. ``Subscriptions`` holds all watches of a session.
+caller has taken, which bounds the buffered frames. ``Subscriptions`` holds all watches of a session, and tells
+them when they are cut off (``leader_contact.py``).
 
 ``handle.AsyncWatch`` is how a caller iterates, and ``service.watch_service`` is the replica's side.
 """
@@ -18,6 +19,7 @@ from collections.abc import Callable
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from tauraft import errors
+from tauraft.client.leader_contact import LeaderContact
 from tauraft.engine.bridge import Feed
 from tauraft.fsm import TableName
 from tauraft.fsm.codec import CodecError, compile_codec
@@ -71,7 +73,8 @@ class WatchRequest:
     """Describes what to watch.
 
     ``low`` and ``high`` are encoded keys. An empty one means no bound, and equal ones mean that single key. If
-    ``since`` is None, the watch starts at the current revision.
+    ``since`` is None, the watch starts at the current revision. With ``requires_leader``, the callers that wait for an
+    event are woken when the watch is cut off.
     """
 
     table: TableName[Any, Any]
@@ -79,6 +82,7 @@ class WatchRequest:
     high: bytes
     since: int | None
     with_state: bool
+    requires_leader: bool = False
 
     @property
     def start(self) -> WatchStart:
@@ -155,6 +159,7 @@ class Subscription:
         self.feed = make_feed(self._taken)
         self.number = 0
         self.opened: Opened | None = None
+        self.is_cut_off = False  # Any thread may read this.
         self._link: Link | None = None
         self._is_over = False
         self._cluster_id = b""  # The cluster of the replica that serves the watch.
@@ -223,6 +228,11 @@ class Subscription:
         if self._received - self._received_told >= REPORT_BYTES:
             self._report()
 
+    def set_cut_off(self, is_cut_off: bool) -> None:
+        self.is_cut_off = is_cut_off
+        if self.request.requires_leader:
+            self.feed.set_interrupted(is_cut_off)
+
     def fail(self, error: BaseException) -> None:
         self._is_over = True
         self._link = None
@@ -255,15 +265,18 @@ class Subscription:
 
 
 class Subscriptions:
-    """The watches of one session, by number."""
+    """The watches of one session, by number. ``clock`` and ``reschedule`` are those of the session."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], int], reschedule: Callable[[], object]) -> None:
+        self.contact = LeaderContact(clock, reschedule, self._contact_changed)
         self._by_number: dict[int, Subscription] = {}
         self._link: Link | None = None
 
     def open(self, subscription: Subscription, number: int, opened: Opened) -> None:
         subscription.number, subscription.opened = number, opened
         self._by_number[number] = subscription
+        self.contact.start()
+        subscription.set_cut_off(self.contact.is_cut_off)
         if self._link is not None:
             subscription.link_up(self._link)
 
@@ -272,18 +285,21 @@ class Subscriptions:
         others.link_down()
         self._by_number |= others._by_number
         others._by_number = {}
+        self.contact.take_over(others.contact)
 
     def close(self, subscription: Subscription) -> None:
-        if self._by_number.pop(subscription.number, None) is not None:
+        if self._remove(subscription.number) is not None:
             subscription.end()
 
     def link_up(self, link: Link) -> None:
         self._link = link
+        self.contact.link_up(link)
         for subscription in list(self._by_number.values()):
             subscription.link_up(link)
 
     def link_down(self) -> None:
         self._link = None
+        self.contact.link_down()
         for subscription in self._by_number.values():
             subscription.link_down()
 
@@ -298,12 +314,23 @@ class Subscriptions:
             found.events(message)
 
     def failed(self, number: int, error: BaseException) -> bool:
-        found = self._by_number.pop(number, None)
+        found = self._remove(number)
         if found is not None:
             found.fail(error)
         return found is not None
 
     def end_all(self, make_error: Callable[[], BaseException]) -> None:
         ended, self._by_number = self._by_number, {}
+        self.contact.stop()
         for subscription in ended.values():
             subscription.fail(make_error())
+
+    def _remove(self, number: int) -> Subscription | None:
+        found = self._by_number.pop(number, None)
+        if not self._by_number:
+            self.contact.stop()
+        return found
+
+    def _contact_changed(self) -> None:
+        for subscription in self._by_number.values():
+            subscription.set_cut_off(self.contact.is_cut_off)

@@ -707,7 +707,7 @@ class Feed(Awaited):
     thread. The callback ``taken(size)`` runs in the consumer's thread for each item that it takes.
     """
 
-    __slots__ = ("_completions", "_error", "_taken", "_things")
+    __slots__ = ("_completions", "_error", "_is_interrupted", "_taken", "_things")
 
     def __init__(self, completions: Completions, taken: Callable[[int], object]) -> None:
         super().__init__()
@@ -715,6 +715,7 @@ class Feed(Awaited):
         self._taken = taken
         self._things: deque[tuple[Any, int]] = deque()
         self._error: BaseException | None = None
+        self._is_interrupted = False
 
     def put(self, thing: Any, size: int) -> None:
         self._things.append((thing, size))
@@ -725,6 +726,12 @@ class Feed(Awaited):
         if self._error is None:
             self._error = error
         self._wake_takers()
+
+    def set_interrupted(self, is_interrupted: bool) -> None:
+        """Make every wait for an item return at once, or stop doing so. Call this on the engine thread."""
+        self._is_interrupted = is_interrupted
+        if is_interrupted:
+            self._wake_takers()
 
     def take(self) -> Any | None:
         """Return the next item, or None if there is none yet. If the feed has ended and is empty, raise its error."""
@@ -744,8 +751,8 @@ class Feed(Awaited):
             self._completions.complete(waiter)
 
     def _has_come(self) -> bool:
-        """Return whether an item is available or the feed has ended. Another consumer may still take the item first."""
-        return bool(self._things) or self._error is not None
+        """Return whether a consumer has reason to stop waiting. Another consumer may still take an item first."""
+        return bool(self._things) or self._error is not None or self._is_interrupted
 
 
 def run_apart(call: Callable[[], object]) -> None:

@@ -381,7 +381,7 @@ def test_of_a_link_that_breaks_inside_a_frame_the_whole_ones_before_it_are_not_a
     link = Deaf()
     request = watch_request(NOTES, key=None, low=None, high=None, since_revision=None, with_state=False)
     subscription = Subscription(request, lambda taken: Feed(Completions(lambda: None), taken))
-    subscriptions = Subscriptions()
+    subscriptions = Subscriptions(lambda: 0, lambda: None)
     subscriptions.link_up(link)
     subscriptions.open(subscription, 7, lambda error: None)
     subscriptions.watching(Watching(7, 10, 1, b"c"))

@@ -6,7 +6,18 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli import Line, Output, Target, pass_client, pass_target, row_lines, since_option, to_json, watch_table
+from tauraft.cli import (
+    Line,
+    Output,
+    Target,
+    pass_client,
+    pass_target,
+    require_leader_option,
+    row_lines,
+    since_option,
+    to_json,
+    watch_table,
+)
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -123,8 +134,9 @@ def reset(client: Client, name: str, latch: bool) -> Output:
 @click.argument("name")
 @click.option("--kind", type=click.Choice(KINDS), default="cyclic", help="The kind of barrier; cyclic by default.")
 @since_option
+@require_leader_option
 @pass_target
-def watch(target: Target, name: str, kind: str, since: int | None) -> None:
+def watch(target: Target, name: str, kind: str, since: int | None, require_leader: bool) -> None:
     """Print the state of the barrier NAME and each change to it, until interrupted.
 
     With --json, each line is one object. The watch survives reconnects. To resume it in another run, pass the last
@@ -145,7 +157,7 @@ def watch(target: Target, name: str, kind: str, since: int | None) -> None:
         line = {"name": name, "kind": kind, "revision": revision, **state}
         return line, f"{revision} {kind} {name}: {_row_in_words(kind, row)}"
 
-    watch_table(target, tables[kind], row_lines(line_of), since=since, key=name)
+    watch_table(target, tables[kind], row_lines(line_of), since=since, require_leader=require_leader, key=name)
 
 
 def _row_in_words(kind: str, row: Any) -> str:

@@ -18,6 +18,7 @@ from tauraft.cli import (
     paginated,
     pass_client,
     pass_target,
+    require_leader_option,
     since_option,
     to_json,
     watch_table,
@@ -153,8 +154,9 @@ def delete(client: Client, name: str) -> Output:
 @cron.command()
 @click.argument("name", required=False)
 @since_option
+@require_leader_option
 @pass_target
-def watch(target: Target, name: str | None, since: int | None) -> None:
+def watch(target: Target, name: str | None, since: int | None, require_leader: bool) -> None:
     """Print each change to the runs of the job NAME, or of all jobs, until interrupted.
 
     With --json, each line is one object. The watch survives reconnects. To resume it in another run, pass the last
@@ -173,7 +175,7 @@ def watch(target: Target, name: str | None, since: int | None) -> None:
                 yield {"revision": frame.revision, **to_json(row)}, f"{frame.revision} {row.job} {tick_in_words(row)}"
 
     bounds: dict[str, Any] = {} if name is None else ticks_of(name)
-    watch_table(target, TICKS, lines, since=since, is_state_first=False, **bounds)
+    watch_table(target, TICKS, lines, since=since, require_leader=require_leader, is_state_first=False, **bounds)
 
 
 def job_in_words(job: JobInfo) -> str:

@@ -17,6 +17,7 @@ from tauraft.cli import (
     paginated,
     pass_client,
     pass_target,
+    require_leader_option,
     row_lines,
     run_while_held,
     since_option,
@@ -81,8 +82,9 @@ def list_(client: Client) -> Listing[ElectionInfo]:
 @election.command()
 @click.argument("name")
 @since_option
+@require_leader_option
 @pass_target
-def watch(target: Target, name: str, since: int | None) -> None:
+def watch(target: Target, name: str, since: int | None, require_leader: bool) -> None:
     """Print the leader of the election NAME and each change of leader, until interrupted.
 
     With --json, each line is one object. The watch survives reconnects. To resume it in another run, pass the last
@@ -98,7 +100,7 @@ def watch(target: Target, name: str, since: int | None) -> None:
         line = {"name": name, "revision": revision, "leader": leader_shown(leader)}
         return line, f"{revision} {words} {name}{more}"
 
-    watch_table(target, TERMS, row_lines(line_of), since=since, key=name)
+    watch_table(target, TERMS, row_lines(line_of), since=since, require_leader=require_leader, key=name)
 
 
 def shown(info: ElectionInfo) -> dict[str, Any]:

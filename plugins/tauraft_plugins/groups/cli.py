@@ -17,6 +17,7 @@ from tauraft.cli import (
     paginated,
     pass_client,
     pass_target,
+    require_leader_option,
     run_while_held,
     since_option,
     state_line,
@@ -74,8 +75,9 @@ def members(client: Client, name: str) -> Listing[GroupMember]:
 @group.command()
 @click.argument("name")
 @since_option
+@require_leader_option
 @pass_target
-def watch(target: Target, name: str, since: int | None) -> None:
+def watch(target: Target, name: str, since: int | None, require_leader: bool) -> None:
     """Print the members of the group NAME and each change to them, until interrupted.
 
     With --json, each line is one object. The first has "event": "state" and all "members". Later lines have the event
@@ -87,7 +89,7 @@ def watch(target: Target, name: str, since: int | None) -> None:
     from tauraft_primitives.groups.messages import MEMBERS, members_of
 
     low, high = members_of(check_name(name))
-    watch_table(target, MEMBERS, MemberLines(name), since=since, low=low, high=high)
+    watch_table(target, MEMBERS, MemberLines(name), since=since, require_leader=require_leader, low=low, high=high)
 
 
 @group.command()

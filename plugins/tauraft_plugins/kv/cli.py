@@ -7,7 +7,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft.cli import Output, Seconds, Target, bytes_to_json, pass_client, pass_target, since_option
+from tauraft.cli import (
+    Output,
+    Seconds,
+    Target,
+    bytes_to_json,
+    follow_watch,
+    pass_client,
+    pass_target,
+    require_leader_option,
+    since_option,
+)
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -98,8 +108,9 @@ def keys(client: Client, prefix: str, limit: int | None, cursor: str | None) -> 
 @click.argument("prefix", default="")
 @click.option("--key", default=None, help="Watch this one key instead of a prefix.")
 @since_option
+@require_leader_option
 @pass_target
-def watch(target: Target, prefix: str, key: str | None, since: int | None) -> None:
+def watch(target: Target, prefix: str, key: str | None, since: int | None, require_leader: bool) -> None:
     """Print the changes under PREFIX as one JSON object per line, until interrupted.
 
     The first line has "event": "watching". If the requested changes are no longer kept, a line with "event": "resync"
@@ -120,7 +131,7 @@ def watch(target: Target, prefix: str, key: str | None, since: int | None) -> No
     ):
         say(event="watching", prefix=None if key is not None else prefix, key=key)
         try:
-            for event in watched:
+            for event in follow_watch(watched, require_leader=require_leader):
                 if isinstance(event, events.Resync):
                     entries = [{"key": e.key, **bytes_to_json(e.value), "revision": e.revision} for e in event.entries]
                     say(event="resync", revision=event.revision, entries=entries)

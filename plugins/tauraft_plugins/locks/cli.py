@@ -18,6 +18,7 @@ from tauraft.cli import (
     pass_client,
     pass_target,
     print_notice,
+    require_leader_option,
     row_lines,
     run_while_held,
     since_option,
@@ -111,8 +112,9 @@ def break_(target: Target, name: str, reason: str) -> int:
 @lock.command()
 @click.argument("name")
 @since_option
+@require_leader_option
 @pass_target
-def watch(target: Target, name: str, since: int | None) -> None:
+def watch(target: Target, name: str, since: int | None, require_leader: bool) -> None:
     """Print the holder of the lock NAME and each change of holder, until interrupted.
 
     With --json, each line is one object. The watch survives reconnects. To resume it in another run, pass the last
@@ -136,7 +138,7 @@ def watch(target: Target, name: str, since: int | None) -> None:
     def is_news(old: Hold | None, new: Hold | None) -> bool:  # renewals are left out
         return (old and old.token) != (new and new.token)
 
-    watch_table(target, HOLDS, row_lines(line_of, is_news), since=since, key=name)
+    watch_table(target, HOLDS, row_lines(line_of, is_news), since=since, require_leader=require_leader, key=name)
 
 
 @click.command("lock")

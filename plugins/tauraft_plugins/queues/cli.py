@@ -20,6 +20,7 @@ from tauraft.cli import (
     paginated,
     pass_client,
     pass_target,
+    require_leader_option,
     since_option,
     state_line,
     watch_table,
@@ -152,8 +153,9 @@ def resume(client: Client, name: str) -> Output:
 @queue.command()
 @click.argument("name")
 @since_option
+@require_leader_option
 @pass_target
-def watch(target: Target, name: str, since: int | None) -> None:
+def watch(target: Target, name: str, since: int | None, require_leader: bool) -> None:
     """Print the counts of the queue NAME and each change to an item, until interrupted.
 
     Bodies and extended claims are not printed. With --json, each line is one object. The first has "event": "state" and
@@ -165,7 +167,7 @@ def watch(target: Target, name: str, since: int | None) -> None:
     from tauraft_primitives.queues.messages import ITEMS, items_of
 
     low, high = items_of(check_name(name))
-    watch_table(target, ITEMS, ItemLines(name), since=since, low=low, high=high)
+    watch_table(target, ITEMS, ItemLines(name), since=since, require_leader=require_leader, low=low, high=high)
 
 
 class ItemLines:
