@@ -242,7 +242,7 @@ class Console:
             while True:
                 try:
                     status: Status = await self._reach("status")
-                    news = f"{status.revision} {status.state} {status.leader} {status.warnings}"
+                    news = f"{status.revision} {status.state} {status.members} {status.warnings}"
                 except TauraftError:
                     news = "no status"
                 if news != known:

@@ -55,8 +55,8 @@ class Field:
 class Form:
     """A form whose button calls the page's action named ``action``. Only operators see it.
 
-    The ``hidden`` values are submitted along with the ``fields``. Set ``is_grave`` to style the button as destructive,
-    for example if it takes a lock from its holder.
+    The ``hidden`` values are submitted along with the ``fields``. Set ``is_grave`` if the action is destructive, for
+    example if it takes a lock from its holder. The browser then asks for confirmation before it submits the form.
     """
 
     action: str

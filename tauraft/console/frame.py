@@ -12,7 +12,7 @@ from typing import Final
 from markupsafe import Markup
 
 from tauraft.console.html import ROOT, Place, hidden, joined
-from tauraft.console.own_pages import TABLES
+from tauraft.console.own_pages import TABLES, name_of
 from tauraft.console.page import ConsolePage
 from tauraft.errors import InvalidArgument
 from tauraft.types import Status
@@ -123,7 +123,7 @@ def framed(
 def _leader(status: Status | None) -> Markup:
     if status is None or status.leader is None:
         return Markup('<span class="badge bad">no leader</span>')
-    return Markup('<span class="badge good">{} leads</span>').format(status.leader.host or status.leader.peer_id[-6:])
+    return Markup('<span class="badge good">{} leads</span>').format(name_of(status.leader))
 
 
 def _without_page(status: Status | None, pages: Sequence[ConsolePage]) -> list[str]:

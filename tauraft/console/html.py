@@ -45,6 +45,8 @@ _UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 _DECODER: Final = getincrementaldecoder("utf-8")
 _SHORT: Final = Markup('<input type="search" name="{}" value="{}">')
 _LONG: Final = Markup('<textarea name="{}" rows="6" spellcheck="false" required>\n{}</textarea>')
+# ``console.js`` asks in a dialog instead.
+_CONFIRMATION: Final = Markup('<noscript><label><input type="checkbox" required> I am sure</label></noscript>')
 _COLOURS: Final = 6  # classes c0 to c5 in the styles
 
 
@@ -213,10 +215,11 @@ class Writer:
     def _(self, form: Form) -> Markup:
         if not self.place.may_change:
             return Markup("")
-        return Markup('<form class="change" method="post" action="{}">{}{}<button{}>{}</button></form>').format(
+        return Markup('<form class="change" method="post" action="{}">{}{}{}<button{}>{}</button></form>').format(
             self.place.address(f"{self.place.page}/{form.action}", self.place.parameters),
             hidden(form.hidden),
             joined(_field(one) for one in form.fields),
+            _CONFIRMATION if form.is_grave else "",
             Markup(' class="grave"') if form.is_grave else "",
             form.button,
         )

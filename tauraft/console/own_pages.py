@@ -18,10 +18,11 @@ from tauraft.console.blocks import (
     Note,
     Plot,
     Search,
+    Tone,
 )
 from tauraft.console.page import Change, ConsolePage, View
 from tauraft.errors import TauraftError
-from tauraft.types import Examination, Status
+from tauraft.types import Examination, Member, Status
 
 MOST_SQL_ROWS: Final = 500
 
@@ -35,13 +36,13 @@ async def show_cluster(view: View) -> Sequence[Block]:
     status: Status = await view.reach("status")
     values = {sample.name: sample.value for sample in await view.reach("metrics")}
     tolerated = int(values.get("tauraft_failures_tolerated", 0))
-    leader = status.leader
+    leader, voters = status.leader, sum(member.role == "voter" for member in status.members)
     return [
         *(Note(warning, "warning") for warning in status.warnings),
         Facts(
             [
-                ("leader", Badge("none", "bad") if leader is None else leader.host or leader.peer_id),
-                ("failure tolerance", f"{tolerated} of {len(status.members)} members"),
+                ("leader", Badge("none", "bad") if leader is None else name_of(leader)),
+                ("failure tolerance", f"{tolerated} of {_counted(voters, 'voter')}"),
                 ("voters are on", f"{_counted(status.hosts, 'host')}, {_counted(status.disks, 'disk')}"),
                 ("sessions", int(values.get("tauraft_sessions", 0))),
                 ("revision", status.revision),
@@ -51,12 +52,14 @@ async def show_cluster(view: View) -> Sequence[Block]:
         ),
         Heading("Members"),
         Grid(
-            ("host", "member", "role", "addresses", ""),
+            ("host", "member", "role", "health", "lag, bytes", "lag, s", "addresses", ""),
             [
                 (
                     " ".join(filter(None, (member.host, member.label))),
                     f"...{member.peer_id[-6:]}",
                     Badge("leader", "good") if member.is_leader else member.role,
+                    Badge(member.health, _tone_of(member)),
+                    *((None, None) if member.health == "unknown" else (member.lag_bytes, member.lag_s)),
                     " ".join(address.partition("/p2p/")[0] for address in member.addresses),
                     "" if member.is_leader else Form("lead", "Transfer leadership", hidden={"peer_id": member.peer_id}),
                 )
@@ -74,6 +77,17 @@ async def show_cluster(view: View) -> Sequence[Block]:
             ],
         ),
     ]
+
+
+def name_of(member: Member) -> str:
+    """Return the label of a member, or else its host name, or else the end of its peer id."""
+    return member.label or member.host or f"...{member.peer_id[-6:]}"
+
+
+def _tone_of(member: Member) -> Tone:
+    if member.health == "healthy":
+        return "good"
+    return "warning" if member.health in ("catching-up", "slow", "unknown") else "bad"
 
 
 async def have_lead(change: Change) -> str:

@@ -77,7 +77,7 @@ async def _one(view: View) -> Sequence[Block]:
         Form("resume", "Resume", hidden=hidden) if is_paused else Form("pause", "Pause", hidden=hidden),
         Heading("Runs"),
         Grid(
-            ("due", "state", "attempts", "process", "duration, s", "error"),
+            ("due", "state", "attempts", "process", "duration, s", "reason", "error"),
             [
                 (
                     tick["key_1"],
@@ -85,9 +85,9 @@ async def _one(view: View) -> Sequence[Block]:
                     tick["attempts"],
                     None if tick["runner"] is None else str(Owner(**tick["runner"])),
                     _seconds(tick["started"], tick["finished"]),
-                    (tick["error"] if view.has_signed_in else "")
-                    or tick["reason"]
-                    or "",  # errors need a sign-in, since they may contain private data
+                    tick["reason"] or "",
+                    # Errors need a sign-in, because they may contain private data.
+                    (tick["error"] or "") if view.has_signed_in else "",
                 )
                 for tick in ticks
             ],

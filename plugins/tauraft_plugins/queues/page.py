@@ -22,6 +22,7 @@ from tauraft.console import (
     Search,
     View,
 )
+from tauraft_plugins.queues.fsm import DEFAULT_ATTEMPTS, LIMITS_ATTEMPTS
 from tauraft_primitives.queues.messages import Pause
 
 STATES: Final = ("ready", "delayed", "claimed", "dead")
@@ -59,7 +60,7 @@ async def _one(view: View) -> Sequence[Block]:
     hidden = {"name": name}
     dead = await view.rows("tauraft_queues_dead", under=(name,))
     blocks: list[Block] = [
-        Facts([(state, queue[state]) for state in STATES] + [("max attempts", queue["max_attempts"])]),
+        Facts([(state, queue[state]) for state in STATES] + [("max attempts", await _max_attempts(view, queue))]),
         *([Note("Nothing is claimed while the queue is paused.", "warning")] if queue["is_paused"] else []),
         Form("resume", "Resume", hidden=hidden) if queue["is_paused"] else Form("pause", "Pause", hidden=hidden),
         Plot("Items", view.numbers.of("tauraft_queue_items", "state", queue=name)),
@@ -81,6 +82,13 @@ async def _one(view: View) -> Sequence[Block]:
     # Reasons need a sign-in, because they are often exception messages that contain private data.
     columns = ("item", "attempts", "reason", "body") if view.has_signed_in else ("item", "attempts")
     return [*blocks, Grid(columns, rows, more=dead.more, empty="There are no dead letters.")]
+
+
+async def _max_attempts(view: View, queue: Mapping[str, Any]) -> Cell:
+    """Return the limit that is in effect, which depends on the cluster level if the queue has none of its own."""
+    if queue["max_attempts"] is not None:
+        return int(queue["max_attempts"])
+    return DEFAULT_ATTEMPTS if (await view.reach("status")).level >= LIMITS_ATTEMPTS else "no limit"
 
 
 async def _claims(view: View) -> Grid:

@@ -4,22 +4,35 @@
 const page = document.getElementById("page"), stand = document.getElementById("stand"), unavailable = document.getElementById("unavailable");
 const ahead = Date.now() - Date.parse(document.body.dataset.now); // the browser's clock may be wrong
 let isFetching = false, isDue = false;
+const REFILL_MS = 10000; // the shortest pause between two loads of a slow section
+const outdated = new WeakSet(), refillAt = new WeakMap();
 
 // The answer to a form is at the form's address: to load that again would do it again.
 if (document.body.dataset.here) history.replaceState(null, "", document.body.dataset.here);
 
 async function get(address) {
   const answer = await fetch(address, { headers: { "X-Part": address === location.href ? "" : "1" } });
-  return new DOMParser().parseFromString(await answer.text(), "text/html");
+  const found = new DOMParser().parseFromString(await answer.text(), "text/html");
+  for (const unused of found.querySelectorAll("noscript")) unused.remove(); // DOMParser treats their content as active
+  return found;
 }
+
+document.addEventListener("submit", event => {
+  const grave = event.target.querySelector("button.grave");
+  if (grave && !confirm(`${grave.textContent}? This cannot be undone.`)) event.preventDefault();
+});
 
 // Somebody who writes or chooses is not disturbed.
 const isBusy = () => page.contains(document.activeElement) && document.activeElement.matches("input, textarea") || !getSelection().isCollapsed;
 
 function place(fresh) {
   const at = [...page.querySelectorAll("a, button")].indexOf(document.activeElement);
-  for (const kept of page.querySelectorAll(".later")) // they took long enough once
+  // Slow sections keep their content for now, and `refillOutdated` fetches them again at a lower rate.
+  for (const kept of page.querySelectorAll(".later")) {
     fresh.querySelector(`[data-later="${CSS.escape(kept.dataset.later)}"]`)?.replaceWith(kept);
+    outdated.add(kept);
+  }
+  for (const added of fresh.querySelectorAll(".later")) outdated.add(added);
   page.replaceChildren(...fresh.childNodes);
   if (at >= 0) page.querySelectorAll("a, button")[at]?.focus({ preventScroll: true });
   count();
@@ -39,15 +52,27 @@ async function refresh() {
   isFetching = false;
 }
 
-// What takes long comes when the rest is there.
+// Loads a slow section of the page.
 async function fill(section) {
-  const title = section.querySelector("h2").textContent, told = section.querySelector("p");
-  told.textContent = "One moment...";
+  const heading = section.querySelector("h2"), say = text => Object.assign(document.createElement("p"), { textContent: text });
+  if (!refillAt.has(section)) section.replaceChildren(heading, say("One moment..."));
+  refillAt.set(section, Infinity);
+  outdated.delete(section);
   try {
     const found = await get(section.dataset.later);
-    section.replaceChildren(section.querySelector("h2"), ...found.body.childNodes);
-  } catch { told.textContent = `${title} could not be fetched.`; }
+    section.replaceChildren(heading, ...found.body.childNodes);
+  } catch {
+    section.replaceChildren(heading, say(`${heading.textContent} could not be fetched.`));
+    outdated.add(section);
+  }
+  refillAt.set(section, performance.now() + REFILL_MS);
   count();
+}
+
+function refillOutdated() {
+  if (isBusy() || document.hidden) return;
+  for (const section of page.querySelectorAll(".later"))
+    if (outdated.has(section) && performance.now() >= (refillAt.get(section) ?? 0) && !section.contains(document.activeElement)) fill(section);
 }
 
 const units = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
@@ -73,7 +98,7 @@ function follow() {
 
 if (document.body.dataset.live) {
   follow();
-  setInterval(() => { count(); if (isDue) refresh(); }, 1000);
+  setInterval(() => { count(); if (isDue) refresh(); refillOutdated(); }, 1000);
   document.addEventListener("visibilitychange", () => { if (!document.hidden) refresh(); });
 }
 // On a phone, scroll the menu to the current page. scrollIntoView would also make the first Tab miss the skip link.

@@ -631,8 +631,9 @@ class Primitives(With):
         return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told.get("types", ())))
 
     def tables(self) -> tuple[TableInfo, ...]:
-        """List the tables of all state machines, as the connected node has them."""
+        """List the tables of all state machines, as the connected node has them. Those of third parties come first."""
         told = self._caller.call("tables", {}, None)
+        told = sorted(told, key=lambda one: one["fsm"].startswith("tauraft."))
         return tuple(TableInfo(one["name"], one["fsm"], tuple(map(tuple, one["columns"])), one["rows"]) for one in told)
 
     def browse(

@@ -160,8 +160,43 @@ def test_a_lock_is_broken_by_keyboard_alone(browser: Browser, address: str, clus
     page.wait_for_url("**/locks?name=*")
     tab_to("reason")
     page.keyboard.type("it hangs")
+    page.once("dialog", lambda dialog: dialog.accept())
     page.keyboard.press("Enter")
     page.get_by_text("its holder is being notified").wait_for()
+    page.context.close()
+
+
+def test_a_destructive_button_does_nothing_unless_it_is_confirmed(
+    browser: Browser, address: str, cluster: tauraft.Cluster
+) -> None:
+    page = opened(browser, address, cluster)
+    with cluster.lock("kept") as hold:
+        go(page, address, "locks?name=kept")
+        page.get_by_label("Reason").fill("a slip")
+        asked: list[str] = []
+
+        def decline(dialog: Any) -> None:
+            asked.append(dialog.message)
+            dialog.dismiss()
+
+        page.once("dialog", decline)
+        page.get_by_role("button", name="Break this lock").click()
+        assert asked == ["Break this lock? This cannot be undone."]
+        assert page.get_by_label("Reason").input_value() == "a slip"
+        hold.check()
+    page.context.close()
+
+
+def test_a_slow_section_follows_later_changes(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
+    cluster.kv.put("section/first", b"1")
+    page = opened(browser, address, cluster)
+    page.clock.install()
+    go(page, address, "tables?name=" + next(one.name for one in cluster.tables() if one.fsm == "tauraft.kv"))
+    section = page.locator(".later")
+    section.get_by_text("section/first").wait_for()
+    cluster.kv.put("section/second", b"2")
+    page.clock.fast_forward(10_000)
+    section.get_by_text("section/second").wait_for()
     page.context.close()
 
 
@@ -172,6 +207,7 @@ def test_after_a_change_the_page_goes_on_and_loading_it_again_changes_nothing(
     page = opened(browser, address, cluster)
     go(page, address, "locks?name=handed+on")
     page.get_by_label("Reason").fill("it hangs")
+    page.once("dialog", lambda dialog: dialog.accept())
     page.get_by_role("button", name="Break this lock").click()
     page.get_by_text("its holder is being notified").wait_for()
     with tauraft.Client("/raft/shop", data_dir=cluster.options.data_dir, label="the-next") as client:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from importlib import metadata
 
 import pytest
+from markupsafe import escape
 
 import tauraft
 import tauraft.http
@@ -226,6 +227,29 @@ def test_a_page_of_a_plugin_and_tables_of_one_without(operator: Visitor, cluster
     text = operator.see("tables", name="acme_counter_counts", search="vis")
     assert ">visits</td>" in text
     assert "visits" in operator.see("tables", name="acme_counter_counts", part="history")
+
+
+def test_the_tables_of_a_plugin_come_before_the_bundled_ones(reader: Visitor, cluster: tauraft.Cluster) -> None:
+    assert cluster.tables()[0].fsm == "acme.counter"
+    text = reader.see("tables")
+    assert text.index("acme_counter_last") < text.index("tauraft_")
+
+
+def test_the_overview_names_the_leader_by_its_label_and_shows_its_health(stranger: Visitor) -> None:
+    text = stranger.see("cluster")
+    assert f"{escape(NASTY)} leads" in text and '<span class="badge good">healthy</span>' in text
+
+
+def test_a_queue_shows_the_limit_of_attempts_that_is_in_effect(stranger: Visitor, cluster: tauraft.Cluster) -> None:
+    cluster.queue("by default").put(b"x")
+    assert "<dt>max attempts</dt><dd>20</dd>" in stranger.see("queues", name="by default")
+
+
+def test_the_reason_for_a_run_is_not_shown_as_its_error(reader: Visitor, cluster: tauraft.Cluster) -> None:
+    cluster.cron("0 3 * * *", name="by hand")(lambda tick: None)
+    wait_until("the job is declared", lambda: "by hand" in reader.see("cron"))
+    cluster.schedules.trigger("by hand")
+    assert '<td data-label="reason">triggered</td><td data-label="error"></td>' in reader.see("cron", name="by hand")
 
 
 def test_a_mistake_in_a_page_is_said_and_logged(
