@@ -1,4 +1,4 @@
-# Rules for Prometheus (rule_files:). What each number means is in docs/running.md; the bounds are where people usually want to know.
+# Rules for Prometheus (rule_files:). What each number means is in docs/monitoring.md; the bounds are where people usually want to know.
 #
 # If the targets have a label "namespace" of their own, as in Kubernetes, scrape with honor_labels: true.
 
@@ -19,7 +19,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The loss of one more voter stops {{ $labels.namespace }}"
-          description: "Start the missing voters, or others in their place."
+          description: "Stop no other voter. `tauraft members` shows which ones are not healthy."
       - alert: TauraftSuspended
         expr: tauraft_is_suspended == 1
         for: 1m
@@ -28,11 +28,21 @@ groups:
           summary: "{{ $labels.instance }} takes no commands for {{ $labels.namespace }}"
           description: "Its disk is full, or it lacks a plugin: `tauraft status` there says which."
       - alert: TauraftBehind
-        expr: tauraft_entries_behind > 1000
+        expr: tauraft_is_ready == 0 and tauraft_has_leader == 1 and tauraft_is_suspended == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is {{ $value }} entries of {{ $labels.namespace }} behind"
+          summary: "{{ $labels.instance }} is behind the leader of {{ $labels.namespace }}"
+          description: "`tauraft status` there shows the cause, and the lag in bytes and seconds."
+      # The leader reports this metric, so the alert also fires for a member that cannot be scraped. The aggregation
+      # keeps it firing when the leader changes.
+      - alert: TauraftMemberUnhealthy
+        expr: max by (namespace, host, peer) (tauraft_member_health{state="healthy"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The member of {{ $labels.namespace }} on {{ $labels.host }} is not healthy"
+          description: "`tauraft members` shows its state, and `tauraft doctor` suggests a remedy."
       - alert: TauraftLeaderChanges
         expr: max by (namespace) (increase(tauraft_leader_changes_total[15m])) > 3
         labels: {severity: warning}

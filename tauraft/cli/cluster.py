@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,7 +15,7 @@ from tauraft.names import SHORT_ID_LENGTH, peer_id_named
 
 if TYPE_CHECKING:
     from tauraft import Client
-    from tauraft.types import Member
+    from tauraft.types import Member, Status
 
 POLL_S: Final = 0.2
 TRANSFER_POLLS: Final = 25
@@ -52,11 +53,18 @@ def status(target: Target) -> None:
         f"leader    {_in_words(found.leader) if found.leader else 'none'}",
         f"this node {found.state}  {found.peer_id}",
         f"members   {len(found.members)} on {found.hosts} host(s), {found.disks} disk(s)",
+        *([] if found.failures_tolerated is None else [f"health    {_health_in_words(found)}"]),
         f"commit    {found.commit_index}  applied {found.applied_index}  revision {found.revision}  level {found.level}",
         *([f"plugins   {theirs}"] if theirs else []),
         *(f"warning   {warning}" for warning in found.warnings),
     ]
     target.show(to_json(found), "\n".join(lines))
+
+
+def _health_in_words(found: Status) -> str:
+    counts = Counter(member.health for member in found.members)
+    states = ", ".join(f"{count} {state}" for state, count in counts.most_common())
+    return f"{states}; {found.failures_tolerated} more voter(s) can fail"
 
 
 @click.command()
@@ -73,13 +81,14 @@ def metrics(client: Client) -> Output:
 @click.command()
 @pass_client(stale=True)
 def members(client: Client) -> Output:
-    """List the members of the cluster."""
+    """List the members of the cluster and their health."""
     found = client.members()
     width = max((len(member.host) for member in found), default=0)
     label_width = max((len(member.label) for member in found), default=0)
+    health_width = max((len(member.health) for member in found), default=0)
     lines = [
         f"{'*' if member.is_leader else ' '} {member.host:{width}}  {member.label:{label_width}}{'  ' * bool(label_width)}...{member.peer_id[-6:]}  {member.role:7}  "
-        f"{' '.join(address.partition('/p2p/')[0] for address in member.addresses)}"
+        f"{member.health:{health_width}}  {' '.join(address.partition('/p2p/')[0] for address in member.addresses)}"
         for member in found
     ]
     return {"members": [to_json(member) for member in found]}, "\n".join(lines)

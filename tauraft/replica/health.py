@@ -60,6 +60,8 @@ class MemberHealth:
             return self.reason
         if self.is_ready or not (self.lag_bytes or self.lag_s >= 1):
             return self.reason
+        if not self.lag_bytes:  # a follower cannot know the size of entries that it has not received
+            return f"{self.reason} ({self.lag_s:.0f} s behind)"
         size = f"{self.lag_bytes / (1 << 20):.1f} MiB" if self.lag_bytes >> 17 else f"{self.lag_bytes} bytes"
         return f"{self.reason} ({size} and {self.lag_s:.0f} s behind)"
 

@@ -11,7 +11,6 @@ entries and still arrive regularly, but they describe the past. A report that st
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -25,6 +24,7 @@ from tauraft.replica.health_of_cluster import ClusterHealth, shares_health
 from tauraft.replica.heartbeats import MemberSays
 from tauraft.replica.lag import HealthLimits, LagTracker, Phase, Timeline
 from tauraft.replica.stored_log import StoredLog
+from tauraft.transport.transport import Channel
 
 if TYPE_CHECKING:
     from tauraft.replica.replica import Replica
@@ -36,11 +36,11 @@ REPORTS_TO_OLD_LEADER: Final = 3  # a leader that has announced an earlier relea
 class HealthMonitor:
     """The health of all members, as one replica knows it. All methods are called in the engine's event loop."""
 
-    def __init__(self, replica: Replica, log: StoredLog, boot: int, send: Callable[[str, bytes], object]) -> None:
+    def __init__(self, replica: Replica, log: StoredLog, boot: int, channel: Channel) -> None:
         now_ns = replica.clock.monotonic_ns()
         self.limits = HealthLimits(replica.timing)
         self.is_due = False  # a frame has arrived that ``update`` must act on in this turn
-        self._replica, self._raft, self._log, self._boot, self._send = replica, replica.raft, log, boot, send
+        self._replica, self._raft, self._log, self._boot, self._channel = replica, replica.raft, log, boot, channel
         self._timeline = Timeline()
         self._applied = LagTracker(self._timeline, self.limits, now_ns)
         self._condition = health.CATCHING_UP  # from this replica's own evidence, without numbers
@@ -261,7 +261,7 @@ class HealthMonitor:
         self._assess_self(now_ns)
         frame = self._report(now_ns)
         for member in sorted(self._raft.membership.all_members() - {self._replica.me}):
-            self._send(member.peer_id, frame)
+            self._channel.send(member.peer_id, frame)
 
     def can_write(self) -> None:
         self._is_disk_full, self._heard_ns = False, None
@@ -276,7 +276,7 @@ class HealthMonitor:
             if self._cluster is None or self._cluster.term != raft.term:
                 self.heard_leader(raft.log.last_index, now_ns)
                 self._cluster = ClusterHealth(
-                    self._replica, self._log, self._timeline, self.limits, self._send, self._measured
+                    self._replica, self._log, self._timeline, self.limits, self._channel, self._measured
                 )
                 self._followed = self._view = None
                 self._unanswered_ns.clear()
@@ -338,7 +338,7 @@ class HealthMonitor:
             return
         self._must_report, self._is_report_wanted, self._reported_ns = False, False, now_ns
         unanswered_ns.append(now_ns)
-        self._send(leader.peer_id, self._report(now_ns))
+        self._channel.send(leader.peer_id, self._report(now_ns))
 
     def _is_active(self) -> bool:
         """Return whether anything is going on that calls for periodic reports."""

@@ -11,13 +11,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from tauraft.core import Member, Membership
-from tauraft.limits import SECOND_NS
+from tauraft.limits import MAX_BULK_FRAME_BYTES, SECOND_NS
 from tauraft.machine import levels
-from tauraft.replica.health import HealthState, MemberHealth
+from tauraft.replica.health import RECEIVES_SNAPSHOT, HealthState, MemberHealth
 from tauraft.replica.health_frames import Report, View
 from tauraft.replica.health_of_follower import FollowerHealth
 from tauraft.replica.lag import HealthLimits, Timeline
 from tauraft.replica.stored_log import StoredLog
+from tauraft.transport.transport import Channel
 
 if TYPE_CHECKING:
     from tauraft.replica.replica import Replica
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 # A learner may vote after it has been ready for one election timeout, so that a new cluster gets its voters quickly. A
 # learner that has already been ready and has dropped out again must be ready for this many.
 ELECTIONS_AFTER_RELAPSE: Final = 10
+BACKLOG_BYTES: Final = 1 << 20
 
 
 def shares_health(replica: Replica, member: Member) -> bool:
@@ -42,14 +44,14 @@ class ClusterHealth:
         log: StoredLog,
         timeline: Timeline,
         limits: HealthLimits,
-        send: Callable[[str, bytes], object],
+        channel: Channel,
         own: Callable[[int], MemberHealth],
     ) -> None:
         """``own`` returns the leader's own health at the given time."""
         self.term = replica.raft.term
         self.followers: dict[Member, FollowerHealth] = {}
         self._replica, self._log, self._timeline, self._limits = replica, log, timeline, limits
-        self._send, self._own = send, own
+        self._channel, self._own = channel, own
         self._membership: Membership | None = None
         self._summary: list[object] = []
         self._version = 0
@@ -118,7 +120,11 @@ class ClusterHealth:
         follower.view_sent_ns, follower.is_owed_view = now_ns, False
         boot, answers_ns = (0, 0) if follower.report is None else (follower.report.boot, follower.report.sent_ns)
         view = View(self.term, self._version, boot, answers_ns, not self._has_view(follower), self.members(now_ns))
-        self._send(member.peer_id, view.encode(self._replica.cluster_id))
+        frame, seen = view.encode(self._replica.cluster_id), view.members[member]
+        # On the usual stream, the view would wait behind the very backlog that it reports.
+        is_congested = not seen.counts_for_quorum and seen.is_progressing and seen.lag_bytes > BACKLOG_BYTES
+        is_bulk = is_congested and follower.condition is not RECEIVES_SNAPSHOT and len(frame) <= MAX_BULK_FRAME_BYTES
+        self._channel.send(member.peer_id, frame, bulk=is_bulk)
 
     def ask_for_reports(self) -> None:
         """Make the next call of ``assess`` send a new view, which each follower confirms with a report."""

@@ -137,7 +137,7 @@ class Replica:
         self._lost_tail = LostTail(raft, log, self.trust, self.read_index)
         self.admission = Admission(machine, parts.authority)
         self.trials = Trials(machine, me, parts.run_trial or snapshots.run_in_worker)
-        self.health = HealthMonitor(self, log, self._boot, channel.send)
+        self.health = HealthMonitor(self, log, self._boot, channel)
         self.upkeep = Upkeep(
             me, raft, machine, self.trials, self.health, parts.whereabouts, self.admission.fields, parts.max_voters, parts.forget_after_s,
             parts.max_level,

@@ -22,7 +22,7 @@ from tauraft.machine import AWAITED, Machine, ReplicaRow, Trials, TrialState, en
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, Announce, Describe, Resume, TryVersion
 from tauraft.records import dataclass
-from tauraft.replica.health import HealthState
+from tauraft.replica.health import HealthState, spare_voters
 from tauraft.replica.health_monitor import HealthMonitor
 from tauraft.replica.replacement import DeadVoters, Domain, Replacement
 
@@ -307,7 +307,7 @@ class Upkeep:
             # A voter that stores nothing is as good as dead. A learner is only forgotten if it does not answer at all.
             if seen.is_progressing or (member in membership.learners and seen.state is not HealthState.UNREACHABLE):
                 self._dead_voters.heard(member, self._health.last_heard_ns(member))
-        if membership.is_joint or raft.has_pending_change:
+        if membership.is_joint or raft.has_pending_change or spare_voters(membership, health) < 0:
             return None
         caught_up = [member for member in sorted(membership.learners) if self._may_vote(member)]
         caught_up.sort(key=lambda member: health[member].state is not HealthState.HEALTHY)  # slow disks come last
@@ -331,7 +331,7 @@ class Upkeep:
         return None
 
     def _replacement(self, now_ns: int, membership: Membership, caught_up: list[Member]) -> DueChange | None:
-        """Return a change that replaces a voter that has been silent for 30 s with a caught-up learner (SAFETY 26)."""
+        """Return a change that replaces a voter that has been silent or stuck for 30 s with a learner (SAFETY 26)."""
         assert self._dead_voters is not None
         found = self._dead_voters.choose(now_ns, self._me, membership.voters, caught_up, self._domain_of)
         if found is None:
@@ -357,7 +357,9 @@ class Upkeep:
         found = due.replacement
         if found is not None and self._dead_voters is not None:
             self._dead_voters.replaced(now_ns)
-            _log.warning("voter %s is unreachable: %s votes in its place", found.dead.peer_id, found.by.peer_id)
+            _log.warning(
+                "voter %s is unreachable or stores nothing: %s votes in its place", found.dead.peer_id, found.by.peer_id
+            )
 
     def _domain_of(self, member: Member) -> Domain:
         row = self._machine.system.replicas.get(member.peer_id)

@@ -162,7 +162,7 @@ class SegmentLog:
         self._may_prepare = True
         self._appended_bytes = 0  # bytes appended since the last step of preparing the next segment
         self._number = 0  # the highest segment number in use
-        self._sealed: list[int] = []  # the segments before the current one, oldest first
+        self._sealed: dict[int, int] = {}  # the end offset of each segment before the current one, oldest first
         self._reader: tuple[int, MarkedFile] | None = None
         self._failure: str | None = None
         self._final, self._final_unless_full = _Final(self, unless_full=False), _Final(self, unless_full=True)
@@ -188,7 +188,7 @@ class SegmentLog:
             self._current.entry_count = self.last_index + 1 - self._index.first_in(number)
             self._must_roll = recovery.tail is not Tail.CLEAN
             self._write_again(self._current, recovery.unsynced_from)
-            self._sealed = [other for other in recovery.chain if other != number]
+            self._sealed = {other: recovery.ends[other] for other in recovery.chain if other != number}
         if recovery.tail is Tail.SUSPECT:
             # Keep the damaged record until the next write has stored the suspect flag. Otherwise the next start would
             # not know about the damage.
@@ -293,19 +293,11 @@ class SegmentLog:
             self._prepare_step(appended_bytes)
 
     def bytes_after(self, index: Index) -> int:
-        """Return the approximate size on disk of the entries after ``index``, without reading them.
-
-        The size of the last entry of a sealed segment is not known, so only its header counts.
-        """
-        entries, current, size = self._index, self._current, 0
-        while index < entries.last:
-            start = entries.place(index + 1)
-            index = entries.first_in((start >> 32) + 1) - 1
-            if current is not None and current.number == start >> 32:
-                size += current.end - (start & 0xFFFFFFFF)
-            else:
-                size += entries.place(index) - start + ENTRY_OVERHEAD
-        return size
+        """Return the approximate size on disk of the entries after ``index``, without reading them."""
+        if self._current is None or index >= self._index.last:
+            return 0
+        first, offset = divmod(self._index.place(index + 1), 1 << 32)
+        return sum(end for number, end in self._sealed.items() if number >= first) + self._current.end - offset
 
     def confirm_tail(self) -> None:
         if self._state.is_tail_suspect:
@@ -382,7 +374,7 @@ class SegmentLog:
             if not self._must_roll:
                 self._write_index(segment)
             segment.file.close()
-            self._sealed.append(segment.number)
+            self._sealed[segment.number] = segment.end
             segment = self._current = following
             self._next = None
             self._must_roll = False
@@ -541,7 +533,7 @@ class SegmentLog:
         if unneeded:
             self._close_reader()
             self._unlink(unneeded)
-            self._sealed = self._sealed[len(unneeded) :]
+            self._sealed = {number: end for number, end in self._sealed.items() if number >= oldest}
 
     def _unlink(self, numbers: Sequence[int]) -> None:
         for number in numbers:
@@ -628,6 +620,7 @@ class _Recovery:
         self.unsynced_from = 0  # no frame confirms that the current segment was synced beyond this offset
         self.tail = Tail.CLEAN
         self.chain: list[int] = []
+        self.ends: dict[int, int] = {}  # the end offset of each sealed segment
         self.unused: list[int] = []
 
     def run(self, must_exist: bool) -> None:
@@ -647,6 +640,7 @@ class _Recovery:
         for number, following in zip(self.chain, self.chain[1:], strict=False):
             _, end, chain = firsts[following][1:4]  # type: ignore[index]
             self._replay_sealed(number, end, chain)
+            self.ends[number] = end
         self._replay_last(self.chain[-1], [number for number in numbers if number > self.chain[-1]])
         if self._index.first != self.state.base + 1:
             missing = firsts[self.chain[0]][1]  # type: ignore[index]

@@ -30,10 +30,34 @@ tests:
           - exp_labels: {severity: warning, namespace: /raft/a}
             exp_annotations:
               summary: "The loss of one more voter stops /raft/a"
-              description: "Start the missing voters, or others in their place."
+              description: "Stop no other voter. `tauraft members` shows which ones are not healthy."
       - eval_time: 16m
         alertname: TauraftSlowDisk
         exp_alerts:
           - exp_labels: {severity: warning, namespace: /raft/a, instance: "1"}
             exp_annotations:
               summary: "The disk of 1 needs 495.1ms to make a write durable"
+  # Member c is never healthy, although the leader changes. Member b restarts and catches up.
+  - interval: 1m
+    input_series:
+      - {series: 'tauraft_member_health{namespace="/raft/a",instance="1",host="c",peer="C",state="healthy"}', values: '0 0 0 stale'}
+      - {series: 'tauraft_member_health{namespace="/raft/a",instance="2",host="c",peer="C",state="healthy"}', values: '_ _ _ 0x9'}
+      - {series: 'tauraft_member_health{namespace="/raft/a",instance="2",host="b",peer="B",state="healthy"}', values: '1x3 0 0 0 1x5'}
+      - {series: 'tauraft_is_ready{namespace="/raft/a",instance="3"}', values: '0x12'}
+      - {series: 'tauraft_has_leader{namespace="/raft/a",instance="3"}', values: '1x12'}
+      - {series: 'tauraft_is_suspended{namespace="/raft/a",instance="3"}', values: '0x12'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: TauraftMemberUnhealthy
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: /raft/a, host: c, peer: C}
+            exp_annotations:
+              summary: "The member of /raft/a on c is not healthy"
+              description: "`tauraft members` shows its state, and `tauraft doctor` suggests a remedy."
+      - eval_time: 6m
+        alertname: TauraftBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: /raft/a, instance: "3"}
+            exp_annotations:
+              summary: "3 is behind the leader of /raft/a"
+              description: "`tauraft status` there shows the cause, and the lag in bytes and seconds."
