@@ -52,7 +52,7 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft.hookspecs": (),
     "tauraft.http": (),
     "tauraft.keys": ("Rank",),
-    "tauraft.limits": ("MAX_BATCH_BYTES", "MAX_DURATION_S", "PAGE_BYTES"),
+    "tauraft.limits": ("MAX_BATCH_BYTES", "MAX_DURATION_S", "MAX_PARTS", "PAGE_BYTES"),
     "tauraft.records": ("dataclass",),
     "tauraft.storage.log_store": (),
     "tauraft.testing": (),

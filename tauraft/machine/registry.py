@@ -115,6 +115,15 @@ class Registry:
                 found[blake2b(f"{fsm}/{tag}.{field}".encode(), digest_size=FIELD_BYTES).digest()] = (fsm, tag, field)
         return found
 
+    def field_levels(self) -> dict[tuple[str, str, str], int]:
+        """Return the cluster level of each (FSM, tag, field name) that declares one (docs/internals/releases.md)."""
+        return {
+            (fsm, tag, field.name): field.declared.metadata["tauraft_level"]
+            for (fsm, tag), (kind, _) in self._messages.items()
+            for field in message_schema(kind).fields
+            if "tauraft_level" in field.declared.metadata
+        }
+
     def check_parts(self, message: Message[Any]) -> Iterator[tuple[bytes, Message[Any]]]:
         """Yield (encoded bytes, decoded message) for each message nested in ``message``, such as a transaction's parts.
 

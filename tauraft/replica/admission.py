@@ -23,6 +23,7 @@ class Admission:
         self._machine, self._registry = machine, machine.registry
         self.fields = machine.registry.fields()  # the fields of every message type in this release
         self._not_shared: set[tuple[str, str, str]] = set()  # the fields that some member cannot read
+        self._levels = machine.registry.field_levels()
         self._authority = authority  # asks plugins whether a command is allowed
 
     def admit(self, item: Item) -> Item:
@@ -88,14 +89,15 @@ class Admission:
             raise refused
 
     def _check_fields(self, payload: bytes) -> None:
-        """Reject a command with a field that a member on an older release cannot read.
+        """Reject a command with a field that a member on an older release cannot read, now or after a rollback.
 
         See docs/internals/releases.md.
         """
-        if self._not_shared:
+        level = self._machine.level
+        if self._not_shared or level < levels.NEWEST:
             fsm, tag, fields = msgpack.unpackb(payload)
             for name in fields:
-                if (fsm, tag, name) in self._not_shared:
+                if (fsm, tag, name) in self._not_shared or self._levels.get((fsm, tag, name), level) > level:
                     raise InvalidCommand(
                         f"the command {fsm}/{tag} uses the field {name}, which some members do not support yet; "
                         "nothing changed. Upgrade all members first"

@@ -231,6 +231,17 @@ def test_put_many_is_one_command(cluster: Primitives, host: MachineHost) -> None
     assert [one.revision for one in put] == sorted({one.revision for one in put})
 
 
+@pytest.mark.parametrize("takes_an_id", [False, True])
+def test_a_large_put_many_returns_the_ids_that_its_items_have(cluster: Primitives, takes_an_id: bool) -> None:
+    queue, bodies = cluster.queue("q"), [b"%d" % number for number in range(100)]
+    revision = cluster.kv.put("k", b"")
+    earlier = queue.put(b"earlier", id=f"revision-{revision + 50}" if takes_an_id else None)
+    put = [earlier, *queue.put_many(bodies)]
+    assert [(job.id, job.body) for job in queue.claim_many(200)] == [
+        (one.id, body) for one, body in zip(put, [b"earlier", *bodies], strict=True)
+    ]
+
+
 def test_several_consumers_get_each_item_once(cluster: Primitives, host: MachineHost) -> None:
     bodies = [str(number).encode() for number in range(60)]
     got: Tally[bytes] = Tally()

@@ -860,3 +860,41 @@ def test_no_operation_looks_through_the_items_of_a_queue(replica: Harness, monke
     # The delays end one by one, each by its own timer: a few rows each.
     assert found.pop("a delay over") < 80 * 8
     assert max(found.values()) < 40, found
+
+
+@pytest.mark.parametrize("options", [{}, {"delay": 5.0, "ttl": 9.0}, {"group": "g", "headers": {"a": "b"}}])
+def test_several_bodies_in_one_command_give_the_same_rows_as_a_transaction(options: dict[str, Any]) -> None:
+    one, other = Harness(Queues), Harness(Queues)
+    first = put(one.open(), "a", more=(b"b", b"c"), **options)
+    parts = [other.registry.encode(Enqueue("q", body, **options)) for body in (b"a", b"b", b"c")]
+    other.open().run(Transaction(tuple(parts)))
+    assert one.machine.row_digests()[Queues.fsm_name] == other.machine.row_digests()[Queues.fsm_name]
+    assert first.revision + 2 == one.machine.revision == other.machine.revision
+
+
+def test_several_bodies_in_one_command_go_to_the_waiting_workers_in_order(replica: Harness) -> None:
+    waiting = [replica.open().run(TakeItems("q", count=2, wait=True)) for _ in range(2)]
+    put(replica.open(), "a", more=(b"b", b"c"))
+    assert [[one.body for one in reply.value] for reply in waiting] == [[b"a", b"b"], [b"c"]]
+
+
+@pytest.mark.parametrize(
+    "options", [{"id": "x", "more": (b"",)}, {"more": (b"",) * 10_000}, {"more": (bytes((1 << 20) + 1),)}]
+)
+def test_several_bodies_are_checked_like_one(options: dict[str, Any]) -> None:
+    with pytest.raises((errors.InvalidArgument, errors.TooLarge)):
+        Enqueue("q", b"", **options)
+
+
+def test_headers_count_towards_the_size_of_claims_and_of_a_page_of_dead_items(replica: Harness) -> None:
+    session = replica.open()
+    put(session, more=(b"",) * 599, headers={"trace": "x" * 16_000})
+    claimed = []
+    while taken := session.run(TakeItems("q", count=1_000)).value:
+        assert len(taken) < 300
+        claimed += taken
+    assert len(claimed) == 600
+    for one in claimed:
+        session.run(Bury(one.token, "bad"))
+    page = replica.machine.answer(Dead("q", 1_000))
+    assert len(page.items) < 300 and page.after is not None

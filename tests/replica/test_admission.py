@@ -11,6 +11,7 @@ from tauraft.machine.batch import Item, pack_item
 from tauraft.protocol.system import Barrier, KeepAlive, Transaction
 from tauraft.replica import wire
 from tauraft_primitives.kv.messages import Put
+from tauraft_primitives.queues.messages import Enqueue
 from tests.replica.cluster import Cluster
 
 REFUSED = {
@@ -36,6 +37,16 @@ def test_what_no_replica_could_apply_is_refused_before_it_is_in_the_log(what: st
     leader.propose([Item(0, 0, 0, 0, encode_message(KeepAlive(())))])
     cluster.pump()
     assert leader.raft.log.last_index == end + 1
+
+
+def test_a_field_of_a_later_level_stays_out_of_the_log_so_that_a_rollback_remains_possible() -> None:
+    cluster = Cluster("abc")
+    cluster.nodes["c"].max_level = 2
+    leader = cluster.start().elect("a")
+    cluster.tick(5)
+    leader.admission.admit(Item(5, 1, 0, 0, encode_message(Enqueue("q", b""))))
+    with pytest.raises(InvalidCommand, match="uses the field more"):
+        leader.admission.admit(Item(5, 2, 0, 0, encode_message(Enqueue("q", b"", more=(b"",)))))
 
 
 def test_the_next_leader_goes_on_from_the_last_stamp_of_its_log_also_where_it_had_led_itself() -> None:

@@ -24,10 +24,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, ClassVar, Final
 
-from tauraft.errors import StaleClaim
+from tauraft.errors import InvalidCommand, StaleClaim
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.limits import PAGE_BYTES
@@ -65,6 +65,7 @@ from tauraft_primitives.queues.messages import (
     Stats,
     Swept,
     TakeItems,
+    generated_id,
 )
 
 NANOSECONDS: Final = 1_000_000_000
@@ -74,9 +75,11 @@ MAX_SWEPT: Final = 100
 MAX_SWEPT_BEFORE: Final = 1_000  # the batch size below the cluster level ``SWEEPS_LITTLE``
 SWEEPS_LITTLE: Final = 2
 MAX_HISTORY: Final = 8
+MAX_LISTED: Final = 1_000  # dead-lettered items in one answer; their ids, groups and reasons take up to 1.5 MiB
 MAX_ATTEMPTS: Final = "max-attempts"
 DEFAULT_ATTEMPTS: Final = 20  # the default ``max_attempts``, from the cluster level ``LIMITS_ATTEMPTS`` on
 LIMITS_ATTEMPTS: Final = 2
+COUNTS_HEADERS: Final = 3  # from this cluster level on, headers count towards the size of an answer with claims
 COUNTED: Final = ("ready", "delayed", "claimed", "dead")
 NOTHING: Final = QueueRow()
 END: Final = (1 << 63) - 1
@@ -109,6 +112,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
 
     @applies(Enqueue)
     def enqueue(self, command: Enqueue, context: Context) -> Enqueued:
+        if command.more:
+            return self._enqueue_all(command, context)
         queue, order = command.queue, context.revision
         id_ = self._new_id(queue, order) if command.id is None else command.id
         known = self.items.get((queue, id_))
@@ -116,6 +121,30 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             if known.ended is None:
                 return Enqueued(id_, True, known.order)
             del self.ledger[known.ended, known.order]  # the new item replaces the record of the finished one
+        places = self._add(id_, order, command.body, command, context)
+        self._count(queue, None, "delayed" if command.delay else "ready")
+        self._offer(queue, places, context)
+        return Enqueued(id_, False, order)
+
+    def _enqueue_all(self, command: Enqueue, context: Context) -> Enqueued:
+        """Add several items. This counts and offers them once, and takes half the time of a command for each."""
+        queue, first = command.queue, context.revision
+        places: list[Place] = []
+        for number, body in enumerate((command.body, *command.more)):
+            order = context.new_revision() if number else first
+            id_ = generated_id(order)
+            if (queue, id_) in self.items:
+                raise InvalidCommand(f"the queue already has an item with the id {id_!r}; nothing changed")
+            places += self._add(id_, order, body, command, context)
+        self._count(queue, None, "delayed" if command.delay else "ready", 1 + len(command.more))
+        if next(self.waiters.under(queue), None) is not None:
+            self._offer(queue, places, context)
+        return Enqueued(generated_id(first), False, first)
+
+    def _add(self, id_: str, order: int, body: bytes, command: Enqueue, context: Context) -> list[Place]:
+        """Store a new item with the options of ``command``. The caller must count it and offer it."""
+        queue = command.queue
+        key = queue, id_
         row = ItemRow(
             "delayed" if command.delay else "ready",
             order,
@@ -126,13 +155,12 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             _ns(command.dedupe_for or 0),
             due_ns=context.now_ns + _ns(command.delay) if command.delay else None,
         )
-        self.contents[queue, id_] = Content(command.body, tuple(sorted(command.headers.items())))
+        self.contents[key] = Content(body, tuple(sorted(command.headers.items())))
         if row.expires_ns is not None:
             context.schedule(f"ttl/{order}", row.expires_ns, Expire(queue, id_, order))
         if row.due_ns is not None:
             context.schedule(f"at/{order}", row.due_ns, Due(queue, id_, order))
-        self._offer(queue, self._enter((queue, id_), row, was=None), context)
-        return Enqueued(id_, False, order)
+        return self._enter(key, row)
 
     # ---- claims ----
 
@@ -270,7 +298,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             again = replace(
                 row, state="ready", order=context.new_revision(), put_ns=context.now_ns, attempts=0, reason=None
             )
-            freed += self._enter(key, again, was="dead")
+            freed += self._enter(key, again)
+            self._count(queue, "dead", "ready")
         self._offer(queue, freed, context)
         return _swept(step, len(step), up_to, most)
 
@@ -362,8 +391,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         after = query.after
         for (_, order), id_ in self.dead.range((query.queue, after + 1), (query.queue, END)):
             item = self._item((query.queue, id_), self.items[query.queue, id_])
-            size += len(item.body)
-            if len(found) == query.limit or (found and size > PAGE_BYTES):
+            size += len(item.body) + _text_bytes(*item.headers, *item.headers.values(), *item.history)
+            if len(found) == min(query.limit, MAX_LISTED) or (found and size > PAGE_BYTES):
                 return DeadItems(tuple(found), after)
             found.append(item)
             after = order
@@ -387,6 +416,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             key, row = found
             content = self.contents[key]
             size += len(content.body)
+            if content.headers and context.level >= COUNTS_HEADERS:
+                size += _text_bytes(*chain.from_iterable(content.headers))
             if taken and size > PAGE_BYTES:
                 break
             token, due_ns = context.new_revision(), context.now_ns + waiter.visibility_ns
@@ -484,10 +515,9 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
 
     # ---- state transitions, each of which returns the positions of the items that it made claimable ----
 
-    def _enter(self, key: Key, row: ItemRow, *, was: ItemState | None) -> list[Place]:
+    def _enter(self, key: Key, row: ItemRow) -> list[Place]:
         queue, id_ = key
         self.items[key] = row
-        self._count(queue, was, row.state)
         self.line[queue, row.order] = id_
         if row.group is not None:
             self.lanes[queue, row.group, row.order] = id_
@@ -648,7 +678,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             self.queues[queue] = row
 
     def _new_id(self, queue: str, order: int) -> str:
-        id_ = f"revision-{order}"
+        id_ = generated_id(order)
         while (queue, id_) in self.items:
             id_ += "'"
         return id_
@@ -660,6 +690,11 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
 
 def _ns(seconds: float) -> int:
     return int(seconds * NANOSECONDS)
+
+
+def _text_bytes(*texts: str) -> int:
+    """Return about how many bytes these strings take in an answer."""
+    return sum([len(text.encode()) + 2 for text in texts])
 
 
 def _place(queue: str, row: ItemRow) -> Place:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from types import MappingProxyType, TracebackType
 from typing import Final, Self, TypeAlias
@@ -37,6 +38,7 @@ from tauraft.handle import (
     in_words,
 )
 from tauraft.holds.blocking import ELECTION_S
+from tauraft.limits import MAX_PARTS
 from tauraft.types import Bytes
 from tauraft_primitives.queues.messages import (
     MAX_HEADERS_BYTES,
@@ -64,6 +66,7 @@ from tauraft_primitives.queues.messages import (
     Redrive,
     Stats,
     TakeItems,
+    generated_id,
 )
 
 logger: Final = logging.getLogger("tauraft.queues")  # noqa: TID251 - never used on the engine's thread
@@ -74,6 +77,8 @@ FIRST_DELAY_S: Final = 1.0
 LOOK_S: Final = 1.0
 LONGEST_DELAY_S: Final = 600.0
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
+# Up to this many items, ``put_many`` sends a transaction, which every cluster accepts at the first attempt.
+FEW_ITEMS: Final = 50
 
 
 class Claim:
@@ -263,16 +268,26 @@ class Queue:
             return self._holder.submit(_traced(command), timeout=timeout_s)
 
     def put_many(self, bodies: Sequence[Bytes], *, timeout: float | None = None) -> list[Enqueued]:
-        """Atomically add one item for each of ``bodies``, waiting up to ``timeout`` seconds for the cluster."""
+        """Atomically add one item for each of ``bodies``, waiting up to ``timeout`` seconds for the cluster.
+
+        It takes up to 10,000 items. Other commands wait while they are added, so prefer batches of 1,000 or fewer.
+        """
         timeout_s = check_timeout(timeout)
         if isinstance(bodies, bytes | str) or not isinstance(bodies, Sequence):
             raise TypeError(f"bodies must be a sequence of bytes or str, not {type(bodies).__name__}")
-        commands = [Enqueue(self.name, as_bytes(body, "bodies")) for body in bodies]
-        if not commands:
+        values = [as_bytes(body, "bodies") for body in bodies]
+        if not values:
             return []
         with tracing.putting(self.name):
             self._declare()
-            return list(self._holder.transaction(*map(_traced, commands), timeout=timeout_s))
+            if FEW_ITEMS < len(values) <= MAX_PARTS:
+                command = _traced(Enqueue(self.name, values[0], more=tuple(values[1:])))
+                # It is refused below cluster level 3, or if one of its ids is taken. Nothing has changed then.
+                with suppress(errors.InvalidCommand):
+                    first = (self._holder.submit(command, timeout=timeout_s)).revision
+                    return [Enqueued(generated_id(one), False, one) for one in range(first, first + len(values))]
+            commands = [_traced(Enqueue(self.name, value)) for value in values]
+            return list(self._holder.transaction(*commands, timeout=timeout_s))
 
     def claim(
         self, *, visibility: float = 30, timeout: float | None = 0, groups: Sequence[str] | None = None

@@ -11,7 +11,7 @@ from dataclasses import field
 from functools import partial
 from typing import Annotated, Final, Literal, TypeAlias
 
-from tauraft.errors import TooLarge
+from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import (
     Checked,
@@ -22,8 +22,10 @@ from tauraft.fsm.checks import (
     check_count,
     check_name,
     check_seconds,
+    check_value,
     utf8_size,
 )
+from tauraft.limits import MAX_PARTS
 from tauraft.records import dataclass
 from tauraft.types import Revision
 
@@ -99,7 +101,11 @@ class QueueStats:
 
 @dataclass(frozen=True, slots=True)
 class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
-    """Add an item, unless the queue already has its ``id``. If ``id`` is None, the queue generates one."""
+    """Add an item, unless the queue already has its ``id``. If ``id`` is None, the queue generates one.
+
+    ``more`` is for ``put_many``, and needs cluster level 3. It holds the bodies of further items with the same options.
+    They take the revisions that follow the answer's, and the ids that ``generated_id`` returns for those.
+    """
 
     queue: Name
     body: Value
@@ -110,6 +116,21 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
     dedupe_for: Seconds | None = None
     ttl: Duration | None = None
     headers: Annotated[Mapping[str, str], _check_headers] = field(default_factory=dict)
+    more: tuple[bytes, ...] = field(default=(), repr=False, metadata={"tauraft_level": 3})
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        if self.more:
+            check_count(len(self.more), "more", MAX_PARTS - 1)
+            for body in self.more:
+                check_value(body, "bodies")
+            if self.id is not None:
+                raise InvalidArgument("several items cannot share one id; nothing was sent", option="id")
+
+
+def generated_id(revision: int) -> str:
+    """Return the id of an item that was put at ``revision`` without one, unless another item has that id."""
+    return f"revision-{revision}"
 
 
 @dataclass(frozen=True, slots=True)
