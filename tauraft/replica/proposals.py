@@ -7,9 +7,11 @@ the others. Each command has been validated before it is queued (SAFETY 29).
 
 **Entries are small enough not to delay heartbeats.** A replica does nothing else while it applies an entry. A batch
 therefore holds only as many commands as can be applied in ``BATCH_NS``. The estimate uses each command's size and the
-recent cost of its type, and an unknown type is assumed to be slow. The log also gets no more entries than it needs to
-stay busy. The log is strictly ordered, whereas this queue serves sessions round-robin, so a session with one command
-does not wait behind another's thousands.
+recent cost of its *kind*, which is its type and the magnitude of its size. An unknown kind is assumed to be slow, so a
+transaction of a thousand parts is never taken to cost as little as one of two.
+
+The log also gets no more entries than it needs to stay busy. The log is strictly ordered, whereas this queue serves
+sessions round-robin, so a session with one command does not wait behind another's thousands.
 
 **Batches are smaller while the log is shared.** The log counts as *shared* for ``SHARED_S`` after the writing session
 changes, or after a command finds another session's commands waiting. One session may then delay another by at most
@@ -40,7 +42,8 @@ from tauraft.protocol.system import KeepAlive
 MAX_QUEUED_ITEMS = MAX_PENDING
 MAX_BATCH_ITEMS = 1_024
 ITEMS_A_TURN = 16  # commands taken from one session before moving on to the next
-UNKNOWN_COST_NS = 1_000_000.0
+UNKNOWN_COST_NS = 1_000_000.0  # of a small command, and of each ``SMALL_BYTES`` of a larger one
+SMALL_BYTES = 1_024  # the commands of one type up to this size are of one kind
 # A small entry raises a cost estimate by at most this factor, because the process may merely have been descheduled.
 MOST_SLOWER = 2.0
 NEVER_NS = 1 << 62
@@ -55,9 +58,11 @@ SHARED_S = 1.0  # how long the log counts as shared after the writing session ch
 
 
 # An entry that this leader has proposed but not yet applied: (estimated time to apply it, the part of that time due to
-# its size, the time of the proposal, the pause factor if it is heavy or else 0). It is a tuple because, for a single
-# command, creating an object would cost more than everything else here.
-_UnderWay: TypeAlias = tuple[float, int, int, int]
+# its size, the time of the proposal, the pause factor if it is heavy or else 0, its commands). It is a tuple because,
+# for a single command, creating an object would cost more than everything else here.
+_UnderWay: TypeAlias = tuple[float, int, int, int, Sequence[Item]]
+# The type of a small command, or the type of a larger one with the bit length of its size.
+_Kind: TypeAlias = type[Any] | tuple[type[Any], int]
 
 
 class ProposalQueue:
@@ -71,7 +76,7 @@ class ProposalQueue:
         self._bytes = 0
         self.closed: set[str] = set()  # plugins whose commands must wait until their due timers have run
         self.lost = 0  # commands that were rejected or never committed; their clients resend them
-        self._cost_ns: dict[type[Any], float] = {}  # the estimated time to apply one command, by message type
+        self._cost_ns: dict[_Kind, float] = {}  # the estimated time to apply one command
         self._under_way: deque[_UnderWay] = deque()
         self._small_ns = self._heavy_ns = 0.0  # the total estimated cost of the small and heavy entries in flight
         self._least_delay_ns = NEVER_NS  # the shortest time from proposing to applying, which is one round trip
@@ -155,7 +160,7 @@ class ProposalQueue:
             self.clear()
             self._first.extend(left)
             self.count, self._bytes = len(left), sum(len(item.payload) for item in left)
-            self._note_proposed((0.0, 0, -NEVER_NS, 0))
+            self._note_proposed((0.0, 0, -NEVER_NS, 0, ()))
         return taken
 
     def take(self, now_ns: int) -> list[Item]:
@@ -181,21 +186,21 @@ class ProposalQueue:
             self.resumes_ns = self._next_heavy_ns
         if batch:
             byte_ns = (bytes_before - self._bytes) * BYTE_NS
-            self._note_proposed((cost_ns, byte_ns, now_ns, rest))
+            self._note_proposed((cost_ns, byte_ns, now_ns, rest, batch))
             if rest and is_shared:
                 self._next_heavy_ns = now_ns + int((1 + rest) * max(cost_ns, self._busy_ns))
         return batch
 
     def _note_proposed(self, entry: _UnderWay) -> None:
         self._under_way.append(entry)
-        cost_ns, _, _, rest = entry
+        cost_ns, _, _, rest, _ = entry
         if rest:
             self._heavy_ns += cost_ns
         else:
             self._small_ns += cost_ns
 
     def _note_applied(self, entry: _UnderWay) -> None:
-        cost_ns, _, _, rest = entry
+        cost_ns, _, _, rest, _ = entry
         if not self._under_way:
             self._small_ns = self._heavy_ns = 0.0
         elif rest:
@@ -223,7 +228,8 @@ class ProposalQueue:
             session = -1 if self._first else next(iter(sessions))
             queue = self._first or sessions[session]
             item = queue[0]
-            cost = self._cost_ns.get(type(item.message), UNKNOWN_COST_NS) + len(item.payload) * BYTE_NS
+            kind = type(item.message) if len(item.payload) <= SMALL_BYTES else _large_kind(item)
+            cost = (self._cost_ns.get(kind) or _unknown_cost_ns(kind)) + len(item.payload) * BYTE_NS
             is_of_many = session > 0 and len(queue) > many
             is_closed = bool(self.closed) and session > 0 and self._is_closed(item)
             is_held = session > 0 and not may_be_heavy and (cost > SHARED_NS or is_of_many)
@@ -269,25 +275,28 @@ class ProposalQueue:
     def took(self, messages: Sequence[Message[Any] | None], began_ns: int, ended_ns: int) -> None:
         """Update the cost estimates after an entry with these ``messages`` was applied between the given times.
 
-        The estimates of all message types in the entry are scaled by the same factor. Later entries with other mixtures
-        tell the types apart.
+        The estimates of all kinds in the entry are scaled by the same factor. Later entries with other mixtures tell
+        the kinds apart.
         """
-        costs = self._cost_ns
-        expected_ns, kinds = 0.0, set()
-        for message in messages:
-            kinds.add(type(message))
-            expected_ns += costs.get(type(message), UNKNOWN_COST_NS)
+        costs, took_ns = self._cost_ns, ended_ns - began_ns
         entry = self._under_way.popleft() if self._under_way else None
-        # Otherwise the entry's size, not its message types, explains the time.
-        if entry is None or entry[1] <= expected_ns:
-            slower = (ended_ns - began_ns) / expected_ns
+        items = entry[4] if entry is not None and len(entry[4]) == len(messages) else ()
+        expected_ns = 0.0
+        estimates: dict[_Kind, float] = {}
+        for place, message in enumerate(messages):
+            kind = _large_kind(items[place]) if items and len(items[place].payload) > SMALL_BYTES else type(message)
+            estimates[kind] = costs.get(kind) or _unknown_cost_ns(kind)
+            expected_ns += estimates[kind]
+        # Otherwise the entry's size, not the kinds of its commands, explains the time.
+        if estimates and (entry is None or entry[1] <= max(expected_ns, took_ns / MOST_SLOWER)):
+            slower = took_ns / expected_ns
             if len(messages) < ITEMS_A_TURN:
                 slower = min(slower, MOST_SLOWER)
-            for kind in kinds:
-                costs[kind] = max(1.0, costs.get(kind, UNKNOWN_COST_NS) * slower)
+            for kind, estimate_ns in estimates.items():
+                costs[kind] = max(1.0, estimate_ns * slower)
         if entry is not None:
             self._note_applied(entry)
-            _, _, proposed_ns, rest = entry
+            _, _, proposed_ns, rest, _ = entry
             self._least_delay_ns = min(self._least_delay_ns, began_ns - proposed_ns)
             if rest:
                 self._busy_ns = min(ended_ns - proposed_ns - self._least_delay_ns, MAX_REST_NS // rest)
@@ -311,6 +320,15 @@ class ProposalQueue:
         self._sessions.clear()
         self._bytes_of.clear()
         self.count = self._bytes = 0
+
+
+def _large_kind(item: Item) -> _Kind:
+    return type(item.message), len(item.payload).bit_length()
+
+
+def _unknown_cost_ns(kind: _Kind) -> float:
+    """Return the assumed cost of a kind of command that has not been applied yet."""
+    return min(BATCH_NS, UNKNOWN_COST_NS * (1 << kind[1]) / SMALL_BYTES) if isinstance(kind, tuple) else UNKNOWN_COST_NS
 
 
 def _waits(item: Item, queue: deque[Item]) -> bool:

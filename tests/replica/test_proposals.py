@@ -53,6 +53,19 @@ def test_what_is_slow_is_told_from_what_was_with_it() -> None:
     assert max(sizes[:10]) <= BATCH_NS // MILLISECOND_NS and MAX_BATCH_ITEMS in sizes
 
 
+def test_large_commands_are_not_taken_to_be_as_quick_as_small_ones_of_their_type() -> None:
+    queue = queue_of(*[Barrier()] * 20)
+    take(queue, {Barrier: 10_000})
+    queue.add([Item(1, number, 1, 0, bytes(30_000), Barrier()) for number in range(100, 110)])
+    assert [take(queue, {Barrier: 100 * MILLISECOND_NS}) for _ in range(3)] == [1, 1, 1]
+
+
+def test_large_commands_that_are_quick_share_an_entry_as_soon_as_that_is_known() -> None:
+    queue = ProposalQueue()
+    queue.add([Item(1, number, 1, 0, bytes(30_000), Barrier()) for number in range(1, 11)])
+    assert [take(queue, {Barrier: 10_000}) for _ in range(2)] == [1, 9]
+
+
 def test_one_command_does_not_stand_behind_the_thousands_of_another_session() -> None:
     queue = queue_of(*[Barrier()] * 5_000)
     take(queue, {Barrier: 10_000})
