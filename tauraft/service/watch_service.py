@@ -46,6 +46,8 @@ IN_FLIGHT_BYTES: Final = 4 << 20
 # At most this many watchers are notified before the next command is handled, which takes about 1 ms. If there are more,
 # the background task notifies them.
 TOLD_AT_ONCE: Final = 100
+# The background task also takes over if the changes of an entry would have to be tested against ranges this often.
+TESTED_AT_ONCE: Final = 20_000
 FRAMES_A_SLICE: Final = 2_000
 SLICE_S: Final = 0.001
 BOOKMARK_BYTES: Final = 16 << 20  # after so many bytes of changes, idle watchers are told the current revision
@@ -287,16 +289,18 @@ class WatchService:
             return
         if start == self._next_frame or not (self._exact or self._ranges):
             return
+        frames = log.frames(start)
+        most_ranges = min(TOLD_AT_ONCE, TESTED_AT_ONCE // sum([len(frame.changes) for frame in frames]))
         for ranges in self._ranges.values():
-            if len(ranges) > TOLD_AT_ONCE:
+            if len(ranges) > most_ranges:
                 for watcher in ranges:
                     if watcher.is_live:
                         self._fall_behind(watcher, max(watcher.position, seen))
         told: dict[_Watcher, None] = {}
-        for frame in log.frames(start):
+        for frame in frames:
             found: dict[_Watcher, list[Change]] = {}
             for change in frame.changes:
-                for watcher in self._concerned(change):
+                for watcher in self._concerned(change, most_ranges):
                     found.setdefault(watcher, []).append(change)
             for watcher, changes in found.items():
                 if len(found) > TOLD_AT_ONCE and watcher.is_live:
@@ -309,11 +313,11 @@ class WatchService:
             self._bookmark_at = log.total_bytes + BOOKMARK_BYTES
             self.bookmark()
 
-    def _concerned(self, change: Change) -> list[_Watcher]:
+    def _concerned(self, change: Change, most_ranges: int) -> list[_Watcher]:
         name, key = change[0], change[1]
         exact, ranges = self._exact.get(name), self._ranges.get(name)
         found = [] if exact is None else list(exact.get(key, ()))
-        if ranges and len(ranges) <= TOLD_AT_ONCE:
+        if ranges and len(ranges) <= most_ranges:
             found += [watcher for watcher, keys in ranges.items() if keys.holds(key)]
         return found
 
