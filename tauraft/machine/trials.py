@@ -88,7 +88,12 @@ class Trials:
                 self._has_begun = trio.Event()
                 while self._begun:
                     copy = self._begun[0]
-                    state, error = await self._try(copy)
+                    try:
+                        state, error = await self._try(copy)
+                    except MemoryError as too_much:
+                        # The trial would be repeated at each start, so it must fail instead of the replica.
+                        _log.warning("%s version %d cannot be tried: out of memory", copy.name, copy.version)
+                        state, error = b"", _said(too_much)
                     if copy not in self._begun:
                         continue  # a newer trial has replaced it
                     self._begun.remove(copy)

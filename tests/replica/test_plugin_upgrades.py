@@ -5,8 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import pytest
+import trio
+import trio.testing
 
+from tauraft.core import Member
 from tauraft.fsm import FSM, Command, Context, Query, Table, answers, applies
+from tauraft.machine.trials import Trials
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, TryVersion, VersionTried
 from tests.primitives.harness import Harness
@@ -144,3 +148,23 @@ def test_a_result_of_an_earlier_trial_counts_for_nothing() -> None:
     assert replica.machine.system.trials[NAME].results == ()
     replica.system(VersionTried(NAME, numbers[1], "a", 1, b"state", ""))
     assert len(replica.machine.system.trials[NAME].results) == 1
+
+
+def test_a_trial_whose_copy_does_not_fit_into_memory_fails_without_stopping_the_replica() -> None:
+    async def run_out_of_memory(work: object) -> None:
+        raise MemoryError
+
+    replica = Harness(Tally)
+    trials = Trials(replica.machine, Member("a", 1), run_out_of_memory)
+    replica.registry.add(Wise)
+    replica.system(TryVersion(*next(one for one in replica.registry.supported() if one[1] == 2)))
+
+    async def run_the_trial() -> None:
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(trials.run)
+            await trio.testing.wait_all_tasks_blocked()
+            tasks.cancel_scope.cancel()
+
+    trio.run(run_the_trial)
+    result = trials.result(NAME, replica.machine.system.trials[NAME].number)
+    assert result is not None and result.error == "MemoryError"
