@@ -65,6 +65,7 @@ class ChangeLog:
         self.revision = 0  # the revision of the state; frames up to it are here
         self.now_ns = 0
         self.total_bytes = 0  # recorded so far, dropped ones included
+        self.replaced_bytes = 0  # the part of ``total_bytes`` that is due to old rows
         self.restarts = 0
         # The numbers of the oldest retained frame and of the next frame. Frame numbers are never reused.
         self.first = self.end = 0
@@ -84,7 +85,7 @@ class ChangeLog:
     def record(self, frames: Sequence[RevisionChanges]) -> None:
         """Add the frames of one entry, in the order of their revisions."""
         weighers = self._weighers
-        weight, count = FRAME_BYTES * len(frames), 0
+        weight, replaced, count = FRAME_BYTES * len(frames), 0, 0
         for frame in frames:
             foreign = 0  # changes of the system's tables
             for name, key, old, new in frame.changes:
@@ -98,7 +99,10 @@ class ChangeLog:
                 weigh_key, weigh_row = weigher
                 weight += CHANGE_BYTES if weigh_key is None else CHANGE_BYTES + weigh_key(key)
                 if weigh_row is not None:
-                    weight += (0 if old is ABSENT else weigh_row(old)) + (0 if new is ABSENT else weigh_row(new))
+                    if old is not ABSENT:
+                        replaced += weigh_row(old)
+                    if new is not ABSENT:
+                        weight += weigh_row(new)
             if foreign == len(frame.changes):
                 continue
             if foreign:
@@ -109,6 +113,8 @@ class ChangeLog:
             count += 1
         if not count:
             return
+        weight += replaced
+        self.replaced_bytes += replaced
         self.end += count
         self._entries.append((count, weight))
         self._bytes += weight

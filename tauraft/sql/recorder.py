@@ -9,9 +9,9 @@ The first query starts DuckDB in a child process (``sql.process``). DuckDB is lo
 tables, and receives all later changes. If the child exits for any reason, the next query starts a new one.
 
 The engine's loop never waits for this work. If the worker falls ``MAX_CHANGES`` or ``MAX_BYTES`` behind, the pending
-changes are dropped, which leaves a *gap* in the history. So does an entry whose changes are larger than the whole
-history may be, and so does installing a snapshot from the leader. Older changes remain in ``history``, but ``as_of``
-only reaches back to the gap, and the next query reloads DuckDB.
+changes are dropped, which leaves a *gap* in the history. They are also dropped if they are larger than the whole history
+may be. Installing a snapshot from the leader leaves a gap too. Older changes remain in ``history``, but ``as_of`` only
+reaches back to the gap, and the next query reloads DuckDB.
 
 When a plugin is upgraded or retired, its older rows no longer fit its tables. A ``RESHAPED`` line records that, and
 limits ``as_of`` for that plugin alone. Earlier releases cannot read such a line, so below level 3 this is a gap for all
@@ -56,8 +56,8 @@ if TYPE_CHECKING:
 FLUSH_CHANGES: Final = 512  # flushing thousands would pause all replicas for tens of milliseconds at once
 FLUSH_BYTES: Final = 4 << 20
 MAX_CHANGES: Final = 100_000
-# The size of the pending rows, old and new. The largest entry is not counted, because the rows that it deleted were in
-# memory anyway, and a large deletion is what people most want to look up afterwards.
+# The size of the pending new rows. Old rows were in memory anyway, and a large deletion is what people most want to look
+# up afterwards, so they are limited only by the size of the history.
 MAX_BYTES: Final = 64 << 20
 RESUME_NS: Final = 60 * SECOND_NS  # a lasting failure causes one warning and one new file in this time
 ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
@@ -112,7 +112,7 @@ class Recorder:
         self._files = files
         self._failed_files: HistoryFiles | None = None  # takes the place of ``_files`` from a failure until the retry
         self._resume_ns = 0  # the cluster time before which the failed files are not tried again
-        self._max_entry_bytes = max(MAX_BYTES, 0 if files is None else files.max_bytes)
+        self._max_history_bytes = max(MAX_BYTES, 0 if files is None else files.max_bytes)
         self._directory = directory
         self._memory_bytes = memory_bytes
         self._open_database = open_database
@@ -122,8 +122,9 @@ class Recorder:
         ] = ()  # the table views and short names that the database currently has
         self._lock = trio.Lock()
         self._segments = [_Segment()]
-        self._changes = self._bytes = self._largest_bytes = 0  # of the pending entries
-        self._counted = machine.applied_bytes, machine.change_log.total_bytes  # the totals after the previous entry
+        self._changes = self._new_bytes = self._old_bytes = 0  # of the pending entries
+        log = machine.change_log
+        self._counted = machine.applied_bytes, log.total_bytes, log.replaced_bytes  # as of the previous entry
         self._known = 0  # up to this revision, history on disk is complete
         self._generation = machine.generation
         self._wake = trio.Event()
@@ -162,16 +163,15 @@ class Recorder:
 
     def record(self, frames: Sequence[RevisionChanges]) -> None:
         """Queue the row changes of one log entry for writing. The machine calls this after applying each entry."""
-        machine = self._machine
-        applied_bytes, row_bytes = self._counted
-        self._counted = machine.applied_bytes, machine.change_log.total_bytes
+        machine, log = self._machine, self._machine.change_log
+        applied_bytes, total_bytes, replaced_bytes = self._counted
+        self._counted = machine.applied_bytes, log.total_bytes, log.replaced_bytes
         if not self.is_recording or frames[-1].revision <= self._known:
             return
         # The change log weighs the plugins' rows. The entry's own size stands in for the system's rows, such as timers.
-        size = max(self._counted[0] - applied_bytes, self._counted[1] - row_bytes)
-        self._bytes += size
-        if size > self._largest_bytes:
-            self._largest_bytes = size
+        old_bytes = log.replaced_bytes - replaced_bytes
+        self._new_bytes += max(machine.applied_bytes - applied_bytes, log.total_bytes - total_bytes - old_bytes)
+        self._old_bytes += old_bytes
         if machine.generation != self._generation:
             self._gap(HistoryEnd(frames[0].revision - 1, machine.applied_index - 1, frames[0].wall_ns // 1_000))
         pending = self._segments[-1].frames
@@ -185,17 +185,19 @@ class Recorder:
                 frame = frame._replace(changes=[one for one in frame.changes if not one[0].startswith(f"{plugin}/")])
             pending.append(frame)
             self._changes += len(frame.changes)
-        if size > self._max_entry_bytes:
-            self._drop_pending(f"one log entry changed {size >> 20} MiB of rows, which is more than history can hold")
-        elif self._changes > MAX_CHANGES or self._bytes - self._largest_bytes > MAX_BYTES:
+        if self._old_bytes > self._max_history_bytes:
+            self._drop_pending(
+                f"{self._old_bytes >> 20} MiB of rows were replaced, which is more than history can hold"
+            )
+        elif self._changes > MAX_CHANGES or self._new_bytes > MAX_BYTES:
             self._drop_pending("rows changed faster than they could be recorded")
-        elif self._changes >= FLUSH_CHANGES or self._bytes >= FLUSH_BYTES:
+        elif self._changes >= FLUSH_CHANGES or self._new_bytes + self._old_bytes >= FLUSH_BYTES:
             self._wake.set()
 
     def _drop_pending(self, reason: str) -> None:
         _log.warning("history has a gap before revision %d, because %s", self._machine.revision, reason)
         self._segments = []
-        self._changes = self._bytes = self._largest_bytes = 0
+        self._changes = self._new_bytes = self._old_bytes = 0
         self._gap(self._stand())
 
     def _stand(self) -> HistoryEnd:
@@ -218,7 +220,7 @@ class Recorder:
             self._gap(stand)
         batch = _Batch(self._segments, stand, self.shapes(), self._short_names(), machine.now_ns)
         self._segments = [_Segment()]
-        self._changes = self._bytes = self._largest_bytes = 0
+        self._changes = self._new_bytes = self._old_bytes = 0
         return batch
 
     def shapes(self) -> dict[str, TableShape]:

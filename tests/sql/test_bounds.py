@@ -119,20 +119,14 @@ def test_a_revision_of_which_a_crash_left_some_blocks_is_recorded_once(
         assert desk.ask("SELECT count(*) FROM kv", as_of=before) == [(10,)]
 
 
-def test_deleted_rows_count_towards_what_may_wait(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleted_rows_may_wait_although_they_exceed_the_limit_for_new_ones(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fill(desk, 5, VALUE)
-    monkeypatch.setattr(recorder, "MAX_BYTES", 3 * len(VALUE))
+    monkeypatch.setattr(recorder, "MAX_BYTES", len(VALUE))
     session = desk.replica.open()
     for number in range(5):
         session.run(Delete(f"k/{number}"))
-    assert desk.recorder.gaps == 1
-
-
-def test_one_large_deletion_may_wait_beside_small_changes(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
-    fill(desk, 5, VALUE)
-    monkeypatch.setattr(recorder, "MAX_BYTES", len(VALUE))
-    delete_all(desk)
-    desk.replica.open().run(Put("other", b"v"))
     assert desk.ask(DELETIONS) == [(5, 5)]
 
 
