@@ -210,7 +210,7 @@ def test_a_large_command_goes_on_after_several_whatever_rounding_leaves_of_them(
     queue = queue_of(Barrier())
     queue.take(0)
     queue.took([Barrier()], 0, 33_331)
-    queue._cost_ns[Barrier] = 0.7
+    queue._cost_ns |= dict.fromkeys([Barrier, (Barrier, 20), (Barrier, 21)], 0.7)
     queue.add([Item(1, number, 1, 0, bytes(MIB // 2 + 7 * number), Barrier()) for number in range(2, 6)])
     under_way = 0
     while queue.take(0):
