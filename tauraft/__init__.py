@@ -92,6 +92,7 @@ _EXPORTS: Final = {
         "Rows",
         "Sample",
         "Status",
+        "StopVerdict",
         "TableInfo",
     ),
     "tauraft_primitives.barriers._blocking": ("CyclicBarrier", "DoubleBarrier", "Gate", "Latch"),

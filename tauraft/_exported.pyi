@@ -77,6 +77,7 @@ from tauraft.types import Revision as Revision
 from tauraft.types import Rows as Rows
 from tauraft.types import Sample as Sample
 from tauraft.types import Status as Status
+from tauraft.types import StopVerdict as StopVerdict
 from tauraft.types import TableInfo as TableInfo
 from tauraft_primitives.barriers._blocking import CyclicBarrier as CyclicBarrier
 from tauraft_primitives.barriers._blocking import DoubleBarrier as DoubleBarrier

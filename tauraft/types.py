@@ -174,6 +174,29 @@ class TableInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class StopVerdict:
+    """The answer to whether a member can be stopped without an outage. It is true if the member can be stopped.
+
+    ``reason`` says why it cannot, and ``away`` has the peer ids of the members that the cluster would need. If
+    ``is_final`` is true, waiting does not help, because the cluster has too few members. ``is_reserved`` says whether
+    the stop was reserved. ``namespaces`` lists the namespaces that were checked, or the one that objected.
+    """
+
+    can_stop: bool
+    peer_id: str
+    name: str
+    reason: str
+    away: tuple[str, ...]
+    is_final: bool
+    is_reserved: bool
+    namespaces: tuple[str, ...]
+
+    def __bool__(self) -> bool:
+        """Return ``can_stop``."""
+        return self.can_stop
+
+
+@dataclass(frozen=True, slots=True)
 class Finding:
     """A problem found by a health check of the cluster.
 

@@ -20,6 +20,8 @@ from tauraft.administration.examination import Examination
 from tauraft.administration.healing import Healing
 from tauraft.administration.lookup import member_named
 from tauraft.administration.membership import MembershipChanges
+from tauraft.administration.reservations import Reservations
+from tauraft.administration.stopping import Stopping
 from tauraft.administration.surroundings import Surroundings
 from tauraft.administration.transfer import await_successor, transfer_leadership
 from tauraft.administration.waiting import must_lead, wait_or_raise
@@ -41,8 +43,11 @@ ALONE: Final = Surroundings()
 
 # The arguments of each request and their types. They are checked because a client can send any plain value.
 _TAKES: Final[dict[str, dict[str, Any]]] = {
-    "add_voter": {"peer_id": str, "address": str | None},
-    "remove_server": {"peer_id": str},
+    "add_voter": {"peer_id": str, "address": str | None, "force": bool | None},
+    "remove_server": {"peer_id": str, "force": bool | None},
+    "can_stop": {"member": str | None, "reserve": bool | None},
+    "judge_stop": {"member": str, "request_id": str | None},
+    "stop_reservation": {"add": str | None, "release": str | None},
     "transfer_leadership": {"to": str | None},
     "resume_plugin": {"name": str},
     "retire_plugin": {"name": str},
@@ -65,7 +70,9 @@ class Administration:
     def __init__(self, replica: Replica, around: Surroundings = ALONE) -> None:
         self._replica, self._around = replica, around
         self.backups = Backups(replica, around)
-        membership = MembershipChanges(replica, around)
+        reservations = Reservations(replica.clock_ns)
+        self.stopping = Stopping(replica, around, reservations)
+        membership = MembershipChanges(replica, around, reservations)
         self.add = membership.add
         healing, examination = Healing(replica, around), Examination(replica, around)
         self._calls: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
@@ -76,6 +83,9 @@ class Administration:
             "add_voter": membership.add_voter,
             "remove_server": membership.remove_server,
             "transfer_leadership": self._transfer_leadership,
+            "can_stop": self.stopping.can_stop,
+            "judge_stop": self.stopping.judge,
+            "stop_reservation": self.stopping.reservation,
             "resume_plugin": self._resume_plugin,
             "retire_plugin": self._retire_plugin,
             "revoke_token": self._revoke_token,

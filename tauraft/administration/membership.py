@@ -1,5 +1,6 @@
 """Carries out the membership changes that operators and joining nodes request from the leader.
 
+A change of the voters is refused unless a roll call shows that it leaves a working quorum, or the request has ``force``.
 A change is complete when the leader has applied it. A removal also waits until a majority of the remaining voters know
 that it is committed. Automatic changes are decided in ``replica.upkeep``.
 """
@@ -11,23 +12,29 @@ from typing import Any, Final
 import trio
 
 from tauraft.administration.lookup import member_named
+from tauraft.administration.quorum_safety import Objection, Standings, objection_to_change
+from tauraft.administration.reservations import Reservations
+from tauraft.administration.roll_call import RollCall
 from tauraft.administration.surroundings import Surroundings
 from tauraft.administration.transfer import transfer_leadership
 from tauraft.administration.waiting import must_lead, wait_or_raise, wait_until
 from tauraft.core import (
     Compacted,
     EntryKind,
+    InvalidChange,
     Member,
     MembershipChange,
     MembershipChangeRefused,
     ProposalDropped,
     Step,
     StepKind,
+    apply_change,
 )
 from tauraft.errors import NotLeader, Refused, Unavailable
-from tauraft.replica import LeaderInfo, Replica
+from tauraft.replica import LeaderInfo, Replica, name_of
 
 INVITE_TIMEOUT_S: Final = 8.0
+SETTLE_TIMEOUT_S: Final = 5.0
 KNOWN_TIMEOUT_S: Final = 10.0
 
 
@@ -41,12 +48,15 @@ class IdentityInUse(Refused):
 class MembershipChanges:
     """Adds, promotes and removes members. Each method raises ``NotLeader`` on a follower."""
 
-    def __init__(self, replica: Replica, around: Surroundings) -> None:
-        self._replica, self._around = replica, around
+    def __init__(self, replica: Replica, around: Surroundings, reservations: Reservations) -> None:
+        self._replica, self._around, self._reservations = replica, around, reservations
 
     async def add(self, member: Member, *, is_voter: bool, timeout_s: float) -> None:
         """Add ``member``, replacing any older incarnation of its peer, and wait until this replica has applied the
         change.
+
+        This takes no roll call. A new learner cannot harm the quorum, and neither can the removal of an incarnation
+        whose disk is gone.
 
         Raises ``NotLeader`` on a follower, ``IdentityInUse`` if the older incarnation is alive, ``Refused`` while
         another change is in progress, and ``Unavailable`` after the timeout.
@@ -60,6 +70,7 @@ class MembershipChanges:
             await self._refuse_if_alive(one)
         steps = [Step(StepKind.REMOVE, m) for m in older]
         steps.append(Step(StepKind.ADD_VOTER if is_voter else StepKind.ADD_LEARNER, member))
+        await self._settle(timeout_s / 2)
         await self._change(MembershipChange(tuple(steps)), timeout_s)
 
     async def _refuse_if_alive(self, member: Member) -> None:
@@ -98,11 +109,41 @@ class MembershipChanges:
             )
         must_lead(replica)
 
+    async def _refuse_if_unsafe(self, step: Step, refusal: str) -> None:
+        """Raise ``Refused``, beginning with the text ``refusal``, unless ``step`` leaves a working quorum.
+
+        The verdict is based on the membership at the time of the return, so propose the change without awaiting.
+        """
+        raft = self._replica.raft
+        in_progress = Objection("another membership change is in progress")
+
+        def judge(standings: Standings) -> Objection | None:
+            if raft.has_pending_change or raft.membership.is_joint:
+                return in_progress
+            if step.kind is StepKind.ADD_VOTER and step.member not in standings:
+                return Objection("it has just been removed", is_final=True)
+            try:
+                after = apply_change(raft.membership, MembershipChange((step,)))
+            except InvalidChange:
+                return None  # Raft refuses it with the reason, whether it is forced or not
+            return objection_to_change(raft.membership, after, standings)
+
+        objection = await RollCall(self._replica, self._around, self._reservations, [step.member]).objection(judge)
+        if objection is in_progress:
+            raise Refused("change-refused", f"{refusal}: {objection.reason}; try again shortly", retry_after=0.5)
+        if objection is not None:
+            raise Refused(
+                "quorum-at-risk",
+                f"{refusal}, because {objection.reason}. Wait until `tauraft status` shows healthy members, or accept "
+                "the risk of an outage with --force (force=True)",
+            )
+
     async def _change(self, change: MembershipChange, timeout_s: float = 10.0) -> None:
-        await self._settle(timeout_s / 2)
         try:
             index = self._replica.propose_change(change)
         except MembershipChangeRefused as refused:
+            if refused.reason == "invalid":
+                raise Refused("change-refused", f"{refused}; nothing changed") from refused
             raise Refused(
                 "change-refused", f"{refused}; nothing changed, try again shortly", retry_after=0.5
             ) from refused
@@ -138,7 +179,13 @@ class MembershipChanges:
                 "not-a-member",
                 f"{peer_id} is not a member, and nothing changed: start it with `peers` or `discovery`, or pass its address",
             )
-        await self.add(known, is_voter=True, timeout_s=10.0)
+        await self._settle(SETTLE_TIMEOUT_S)
+        if known in self._replica.raft.membership.voters:
+            return
+        step = Step(StepKind.ADD_VOTER, known)
+        if not arguments.get("force"):
+            await self._refuse_if_unsafe(step, f"{name_of(self._replica, known)} was not made a voter")
+        await self._change(MembershipChange((step,)))
 
     async def _invite(self, peer_id: str, address: str) -> Member | None:
         assert self._around.invite is not None
@@ -156,16 +203,22 @@ class MembershipChanges:
         return None
 
     async def remove_server(self, arguments: dict[str, Any]) -> Any:
-        await self._settle(5.0)  # the change in progress may add or remove this very member
+        """Remove the member that ``peer_id`` names. Do nothing if there is no such member."""
+        await self._settle(SETTLE_TIMEOUT_S)  # the change in progress may add or remove this very member
         me, member = self._replica.me, member_named(self._replica, arguments["peer_id"])
+        if member is None:
+            return None
+        step = Step(StepKind.REMOVE, member)
+        if not arguments.get("force"):
+            await self._refuse_if_unsafe(step, f"{name_of(self._replica, member)} was not removed")
         if member == me and self._around.forward is not None and self._replica.raft.membership.voters > {me}:
             # A removed leader may be shut down as soon as the call returns, before the others know of the removal. It
             # therefore transfers leadership first, and the new leader removes it.
+            arguments = {**arguments, "peer_id": me.peer_id}
             return await self._around.forward(await self._step_down(), "remove_server", arguments)
-        if member is not None:
-            await self._change(MembershipChange((Step(StepKind.REMOVE, member),)))
-            if member != me:
-                await self._wait_until_known()
+        await self._change(MembershipChange((step,)))
+        if member != me:
+            await self._wait_until_known()
         return None
 
     async def _wait_until_known(self) -> None:

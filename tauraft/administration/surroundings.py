@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import trio
 
 from tauraft.records import dataclass
 from tauraft.replica import LeaderInfo
 from tauraft.types import Sample
+
+if TYPE_CHECKING:
+    from tauraft.administration.stopping import Stopping
 
 AskMember: TypeAlias = Callable[[LeaderInfo, str, dict[str, Any]], Awaitable[Any]]
 
@@ -29,6 +32,7 @@ class Surroundings:
     - ``measurements`` returns the metrics of this namespace.
     - ``look_around`` contacts every node that discovery can find.
     - ``facts_of_node`` describes the node, including which of the given addresses it can reach.
+    - ``stopping_of_node`` returns the ``Stopping`` of each namespace that the node runs.
     """
 
     forward: AskMember | None = None
@@ -38,3 +42,4 @@ class Surroundings:
     measurements: Callable[[], Sequence[Sample]] = tuple
     look_around: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     facts_of_node: Callable[[Sequence[str]], Awaitable[Mapping[str, Any]]] = _nothing
+    stopping_of_node: Callable[[], Mapping[str, Stopping]] = dict

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 import trio
@@ -10,9 +11,10 @@ from tauraft.administration.lookup import member_named
 from tauraft.administration.waiting import must_lead, poll_until
 from tauraft.core import Member
 from tauraft.errors import Refused, Unavailable
-from tauraft.replica import LeaderInfo, Replica, name_of
+from tauraft.replica import HealthState, LeaderInfo, Replica, name_of
 
 TIMEOUT_S: Final = 10.0  # allows for a leader that needs seconds for each write
+MAX_LAG_S: Final = 1.0  # a voter that is not ready yet may take over if it lags less than this
 MAX_ATTEMPTS: Final = 3  # each one holds back all writes for up to an election timeout
 
 
@@ -25,6 +27,7 @@ async def transfer_leadership(replica: Replica, to: str | None) -> LeaderInfo:
     must_lead(replica)
     raft = replica.raft
     target = _target(replica, to)
+    failed: set[Member] = set()
     with trio.move_on_after(TIMEOUT_S):
         for _ in range(MAX_ATTEMPTS):
             if target == replica.me or not raft.is_leader or target not in raft.membership.voters:
@@ -33,7 +36,8 @@ async def transfer_leadership(replica: Replica, to: str | None) -> LeaderInfo:
             replica.wake()
             await poll_until(replica, lambda: raft.status().transferee is None, TIMEOUT_S)
             if to is None and raft.is_leader:
-                target = _target(replica, None)
+                failed.add(target)
+                target = _target(replica, None, failed)
         await poll_until(replica, lambda: raft.leader is not None, TIMEOUT_S)
     return _successor(replica, replica.me.peer_id, None if to is None else target.peer_id)
 
@@ -75,8 +79,11 @@ def _successor(replica: Replica, former: str, wanted: str | None) -> LeaderInfo:
     )
 
 
-def _target(replica: Replica, name: str | None) -> Member:
-    """Return the voter called ``name``, or the fittest other voter. Raises ``Refused`` if it cannot take over."""
+def _target(replica: Replica, name: str | None, failed: Collection[Member] = ()) -> Member:
+    """Return the voter called ``name``, or the fittest other voter. Raises ``Refused`` if it cannot take over.
+
+    The voters in ``failed`` have not taken up an earlier attempt, and are chosen last.
+    """
     voters, progress = replica.raft.membership.voters, replica.raft.status().progress
     if name is not None:
         named = member_named(replica, name)
@@ -88,16 +95,20 @@ def _target(replica: Replica, name: str | None) -> Member:
         raise Refused("no-target", f"there is no other voter{called} to transfer leadership to; nothing changed")
     if candidates == [replica.me]:
         return replica.me
-    obstacles = {member: _obstacle(replica, member) for member in candidates}
-    able = [member for member in candidates if not obstacles[member]]
+    health = replica.health.members()
+    # Just after an election, a member is not assessed yet. The transfer itself then shows whether it can lead.
+    able = [
+        member
+        for member in candidates
+        if (health[member].is_ready or (health[member].is_progressing and health[member].lag_s < MAX_LAG_S))
+        and health[member].state is not HealthState.MISSING_PLUGIN
+    ]
     if not able:
-        why = "; ".join(f"{name_of(replica, member)} {obstacle}" for member, obstacle in obstacles.items())
+        why = "; ".join(f"{name_of(replica, member)} {health[member].describe()}" for member in candidates)
         raise Refused("no-successor", f"leadership was not transferred: {why}", retry_after=1.0)
-    return max(able, key=lambda member: (progress[member].is_recently_active, progress[member].match))
 
+    def fitness(member: Member) -> tuple[bool, ...]:
+        is_healthy = health[member].state is HealthState.HEALTHY
+        return member not in failed, replica.upkeep.runs_all(member), health[member].is_ready, is_healthy
 
-def _obstacle(replica: Replica, member: Member) -> str:
-    """Return what keeps ``member`` from leading, or an empty string."""
-    if not replica.is_connected(member.peer_id):
-        return "is not reachable"
-    return "" if replica.upkeep.runs_all(member) else "lacks a plugin that the cluster runs"
+    return max(able, key=lambda member: (fitness(member), progress[member].match))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from tauraft.cli import Output, Target, format_table, pass_client, pass_target, to_json
+from tauraft.cli.target import Seconds
 from tauraft.facade.status import status_of
 from tauraft.names import SHORT_ID_LENGTH, peer_id_named
 
@@ -109,17 +110,61 @@ def _in_words(member: Member) -> str:
     return "  ".join(filter(None, (member.host, member.label, f"...{member.peer_id[-SHORT_ID_LENGTH:]}")))
 
 
+_force_option = click.option("--force", is_flag=True, help="Go ahead even if the cluster may lose its quorum.")
+
+
 @click.command("remove-member")
 @click.argument("member")
+@_force_option
 @pass_client
-def remove_member(client: Client, member: str) -> Output:
-    """Remove a member whose host is gone for good.
+def remove_member(client: Client, member: str, force: bool) -> Output:
+    """Remove a member whose host is gone for good. This is refused if the remaining voters have no working quorum.
 
     MEMBER is a peer id, or the short id, label or host that `members` shows.
     """
     peer_id = _named(client.members(), member, shortest=1).peer_id
-    client.remove_server(peer_id)
+    client.remove_server(peer_id, force=force)
     return {"removed": peer_id}, f"{peer_id} was removed from the cluster"
+
+
+@click.command("add-voter")
+@click.argument("member")
+@_force_option
+@pass_client
+def add_voter(client: Client, member: str, force: bool) -> Output:
+    """Promote a learner to a voter. This is refused if the learner is down or behind.
+
+    MEMBER is a peer id, or the short id, label or host that `members` shows.
+    """
+    found = _named(client.members(), member)
+    client.add_voter(found.peer_id, force=force)
+    return {"voter": found.peer_id}, f"{_in_words(found)} is a voter"
+
+
+@click.command("can-stop")
+@click.argument("member", required=False)
+@click.option("--wait", type=Seconds(0), default=0, metavar="SECONDS", help="Wait this long until it can be stopped.")
+@click.option("--reserve", is_flag=True, help="If it can be stopped, make other checks count it as stopped.")
+@pass_target
+def can_stop(target: Target, member: str | None, wait: float, reserve: bool) -> int:
+    """Check whether MEMBER, or this host's node, can be stopped without an outage. Exits with 0 if so, or else 1.
+
+    MEMBER is a peer id, or the short id, label or host that `members` shows. All namespaces of its node are checked.
+
+    Pass --reserve if you are going to stop it. No other member is then cleared on the assumption that this one runs,
+    until it has restarted or for at most a minute.
+    """
+    until_s = time.monotonic() + wait
+    with target.client(stale=True, connect_s=wait) as client:
+        verdict = client.can_stop(member, wait=max(0.0, until_s - time.monotonic()), reserve=reserve)
+    if not verdict:
+        text = f"{verdict.name} cannot be stopped now: {verdict.reason}"
+    else:
+        text = f"{verdict.name} can be stopped (checked: {', '.join(verdict.namespaces)})"
+        if reserve:
+            text += "; the stop is reserved" if verdict.is_reserved else "; it could not be reserved"
+    target.show(to_json(verdict), text)
+    return int(not verdict)
 
 
 @click.command("transfer-leadership")

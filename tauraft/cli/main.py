@@ -32,6 +32,8 @@ COMMANDS = {
     "doctor": ("tauraft.cli.doctor:doctor", "Check the health of every member and suggest remedies."),
     "debug": ("tauraft.cli.debug:debug", "Write an anonymized archive for a bug report."),
     "members": ("tauraft.cli.cluster:members", "List the members of the cluster."),
+    "can-stop": ("tauraft.cli.cluster:can_stop", "Check whether a member can be stopped without an outage."),
+    "add-voter": ("tauraft.cli.cluster:add_voter", "Promote a learner to a voter."),
     "remove-member": ("tauraft.cli.cluster:remove_member", "Remove a member from the cluster."),
     "transfer-leadership": ("tauraft.cli.cluster:transfer_leadership", "Transfer leadership to another member."),
     "resume-plugin": ("tauraft.cli.cluster:resume_plugin", "Resume a suspended plugin."),

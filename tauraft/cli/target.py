@@ -74,12 +74,13 @@ class Target:
         return {} if self.key_file is None else {"key_file": self.key_file}
 
     @contextmanager
-    def client(self, *, stale: bool = False, waits: bool = False) -> Iterator[Client]:
+    def client(self, *, stale: bool = False, waits: bool = False, connect_s: float = 0) -> Iterator[Client]:
         """Connect to the cluster for the length of a ``with`` block. Raises ``NoLeader`` after ``timeout``.
 
         With ``stale``, the client only reads, from one node's own state, and needs no leader. Without
         ``--timeout``, it fails after a second if this host's node is not running. Set ``waits`` if the command
-        uses ``wait_timeout``: a very short ``--timeout`` then still leaves time to connect.
+        uses ``wait_timeout``: a very short ``--timeout`` then still leaves time to connect. ``connect_s``
+        extends the time for a node that is still starting.
         """
         import tauraft
 
@@ -96,7 +97,7 @@ class Target:
         if stale and self.wait_timeout is None and not client.options.addresses:
             _must_have_node(client.options.data_dir, client.namespace)
         with warnings_hidden():  # This wait has a timeout, and its error gives the same reason.
-            client.start(timeout=timeout)
+            client.start(timeout=max(timeout, connect_s))
         # Programs parse stderr when they pass --json, so only reports of long waits are added to the error object.
         with warnings_hidden(except_of="tauraft.locks") if self.as_json else nullcontext(), closing(client):
             yield client

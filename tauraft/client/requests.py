@@ -25,6 +25,7 @@ IDEMPOTENT_CALLS: Final = frozenset(
         "begin_backup",
         "read_backup",
         "examine_all",
+        "can_stop",
     }
 )
 

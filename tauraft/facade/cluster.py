@@ -22,10 +22,11 @@ from tauraft.facade.caller import AsyncCaller, AsyncHostKeeper
 from tauraft.facade.caller_core import Host, HostManager, OpenHost
 from tauraft.facade.findings import examination
 from tauraft.facade.primitives import AsyncPrimitives, AsyncSession
+from tauraft.facade.status import stop_verdict_of
 from tauraft.fsm import Command
 from tauraft.handle import AsyncSignal, check_name, check_patience, check_timeout
 from tauraft.logs import get_logger
-from tauraft.types import Examination, Member, MemberKeys, Sample
+from tauraft.types import Examination, Member, MemberKeys, Sample, StopVerdict
 
 R = TypeVar("R")
 Path: TypeAlias = str | os.PathLike[str]
@@ -42,7 +43,9 @@ class _Unset:
 
 UNSET: Final[Any] = _Unset()  # typed so that signatures show the option's own type
 LEAVE_TIMEOUT_S: Final = 5.0
-TRANSFER_TIMEOUT_S: Final = 10.0  # how long the leader waits for its successor
+LEADER_WAIT_S: Final = 10.0  # how long the leader may wait for other members before it answers
+CAN_STOP_PAUSE_S: Final = 0.5
+LEAVE_PAUSE_S: Final = 0.1
 HEAL_TIMEOUT_S: Final = 40.0  # several commits in both clusters
 
 logger = get_logger("tauraft.cluster")
@@ -52,6 +55,12 @@ def _given(local: dict[str, Any]) -> dict[str, Any]:
     """Pick the options that were passed to a method from its ``locals()``."""
     others = ("self", "namespace", "on_session", "signals", "_open_host", "__class__")
     return {name: value for name, value in local.items() if value is not UNSET and name not in others}
+
+
+def _check_flag(value: object, option: str) -> bool:
+    if not isinstance(value, bool):
+        raise TypeError(f"{option} must be a bool, got {type(value).__name__}")
+    return value
 
 
 class ClusterHost(Host, Protocol):
@@ -86,17 +95,64 @@ class AsyncAdministration(AsyncPrimitives):
     matches several members is refused.
     """
 
-    async def add_voter(self, peer_id: str, address: str | None = None) -> None:
+    async def add_voter(self, peer_id: str, address: str | None = None, *, force: bool = False) -> None:
         """Promote a member to a voter, or add the node at ``address`` that is looking for a cluster. This is
         idempotent.
+
+        Raises ``Refused`` with the code ``quorum-at-risk`` if the member is down or behind, unless ``force`` is true.
         """
         at = None if address is None else config.check_address("address", address)
-        arguments = {"peer_id": check_name(peer_id, "peer_id"), "address": at}
-        await self._caller.call("add_voter", arguments, None)
+        arguments = {"peer_id": check_name(peer_id, "peer_id"), "address": at, "force": _check_flag(force, "force")}
+        await self._caller.call("add_voter", arguments, self._caller.timeout + LEADER_WAIT_S)
 
-    async def remove_server(self, peer_id: str) -> None:
-        """Remove a member, which may be the leader. This is idempotent. Raises ``Refused`` for the last member."""
-        await self._caller.call("remove_server", {"peer_id": check_name(peer_id, "peer_id")}, None)
+    async def remove_server(self, peer_id: str, *, force: bool = False) -> None:
+        """Remove a member, which may be the leader. This is idempotent. Raises ``Refused`` for the last member.
+
+        Raises ``Refused`` with the code ``quorum-at-risk`` if the remaining voters would have no working quorum, unless
+        ``force`` is true.
+        """
+        arguments = {"peer_id": check_name(peer_id, "peer_id"), "force": _check_flag(force, "force")}
+        await self._caller.call("remove_server", arguments, self._caller.timeout + LEADER_WAIT_S)
+
+    async def can_stop(
+        self, member: str | None = None, *, wait: float | None = 0, reserve: bool = False
+    ) -> StopVerdict:
+        """Check whether ``member``, or by default this host's node, can be stopped without an outage.
+
+        The check covers all namespaces of that node. It is repeated for up to ``wait`` seconds (None means forever)
+        until the result is true, unless the cluster has too few members for that ever to happen.
+
+        Pass ``reserve=True`` if you are going to stop the member. If the result is true, all other checks then count
+        the member as stopped, until it has restarted or for at most a minute.
+        """
+        if member is None and not self._has_own_node():
+            raise errors.InvalidArgument(
+                "name the member to be stopped, because a client with addresses has no node of its own", option="member"
+            )
+        name = None if member is None else check_name(member, "member")
+        arguments = {"member": name, "reserve": _check_flag(reserve, "reserve")}
+        wait_s = check_patience(wait)
+        until_s = float("inf") if wait_s is None else self._caller.now() + wait_s
+        while True:
+            try:
+                told = await self._caller.call("can_stop", arguments, self._caller.timeout + LEADER_WAIT_S)
+            except errors.InvalidCommand as error:
+                raise errors.Refused(
+                    "older-members",
+                    "this node runs release 0.3.0 or earlier, which cannot answer that; ask a node that has been "
+                    "upgraded, and name the member",
+                ) from error
+            except errors.Unavailable:
+                if self._caller.now() >= until_s:
+                    raise
+            else:
+                verdict = stop_verdict_of(told)
+                if verdict or verdict.is_final or self._caller.now() >= until_s:
+                    return verdict
+            await AsyncSignal(self._caller.has_stopped).wait(CAN_STOP_PAUSE_S)
+
+    def _has_own_node(self) -> bool:
+        return True
 
     async def member_keys(self) -> tuple[MemberKeys, ...]:
         """List the shared keys that each member accepts. Drop an old key only when all members accept the new one."""
@@ -114,7 +170,7 @@ class AsyncAdministration(AsyncPrimitives):
         Raises ``Refused`` if the leader stays the same, and ``Unavailable`` if it has stepped down but the wanted member
         is not known to lead.
         """
-        await self._caller.call("transfer_leadership", {"to": to}, self._caller.timeout + TRANSFER_TIMEOUT_S)
+        await self._caller.call("transfer_leadership", {"to": to}, self._caller.timeout + LEADER_WAIT_S)
 
     async def resume_plugin(self, name: str) -> None:
         """Resume a suspended plugin unchanged. This is idempotent.
@@ -220,7 +276,8 @@ class AsyncCluster(AsyncAdministration):
     - ``snapshot_dir`` is where snapshots are stored, if not in ``data_dir``.
     - ``history_bytes`` and ``sql_memory_bytes`` limit the disk space and the memory that SQL uses.
     - ``plugins`` lists modules or state machines to run in addition to the installed ones.
-    - ``on_close="leave"`` removes the member from the cluster when it closes.
+    - ``on_close="leave"`` removes the member from the cluster when it closes, unless the remaining voters would have no
+      working quorum.
 
     Options for discovery and security:
 
@@ -360,13 +417,26 @@ class AsyncCluster(AsyncAdministration):
             raise self._caller.failure
 
     async def _leave(self) -> None:
-        """Remove this member if ``on_close="leave"`` is set, unless it is the last one."""
+        """Remove this member if ``on_close="leave"`` is set, unless that leaves no working quorum.
+
+        The request is repeated if it collides with an election or with the departure of another member.
+        """
         is_ours = self.options.on_close == "leave" and not self._caller.is_forked
-        if is_ours and self.state in ("leader", "follower", "learner", "candidate"):
+        if not is_ours or self.state not in ("leader", "follower", "learner", "candidate"):
+            return
+        left_s = LEAVE_TIMEOUT_S
+        until_s = self._caller.now_ns() / 1e9 + left_s
+        while True:
             try:
-                await self._caller.call("remove_server", {"peer_id": self.peer_id}, LEAVE_TIMEOUT_S)
+                await self._caller.call("remove_server", {"peer_id": self.peer_id}, left_s)
+                return
             except errors.TauraftError as error:
-                logger.warning("%s closes as a member after all: %s", self.namespace, error)
+                left_s = until_s - self._caller.now_ns() / 1e9 - LEAVE_PAUSE_S
+                may_pass = isinstance(error, errors.NotLeader | errors.NoLeader) or error.retry_after is not None
+                if not may_pass or left_s <= 0:
+                    logger.warning("%s closes as a member after all: %s", self.namespace, error)
+                    return
+            await AsyncSignal(self._caller.has_stopped).wait(LEAVE_PAUSE_S)
 
     async def apply(self, command: Command[R], *, timeout: float | None = None, forward: bool = True) -> R:
         """Run a command like ``submit``, but with a ``timeout`` of at most 60 seconds.
@@ -515,6 +585,9 @@ class AsyncClient(AsyncAdministration):
             only_reads=self.options.stale,
         )
         super().__init__(self.options.namespace, caller, on_session, signals)
+
+    def _has_own_node(self) -> bool:
+        return not self.options.addresses
 
     def _enter_client(self, engine: Engine) -> HostManager:
         opened: HostManager = import_module("tauraft.facade.client_host").open_host(self.options, engine)

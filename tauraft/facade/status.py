@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Final
 
-from tauraft.types import Member, Status
+from tauraft.types import Member, Status, StopVerdict
 
 _LATER_FIELDS: Final = ("label", "health", "health_reason", "is_ready", "lag_bytes", "lag_s")
 
@@ -21,6 +21,11 @@ def member_of(told: Mapping[str, Any]) -> Member:
         # A node of an earlier release does not send all of these.
         **{name: told[name] for name in _LATER_FIELDS if name in told},
     )
+
+
+def stop_verdict_of(told: Mapping[str, Any]) -> StopVerdict:
+    known = {field.name: told[field.name] for field in fields(StopVerdict)}
+    return StopVerdict(**known | {"away": tuple(told["away"]), "namespaces": tuple(told["namespaces"])})
 
 
 def status_of(told: Mapping[str, Any]) -> Status:

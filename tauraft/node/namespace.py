@@ -393,6 +393,9 @@ class Namespace:
                 measurements=lambda: samples(node, options.namespace),
                 look_around=detector.look_around,
                 facts_of_node=partial(facts_of, node),
+                stopping_of_node=lambda: {
+                    name: one.administration.stopping for name, one in node.namespaces.items() if one.administration
+                },
             ),
         )
         service = CommandService(

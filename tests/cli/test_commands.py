@@ -138,6 +138,15 @@ def test_a_node_that_stops_by_itself_ends_its_process_and_says_why(tmp_path: Pat
         node.stdout.close()
 
 
+def test_status_does_not_wait_for_a_node_that_is_not_running(tmp_path: Path) -> None:
+    done = subprocess.run(
+        [sys.executable, "-m", "tauraft", "-n", "/raft/none", "--data-dir", str(tmp_path), "status"],
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 3 and "pass --timeout to wait" in done.stderr
+
+
 def test_an_operator_manages_the_members_from_the_command_line(shell: Shell) -> None:
     assert shell.json("snapshot")["index"]
     typo = shell.run("--json", "remove-member", "no-such-peer")
@@ -145,6 +154,9 @@ def test_an_operator_manages_the_members_from_the_command_line(shell: Shell) -> 
     (only,) = shell.json("members")["members"]  # type: ignore[misc]
     refused = shell.run("remove-member", only["peer_id"][-6:])
     assert refused.returncode == 1, refused.stderr
+    assert shell.json("add-voter", f"...{only['peer_id'][-6:]}") == {"voter": only["peer_id"]}
+    alone = shell.run("--json", "can-stop", "--wait", "600", "--reserve")
+    assert (alone.returncode, json.loads(alone.stdout)["is_final"]) == (1, True)
     assert shell.run("resume-plugin", "acme.none").returncode == 1
 
 

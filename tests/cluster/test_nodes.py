@@ -79,6 +79,17 @@ def test_namespaces_over_several_nodes_are_clusters_of_their_own(nodes: Nodes, t
         assert [one.get("k") for one in members] == [str(number).encode()] * 3
 
 
+def test_a_node_can_be_stopped_only_if_all_of_its_namespaces_can_spare_it(nodes: Nodes, tmp_path: Path) -> None:
+    opened = [nodes.keep(tauraft.Node(data_dir=tmp_path / name, preset="local")).start() for name in "abc"]
+    shared = [node.cluster("/raft/shared").start(timeout=30) for node in opened]
+    eventually(lambda: roles(shared[0]) == ["voter"] * 3, "three voters")
+    with opened[0].cluster("/raft/single"):
+        refusal = shared[1].can_stop(opened[0].peer_id[-6:], wait=None, reserve=True)
+        assert not refusal and refusal.is_final and refusal.reason.startswith("in /raft/single, it is the only voter")
+        assert shared[1].can_stop(wait=20, reserve=True).is_reserved, "the refused request has reserved nothing"
+    assert shared[0].can_stop().away == (opened[1].peer_id,)
+
+
 def test_an_async_node_is_the_same_awaited(nodes: Nodes, tmp_path: Path) -> None:
     async def story() -> None:
         node = tauraft.AsyncNode(data_dir=tmp_path / "node", preset="local")

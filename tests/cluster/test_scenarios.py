@@ -7,7 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -254,6 +254,23 @@ def test_a_node_that_leaves_on_close_is_no_member_any_more(nodes: Nodes) -> None
     leader.close()
     eventually(lambda: len(follower.members()) == 1, "the leader left too")
     follower.set("k", "v")
+
+
+def test_a_node_stays_a_member_if_its_leaving_would_cost_the_quorum(nodes: Nodes) -> None:
+    leader, leaving, down = nodes.voters("a", "b", "c", on_close="leave")
+    down.options = replace(down.options, on_close="stay")
+    down.close()
+    leaving.close()
+    nodes.again(down).set("k", "v")
+    assert len(leader.members()) == 3
+
+
+def test_nodes_that_close_at_once_all_leave(nodes: Nodes) -> None:
+    *leaving, last = nodes.voters("a", "b", "c", on_close="leave")
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(lambda node: node.close(), leaving))
+    last.set("k", "v")
+    assert len(last.members()) == 1
 
 
 def test_a_rollout_replaces_every_node_by_one_with_an_empty_disk_and_loses_nothing(nodes: Nodes) -> None:

@@ -21,7 +21,7 @@ def test_a_change_that_the_next_leader_overwrote_is_not_reported_as_done() -> No
 
         async def remove() -> None:
             with pytest.raises(NotLeader, match="nothing was"):
-                await old.administration.call("remove_server", {"peer_id": others[0].peer_id})
+                await old.administration.call("remove_server", {"peer_id": others[0].peer_id, "force": True})
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(remove)

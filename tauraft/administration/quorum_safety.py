@@ -1,0 +1,132 @@
+"""Decides whether a membership change, or stopping a member, leaves a quorum that works.
+
+These are pure functions of the membership and of each member's ``Standing``, which ``roll_call`` collects. A step is
+safe if writes can go on afterwards without waiting for any member to return or catch up. Giving up a member that
+contributes nothing is also safe while the others commit entries, however slowly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TypeAlias
+
+from tauraft.core import Member, Membership
+from tauraft.records import dataclass
+from tauraft.replica import HealthState, MemberHealth, spare_voters
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """What is known about one member at the time of a decision.
+
+    Attributes:
+        health: The verdict of the health model, which can take seconds to notice a failure.
+        is_confirmed: The member has stored the newest entry and has answered since the request was made.
+        reserved_s: For how much longer an operator has permission to stop the member, or 0.
+    """
+
+    name: str
+    health: MemberHealth
+    is_confirmed: bool = True
+    reserved_s: float = 0.0
+
+    @property
+    def problem(self) -> str:
+        """The reason why the cluster cannot fully rely on the member, as a sentence, or an empty string."""
+        if self.reserved_s:
+            return f"{self.name} is about to be stopped (reserved for another {self.reserved_s:.0f} s)"
+        if not (self.health.counts_for_quorum and self.health.is_ready):
+            return f"{self.name} {self.health.describe()}"
+        return "" if self.is_confirmed else f"{self.name} did not confirm a test write in time"
+
+
+Standings: TypeAlias = Mapping[Member, Standing]
+
+
+@dataclass(frozen=True, slots=True)
+class Objection:
+    """The reason why a step is not safe now.
+
+    ``away`` lists the members that are to blame. ``is_final`` means that the step is unsafe even if all members are
+    healthy, so waiting does not help.
+    """
+
+    reason: str
+    away: tuple[Member, ...] = ()
+    is_final: bool = False
+
+
+def objection_to_change(before: Membership, after: Membership, standings: Standings) -> Objection | None:
+    """Return why changing the membership from ``before`` to ``after`` is unsafe, or None if it is safe."""
+    if after.voters == before.voters:
+        return None
+    added = sorted(after.voters - before.voters)
+    unfit = tuple(member for member in added if standings[member].problem)
+    if unfit:
+        return Objection(_problems(unfit, standings), unfit)
+    if not _commits(before, standings):
+        return _objection("the cluster cannot commit entries at the moment", _voters(before), standings)
+    if not added and _are_lost(before.voters - after.voters, standings):
+        return None
+    return _objection_to(after, (), standings)
+
+
+def objection_to_stop(membership: Membership, member: Member, standings: Standings) -> Objection | None:
+    """Return why stopping ``member`` is unsafe, or None if it is safe."""
+    if member not in _voters(membership):
+        return None
+    if len(_voters(membership)) < 3:
+        how_many = "it is the only voter" if len(_voters(membership)) == 1 else "there are only two voters"
+        reason = f"{how_many}, so the cluster stops with it; it takes three voters to tolerate the loss of one"
+        return Objection(reason, is_final=len(membership.all_members()) < 3)  # learners may yet be promoted
+    if _are_lost([member], standings) and _commits(membership, standings):
+        return None
+    return _objection_to(membership, [member], standings)
+
+
+def _objection_to(membership: Membership, stopped: Collection[Member], standings: Standings) -> Objection | None:
+    """Object unless ``membership`` has a working quorum without the members in ``stopped``."""
+    usable = {
+        member: standing.health
+        for member, standing in standings.items()
+        if standing.is_confirmed and not standing.reserved_s and member not in stopped
+    }
+    if spare_voters(membership, usable) >= 0:
+        return None
+    remaining = _voters(membership).difference(stopped)
+    for voters in filter(None, (membership.voters, membership.outgoing)):
+        working = sum(member in usable and usable[member].counts_for_quorum for member in voters)
+        if working <= len(voters) // 2:
+            result = f"{working} of {len(voters)} voters would be working, and a quorum needs {len(voters) // 2 + 1}"
+            return _objection(result, remaining, standings)
+    return _objection("no remaining voter would be able to lead", remaining, standings)
+
+
+def _objection(result: str, voters: Collection[Member], standings: Standings) -> Objection:
+    away = tuple(member for member in sorted(voters) if standings[member].problem)
+    return Objection(f"{result}: {_problems(away, standings)}" if away else result, away)
+
+
+def _problems(members: Collection[Member], standings: Standings) -> str:
+    return "; ".join(standings[member].problem for member in members)
+
+
+def _commits(membership: Membership, standings: Standings) -> bool:
+    """Return whether a quorum has just confirmed a write."""
+    return all(
+        sum(standings[member].is_confirmed for member in voters) > len(voters) // 2
+        for voters in (membership.voters, membership.outgoing)
+        if voters
+    )
+
+
+def _are_lost(members: Collection[Member], standings: Standings) -> bool:
+    """Return whether all of ``members`` are dead or store nothing. A member that is only slow is not lost."""
+    return not any(
+        standing.is_confirmed or standing.health.is_progressing or standing.health.state is HealthState.UNKNOWN
+        for standing in (standings[member] for member in members)
+    )
+
+
+def _voters(membership: Membership) -> frozenset[Member]:
+    return membership.voters | membership.outgoing

@@ -1,0 +1,138 @@
+"""Finds out which members work at this very moment, before a step that could cost the quorum.
+
+The health model takes seconds to notice a member that has just died, and an idle cluster does not notice a full disk at
+all. The leader therefore appends an empty entry and sees who stores it. It also asks each member whether an operator is
+about to stop it. ``quorum_safety`` draws the conclusions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from tauraft.administration.quorum_safety import Objection, Standing, Standings
+from tauraft.administration.reservations import Reservations
+from tauraft.administration.surroundings import Surroundings
+from tauraft.administration.waiting import poll_until
+from tauraft.core import EntryKind, Index, Member, ProposalDropped
+from tauraft.errors import NotLeader, Refused, Unavailable
+from tauraft.protocol import MalformedFrame
+from tauraft.replica import HealthState, LeaderInfo, Replica, confirm_read, name_of
+from tauraft.transport.transport import TransportError
+
+TIMEOUT_S: Final = 3.0
+ASK_AGAIN_S: Final = 0.2
+
+
+class RollCall:
+    """One check of the voters, and of the learners in ``also``."""
+
+    def __init__(
+        self, replica: Replica, around: Surroundings, reservations: Reservations, also: Collection[Member] = ()
+    ) -> None:
+        self._replica, self._around, self._reservations = replica, around, reservations
+        self._also = frozenset(also)
+        self._term, self._is_leader = replica.raft.term, replica.is_leader
+        self._reserved_s: dict[Member, float] = {}  # has a value for each member that is confirmed
+
+    async def objection(self, judge: Callable[[Standings], Objection | None]) -> Objection | None:
+        """Collect answers until ``judge`` has no objection or the time is up, and return its last verdict.
+
+        No other task runs between that verdict and the return, so the caller can act on it. Raises ``NotLeader`` if the
+        leader changes meanwhile.
+        """
+        replica, raft = self._replica, self._replica.raft
+        hopeless_at_s = trio.current_time() + replica.timing.election_s
+
+        def is_decided() -> bool:
+            if not self._is_same_term():
+                return True
+            standings = self._standings()
+            found = judge(standings)
+            if found is None or found.is_final:
+                return True
+            is_hopeless = bool(found.away) and all(
+                standings[member].reserved_s or standings[member].health.state is HealthState.UNREACHABLE
+                for member in found.away
+            )
+            return is_hopeless and trio.current_time() >= hopeless_at_s
+
+        deadline_s = trio.current_time() + max(TIMEOUT_S, 2 * replica.timing.election_s)
+        # Leaving the nursery lets other requests run, so the verdict is checked again afterwards.
+        while not is_decided() and trio.current_time() < deadline_s:
+            async with trio.open_nursery() as tasks:
+                tasks.start_soon(self._call_all)
+                await poll_until(replica, is_decided, max(0.0, deadline_s - trio.current_time()))
+                tasks.cancel_scope.cancel()
+        if not self._is_same_term() or raft.leader is None:
+            raise NotLeader("the leader changed while it checked the members; nothing was changed, try again")
+        return judge(self._standings())
+
+    def _is_same_term(self) -> bool:
+        return (self._replica.raft.term, self._replica.is_leader) == (self._term, self._is_leader)
+
+    def _standings(self) -> Standings:
+        replica = self._replica
+        return {
+            member: Standing(
+                name_of(replica, member), health, member in self._reserved_s, self._reserved_s.get(member, 0)
+            )
+            for member, health in replica.health.members().items()
+        }
+
+    async def _call_all(self) -> None:
+        index = await self._newest_index()
+        called: set[Member] = set()
+        async with trio.open_nursery() as tasks:
+            while True:  # a learner may be promoted meanwhile
+                membership = self._replica.raft.membership
+                for member in sorted((membership.voters | membership.outgoing | self._also) - called):
+                    called.add(member)
+                    tasks.start_soon(self._call, member, index)
+                await self._replica.members_changed.wait()
+
+    async def _newest_index(self) -> Index:
+        """Return the index that a member must reach to be confirmed. A leader appends a new entry for this."""
+        replica = self._replica
+        if not self._is_leader:
+            await confirm_read(replica)
+            return replica.applied_index
+        while True:
+            with suppress(ProposalDropped):  # leadership is being transferred
+                index, _ = replica.raft.propose(b"", EntryKind.NOOP)
+                replica.wake()
+                return index
+            await trio.sleep(ASK_AGAIN_S)
+
+    async def _call(self, member: Member, index: Index) -> None:
+        """Confirm ``member`` once it has reached ``index`` and has said whether it is reserved."""
+        replica = self._replica
+        if member == replica.me:
+            self._reserved_s[member] = self._reservations.remaining_s()
+            return
+        if self._is_leader:
+            await poll_until(replica, lambda: replica.raft.acknowledged().get(member, 0) >= index, float("inf"))
+        while True:
+            with suppress(Refused, Unavailable, TransportError, MalformedFrame, TimeoutError):
+                if self._is_leader or (await self._ask(member, "status"))["applied_index"] >= index:
+                    self._reserved_s[member] = await self._reservation_of(member)
+                    return
+            await trio.sleep(ASK_AGAIN_S)
+
+    async def _reservation_of(self, member: Member) -> float:
+        health = self._replica.health.members().get(member)
+        if self._around.ask is None or (health is not None and health.state is HealthState.MISSING_PLUGIN):
+            return 0.0  # a member without a plugin answers no requests, so nobody can have reserved it
+        try:
+            return float(await self._ask(member, "stop_reservation"))
+        except Refused:  # it runs release 0.3.0 or earlier, which has no reservations
+            return 0.0
+
+    async def _ask(self, member: Member, method: str) -> Any:
+        assert self._around.ask is not None
+        return await self._around.ask(
+            LeaderInfo(member.peer_id, self._replica.addresses_of(member.peer_id)), method, {}
+        )

@@ -1,0 +1,192 @@
+"""Answers whether a member can be stopped now, and reserves that stop on request.
+
+The request ``can_stop`` goes to the member in question, because only its node knows which other namespaces would stop
+with it. For each namespace, that node sends ``judge_stop`` to the leader, which takes a roll call.
+
+Two operators must not both be told to go ahead if the cluster can spare only one voter. The leader therefore reserves
+the member first (``stop_reservation``) and reads the other members' reservations afterwards. Of two such requests, at
+least one sees the other, even if different leaders handle them.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final, TypeAlias
+
+import trio
+
+from tauraft.administration.lookup import member_named
+from tauraft.administration.quorum_safety import Objection, Standings, objection_to_stop
+from tauraft.administration.reservations import Reservations
+from tauraft.administration.roll_call import TIMEOUT_S as ROLL_CALL_S, RollCall
+from tauraft.administration.surroundings import Surroundings
+from tauraft.core import Member
+from tauraft.errors import InvalidCommand, NoLeader, NotLeader, Refused, TauraftError, Unavailable
+from tauraft.protocol import FORWARDED, MalformedFrame
+from tauraft.replica import HealthState, LeaderInfo, Replica, name_of
+from tauraft.transport.transport import TransportError
+
+TIMEOUT_S: Final = 12.0  # for all namespaces together; below the timeout of a forwarded request
+MAX_AT_ONCE: Final = 32  # namespaces that are checked concurrently
+
+Verdict: TypeAlias = dict[str, Any]  # the fields of ``tauraft.types.StopVerdict``
+
+
+class Stopping:
+    """Handles the requests ``can_stop``, ``judge_stop`` and ``stop_reservation`` for one replica."""
+
+    def __init__(self, replica: Replica, around: Surroundings, reservations: Reservations) -> None:
+        self._replica, self._around, self._reservations = replica, around, reservations
+        self._reserving = trio.Lock()  # without it, two simultaneous requests could refuse each other
+        self._requests = 0
+
+    async def can_stop(self, arguments: dict[str, Any]) -> Verdict:
+        """Return whether the member named in the request, or else this one, can be stopped in all of its namespaces."""
+        replica, name = self._replica, arguments.get("member")
+        member = replica.me if name in (None, replica.peer_id) else member_named(replica, str(name))
+        if member is None:
+            raise Refused("no-such-member", f"no member has {name!r:.100} as its id, label or host")
+        self._requests += 1
+        request_id = f"{replica.peer_id} {replica.clock_ns()} {self._requests}" if arguments.get("reserve") else None
+        arguments = {**arguments, "member": member.peer_id, "request_id": request_id}
+        if member == replica.me:
+            return await self._judge_node(arguments)
+        if FORWARDED not in arguments and self._around.forward is not None and replica.is_connected(member.peer_id):
+            try:
+                verdict: Verdict = await self._around.forward(self._where(member), "can_stop", arguments)
+            except (InvalidCommand, NoLeader):
+                pass  # it runs an earlier release or serves no requests, so only this namespace can be checked
+            except Unavailable:
+                if self._is_working(member):
+                    return self._verdict(member, Objection("it did not say which namespaces it runs"))
+            else:
+                return verdict
+        with trio.move_on_after(TIMEOUT_S):
+            return await self._ask_leader(member, arguments)
+        return self._verdict(member, Objection("the leader did not answer in time"))
+
+    async def _judge_node(self, arguments: dict[str, Any]) -> Verdict:
+        """Combine the verdicts of all namespaces that this node runs."""
+        parts = self._around.stopping_of_node() or {self._replica.namespace: self}
+        first, *others = sorted(parts)
+        verdicts: dict[str, Verdict] = {}
+        limiter = trio.CapacityLimiter(MAX_AT_ONCE)
+
+        async def judge(namespace: str) -> None:
+            part = parts[namespace]
+            async with limiter:
+                verdicts[namespace] = await part._ask_leader(part._replica.me, arguments)
+            if not verdicts[namespace]["can_stop"]:
+                tasks.cancel_scope.cancel()
+
+        refusal: Verdict | None = self._verdict(self._replica.me, Objection("a leader did not answer in time"))
+        try:
+            with trio.move_on_after(TIMEOUT_S):
+                # Competing nodes meet in the first namespace, so they do not each reserve a part of the rest.
+                verdicts[first] = await parts[first]._ask_leader(parts[first]._replica.me, arguments)
+                if verdicts[first]["can_stop"]:
+                    async with trio.open_nursery() as tasks:
+                        for namespace in others:
+                            tasks.start_soon(judge, namespace)
+                refusal = next((verdicts[name] for name in sorted(verdicts) if not verdicts[name]["can_stop"]), None)
+        finally:
+            if refusal is not None and arguments["request_id"] is not None:
+                for part in parts.values():
+                    part._reservations.release(arguments["request_id"])
+        if refusal is None:
+            is_reserved = all(verdict["is_reserved"] for verdict in verdicts.values())
+            return verdicts[first] | {"namespaces": sorted(parts), "is_reserved": is_reserved}
+        if others:
+            return refusal | {"reason": f"in {refusal['namespaces'][0]}, {refusal['reason']}"}
+        return refusal
+
+    async def _ask_leader(self, member: Member, arguments: dict[str, Any]) -> Verdict:
+        """Return the verdict on ``member`` for this namespace. A missing leader is a reason to refuse."""
+        replica, leader = self._replica, self._replica.leader
+        if leader is None:
+            membership = replica.raft.membership
+            if member not in membership.voters | membership.outgoing:
+                return self._verdict(member, None)
+            return self._verdict(member, Objection(f"no leader is known ({replica.unavailable_reason or 'election'})"))
+        try:
+            if not replica.is_leader and self._around.forward is not None:
+                with suppress(InvalidCommand):  # the leader runs release 0.3.0 or earlier, so this replica judges
+                    verdict: Verdict = await self._around.forward(leader, "judge_stop", arguments)
+                    return verdict
+            return await self.judge(arguments)
+        except TauraftError as error:
+            return self._verdict(member, Objection(str(error)))
+
+    async def judge(self, arguments: dict[str, Any]) -> Verdict:
+        """Take a roll call in this namespace. With a ``request_id``, reserve the member if it can be stopped."""
+        member, request_id = member_named(self._replica, arguments["member"]), arguments.get("request_id")
+        if member is None:  # it has been removed
+            return self._verdict(Member(arguments["member"], 0), None)
+        objection = await self._objection(member)
+        if objection is not None or request_id is None:
+            return self._verdict(member, objection)
+        async with self._reserving:
+            is_reserved = await self._tell(member, {"add": request_id})
+            if is_reserved is None:
+                objection = Objection("it did not confirm the reservation")
+            else:
+                try:
+                    objection = await self._objection(member)
+                except NotLeader as error:
+                    objection = Objection(str(error))
+            if objection is not None:
+                await self._tell(member, {"release": request_id})
+        return self._verdict(member, objection) | {"is_reserved": objection is None and bool(is_reserved)}
+
+    async def reservation(self, arguments: dict[str, Any]) -> float:
+        """Add or release a reservation of this member if the request says so, and return the seconds that remain."""
+        if arguments.get("add") is not None:
+            self._reservations.add(arguments["add"])
+        if arguments.get("release") is not None:
+            self._reservations.release(arguments["release"])
+        return self._reservations.remaining_s()
+
+    async def _objection(self, member: Member) -> Objection | None:
+        raft = self._replica.raft
+
+        def judge(standings: Standings) -> Objection | None:
+            if raft.has_pending_change:
+                return Objection("a membership change or an election is in progress")
+            return objection_to_stop(raft.membership, member, standings)
+
+        return await RollCall(self._replica, self._around, self._reservations).objection(judge)
+
+    async def _tell(self, member: Member, arguments: dict[str, Any]) -> bool | None:
+        """Send ``stop_reservation``. Return False if the member has no reservations, and None if it did not answer."""
+        if member == self._replica.me:
+            await self.reservation(arguments)
+            return True
+        if self._around.ask is None or not self._is_working(member):
+            return False
+        with trio.move_on_after(ROLL_CALL_S), suppress(Unavailable, TransportError, MalformedFrame, TimeoutError):
+            try:
+                await self._around.ask(self._where(member), "stop_reservation", arguments)
+            except InvalidCommand:  # it runs release 0.3.0 or earlier
+                return False
+            return True
+        return None
+
+    def _is_working(self, member: Member) -> bool:
+        """Return whether ``member`` can be expected to answer requests."""
+        health = self._replica.health.members().get(member)
+        return health is not None and health.state not in (HealthState.UNREACHABLE, HealthState.MISSING_PLUGIN)
+
+    def _where(self, member: Member) -> LeaderInfo:
+        return LeaderInfo(member.peer_id, self._replica.addresses_of(member.peer_id))
+
+    def _verdict(self, member: Member, objection: Objection | None) -> Verdict:
+        return {
+            "can_stop": objection is None,
+            "peer_id": member.peer_id,
+            "name": name_of(self._replica, member),
+            "reason": "" if objection is None else objection.reason,
+            "away": [] if objection is None else [one.peer_id for one in objection.away],
+            "is_final": objection is not None and objection.is_final,
+            "is_reserved": False,
+            "namespaces": [self._replica.namespace],
+        }
