@@ -1,6 +1,6 @@
 #!/bin/sh
 # What the system must bring before `python -m venv` and pip can do the rest: a Python 3.11 to 3.13 that works and has
-# venv, a C compiler, and the headers of Python and GMP (libp2p needs fastecdsa, which comes as source only).
+# venv, a C compiler, and the headers of Python and GMP (the tests use py-libp2p, which needs fastecdsa built from source).
 #
 # Prints on stdout the Python to use, and nothing else. What is missing is installed by root on Debian and its kin;
 # anyone else is told in one sentence what is missing and the command that installs it, exit code 1.

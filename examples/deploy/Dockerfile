@@ -2,12 +2,9 @@
 # this: it is a node itself.
 
 FROM python:3.13-slim AS build
-# For fastecdsa, which libp2p needs.
-RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev libgmp-dev
 RUN python -m venv /opt/tauraft && /opt/tauraft/bin/pip install --no-cache-dir "tauraft[http]"
 
 FROM python:3.13-slim
-RUN apt-get update && apt-get install -y --no-install-recommends libgmp10 && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/tauraft /opt/tauraft
 # Volumes move from host to host, so a data directory must not be bound to one machine's id.
 RUN : > /etc/machine-id && useradd --uid 10001 tauraft && install -d -o tauraft -g tauraft -m 0700 /data

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 TOLD_LABELS: Final = ("state", "le")  # metric labels that are kept, because their values are not chosen by the user
 _IP: Final = re.compile(r"\b(?!127\.)\d{1,3}(?:\.\d{1,3}){3}\b|(?<=/ip6/)[0-9a-f:.]+")
-PACKAGES: Final = ("tauraft", "libp2p", "trio", "anyio", "msgpack", "cryptography", "duckdb", "pluggy")
+PACKAGES: Final = ("tauraft", "noiseprotocol", "trio", "anyio", "msgpack", "cryptography", "duckdb", "pluggy")
 
 
 class Disguise:

@@ -1,35 +1,45 @@
-"""What docs/install.md says can be left out is never loaded, by a node or a client."""
+"""A node and a client load only packages that installing tauraft brings along."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
+from importlib.metadata import requires
 from pathlib import Path
 
 import pytest
-
-from tests.docs.pages import DOCS, snippets
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 LOADED = """
-import importlib.metadata, json, sys
+import sys
+before = set(sys.modules)
+import importlib.metadata, json
 import tauraft
 
 with tauraft.Cluster("/raft/install", preset="local") as cluster:
     with tauraft.Client("/raft/install", list(cluster.addresses)) as client:
-        client.kv.put("a", b"over libp2p")
-loaded = {name.partition(".")[0] for name in sys.modules}
+        client.kv.put("a", b"over the network")
+loaded = {name.partition(".")[0] for name in set(sys.modules) - before}
 packages = importlib.metadata.packages_distributions()
-print(json.dumps(sorted({one.lower().replace("_", "-") for name in loaded for one in packages.get(name, [])})))
+print(json.dumps([one for name in loaded for one in packages.get(name, [])]))
 """
 
 
+def installed_with(package: str) -> set[str]:
+    needed = [Requirement(line) for line in requires(package) or ()]
+    names = [one.name for one in needed if one.marker is None or one.marker.evaluate({"extra": ""})]
+    return {canonicalize_name(package)}.union(*map(installed_with, names))
+
+
+def test_a_plain_installation_has_at_most_30_packages() -> None:
+    assert len(installed_with("tauraft")) <= 30
+
+
 @pytest.mark.middle
-def test_what_can_be_left_out_is_never_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_else_is_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
     done = subprocess.run([sys.executable, "-c", LOADED], capture_output=True, text=True, timeout=100, check=True)
-    loaded = set(json.loads(done.stdout))
-    (listed,) = snippets(DOCS / "install.md", "text")
-    unused = {line.partition(";")[0] for line in listed.text.splitlines()}
-    assert "fastecdsa" in unused and "libp2p" in loaded
-    assert not unused & loaded
+    loaded = set(map(canonicalize_name, json.loads(done.stdout)))
+    assert "noiseprotocol" in loaded and loaded <= installed_with("tauraft")

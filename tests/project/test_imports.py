@@ -13,7 +13,7 @@ import pytest
 
 import tauraft
 
-HEAVY = {"anyio", "cryptography", "duckdb", "libp2p", "pyarrow", "rich", "trio"}
+HEAVY = {"anyio", "cryptography", "duckdb", "noise", "pyarrow", "rich", "trio"}
 ROOT = Path(tauraft.__file__).parent.parent
 SOURCES = {
     "tauraft": ROOT,
@@ -27,7 +27,7 @@ SOURCES = {
 IMPORT_EACH = """
 import gc, importlib, json, os, sys, traceback
 gc.disable()
-import anyio, click, cryptography, duckdb, libp2p, msgpack, pluggy, rich, trio
+import anyio, click, cryptography, duckdb, msgpack, pluggy, rich, trio
 import celery.beat, django.core.management.commands.migrate, kazoo.client, limits.storage, starlette.requests, tooz.coordination
 failures = {}
 for name in json.load(sys.stdin):
@@ -92,13 +92,10 @@ import json, os, sys, tauraft
 os.environ["TAURAFT_STATE_DIR"] = {str(tmp_path)!r}
 with tauraft.Cluster("/raft/imports", preset="local") as cluster:
     cluster.kv.put("k", b"v")
-    alone = list(sys.modules)
-import tauraft.transport.libp2p.library
-print(json.dumps([alone, list(sys.modules)]))
+print(json.dumps(list(sys.modules)))
 """
-    alone, with_peers = map(set, json.loads(in_fresh_process(code)))
-    assert not alone & {"anyio", "libp2p"}
-    assert not with_peers & {"asyncio", "decimal", "difflib", "duckdb", "psutil", "rich", "tarfile", "tomllib"}
+    loaded = set(json.loads(in_fresh_process(code)))
+    assert not loaded & {"anyio", "asyncio", "decimal", "difflib", "duckdb", "psutil", "rich", "tarfile", "tomllib"}
 
 
 @pytest.mark.slow  # a fork for each module; `.ci/run` does it

@@ -21,13 +21,12 @@ from tauraft.transport.secure_frames import REKEY_AFTER, RecordOpener, RecordSea
 
 
 class Session:
-    """What a carrier asks of the library's, once it has the socket."""
+    """The part of a ``NoiseSession`` that a carrier still needs once it has taken over the socket."""
+
+    remote_address = "127.0.0.1", 1
 
     def __init__(self, raw: GuardedStream, is_initiator: bool) -> None:
         self.raw, self.is_initiator = raw, is_initiator
-
-    def get_remote_address(self) -> tuple[str, int]:
-        return "127.0.0.1", 1
 
     async def close(self) -> None:
         await self.raw.close()

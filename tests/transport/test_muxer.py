@@ -12,23 +12,16 @@ import psutil
 import pytest
 import trio
 import trio.testing
-from libp2p import new_host
-from libp2p.crypto.ed25519 import create_new_key_pair
-from libp2p.crypto.x25519 import create_new_key_pair as x25519_key_pair
-from libp2p.custom_types import TProtocol
-from libp2p.network.exceptions import SwarmException
-from libp2p.peer.id import ID
-from libp2p.security.noise.transport import PROTOCOL_ID as NOISE_PROTOCOL, Transport as NoiseTransport
-from multiaddr import Multiaddr
 
 from tauraft.addresses import split_address
 from tauraft.testing.transport_suite import NAMESPACE, Pair, RecordingSink, echo, receive_count, start_pair, wait_until
 from tauraft.transport.libp2p import agreement, muxer
 from tauraft.transport.libp2p.agreement import muxer_of
+from tauraft.transport.libp2p.handshake import Noise
 from tauraft.transport.libp2p.negotiation import is_accepted, propose
 from tauraft.transport.secure_frames import BrokenRecord, KeyRing, mix
 from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed
-from tests.transport.harnesses import Libp2pHarness
+from tests.transport.harnesses import Libp2pHarness, private_key
 
 KEY = bytes(range(32))
 RELAYED = "/test/relayed"
@@ -41,44 +34,19 @@ def carriers_of(node: Any) -> list[Any]:
 # Who speaks something else.
 
 
-@asynccontextmanager
-async def older_node() -> AsyncIterator[Any]:
-    """Noise and Yamux, as releases before the carrier had them."""
-    keys = create_new_key_pair(bytes(32))
-    noise = NoiseTransport(keys, noise_privkey=x25519_key_pair().private_key)
-    host: Any = new_host(key_pair=keys, sec_opt={TProtocol(NOISE_PROTOCOL): noise})
-    async with host.run([Multiaddr("/ip4/127.0.0.1/tcp/0")]):
-        yield host
-
-
-def test_a_node_of_an_older_release_is_refused_with_what_is_to_be_done_whoever_dialled(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_a_release_with_no_protocol_in_common_is_refused_with_what_is_to_be_done(caplog, monkeypatch) -> None:
     async def story() -> None:
-        async with Libp2pHarness().start("new") as node, older_node() as older:
-            older_id = str(older.get_id())
-            place, _ = split_address(str(older.get_addrs()[0]))
+        async with Libp2pHarness().start("dialler") as a, Libp2pHarness().start("listener") as b:
+            monkeypatch.setattr(muxer, "propose", lambda session, _: propose(session, muxer_of(99)))
             for _ in range(2):
                 with pytest.raises(PeerUnreachable, match="install the same release on all nodes"):
-                    await node.connect(NAMESPACE, peer_id=older_id, addresses=[place])
-            told = [record.getMessage() for record in caplog.records if "another release" in record.getMessage()]
-            assert len(told) == 1, "and said once"
-            assert told[0].startswith(older_id) and "does not know /tauraft/mux/1" in told[0]
-            assert not node.connected_peers()
+                    await a.connect(NAMESPACE, addresses=b.addresses)
+            await wait_until(lambda: len(logged()) == 2, "both sides log it, once")
+            assert {text.split()[0] for text in logged()} == {a.peer_id, b.peer_id}
+            assert not a.connected_peers()
 
-        caplog.clear()
-        async with Libp2pHarness().start("new") as node, older_node() as older:
-            place, _ = split_address(node.addresses[0])
-            with pytest.raises(SwarmException) as refused:
-                await older.get_network().dial_addr(Multiaddr(place), ID.from_string(node.peer_id))
-            told = [record.getMessage() for record in caplog.records if "another release" in record.getMessage()]
-            assert len(told) == 1 and "asks for '/yamux/1.0.0'" in told[0] and "install the same release" in told[0]
-            # What its own traceback shows, though it was written before there was a carrier.
-            causes, error = list[str](), refused.value.__cause__
-            while error is not None:
-                causes.append(str(error))
-                error = error.__cause__
-            assert any("install the release of tauraft that it runs" in cause for cause in causes)
+    def logged():
+        return [record.getMessage() for record in caplog.records if "another release" in record.getMessage()]
 
     with caplog.at_level(logging.WARNING, "tauraft"):
         trio.run(story)
@@ -100,7 +68,7 @@ def test_two_nodes_agree_on_the_newest_protocol_that_both_speak(
 
     async def story() -> None:
         async with Libp2pHarness().start("dialler") as a, Libp2pHarness().start("listener") as b:
-            (await b._host._handshakes())._muxers = [muxer_of(protocol) for protocol in listener]  # type: ignore[attr-defined]
+            b._host._noise = Noise(private_key("listener"), [muxer_of(protocol) for protocol in listener])
             served: list[int] = []
 
             async def serve(stream: MessageStream) -> None:
@@ -146,18 +114,13 @@ def test_each_connection_has_keys_of_its_own_which_need_both_secrets() -> None:
     """The one that was said inside the Noise session, and the shared one."""
 
     class Session:
-        """What ``agree`` needs of the library's."""
+        """What ``agree`` needs of a ``NoiseSession``."""
 
         def __init__(self, ours: trio.abc.HalfCloseableStream, is_initiator: bool) -> None:
             self.is_initiator = is_initiator
             self._ours = ours
             self._rest = b""
-
-        def get_local_peer(self) -> str:
-            return "dialler" if self.is_initiator else "listener"
-
-        def get_remote_peer(self) -> str:
-            return "listener" if self.is_initiator else "dialler"
+            self.local_peer, self.remote_peer = ("dialler", "listener") if is_initiator else ("listener", "dialler")
 
         async def write(self, data: bytes) -> None:
             await self._ours.send_all(data)
@@ -221,7 +184,7 @@ def listening() -> set[tuple[str, int]]:
 
 
 def test_a_connection_through_a_relay_carries_all_that_a_direct_one_does() -> None:
-    """Its ends have no socket of each other's: the records go through the library's session, over a stream to a third node."""
+    """Its ends have no socket of each other's: the records go through the Noise session, over a stream to a third node."""
 
     async def story() -> None:
         async with AsyncExitStack() as stack:

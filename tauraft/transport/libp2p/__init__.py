@@ -1,1 +1,1 @@
-"""The libp2p transport. py-libp2p authenticates the peers, and a ``Carrier`` then runs each connection."""
+"""The libp2p transport. libp2p's Noise handshake authenticates the peers, and a ``Carrier`` then runs each connection."""

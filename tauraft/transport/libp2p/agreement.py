@@ -17,13 +17,15 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 from tauraft.errors import WrongKey
 from tauraft.keys import KEY_BYTES, Rank
 from tauraft.records import dataclass
+from tauraft.transport.libp2p.handshake import NoiseSession
+from tauraft.transport.libp2p.negotiation import read_exactly
 from tauraft.transport.secure_frames import (
     NONCE_BYTES,
     BrokenRecord,
@@ -38,12 +40,13 @@ from tauraft.transport.secure_frames import (
 )
 from tauraft.transport.transport import TransportError
 
+MUXER_PREFIX: Final = "/tauraft/mux/"
 _HEAD_BYTES: Final = 1 + KEY_BYTES
 
 
 def muxer_of(protocol: int) -> str:
     """Return the libp2p muxer name of a protocol version. A connection's keys are bound to this name."""
-    return f"/tauraft/mux/{protocol}"
+    return f"{MUXER_PREFIX}{protocol}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +60,12 @@ class Agreed:
     key_name: str  # the name of the common shared key, or empty if none is in use
 
 
-async def agree(session: Any, protocol: int, ring: KeyRing | None, *, has_socket: bool) -> Agreed:
-    """Agree on a connection's keys over ``session``, a py-libp2p Noise session that has completed its handshake.
+async def agree(session: NoiseSession, protocol: int, ring: KeyRing | None, *, has_socket: bool) -> Agreed:
+    """Agree on a connection's keys over ``session``.
 
     Raises ``WrongKey``, ``BrokenRecord``, or any error of the session.
     """
-    ours, theirs = str(session.get_local_peer()), str(session.get_remote_peer())
+    ours, theirs = session.local_peer, session.remote_peer
     key = os.urandom(KEY_BYTES)
     head = bytes([has_socket]) + key
     if session.is_initiator:
@@ -100,13 +103,13 @@ async def agree(session: Any, protocol: int, ring: KeyRing | None, *, has_socket
     )
 
 
-async def _write_part(session: Any, part: bytes) -> None:
+async def _write_part(session: NoiseSession, part: bytes) -> None:
     await session.write(len(part).to_bytes(2, "big") + part)
 
 
-async def _read_part(session: Any) -> bytes:
-    size = int.from_bytes(await session.read(2), "big")
-    part = bytes(await session.read(size)) if size else b""
-    if len(part) != size:
+async def _read_part(session: NoiseSession) -> bytes:
+    size = await read_exactly(session, 2)
+    part = None if size is None else await read_exactly(session, int.from_bytes(size, "big"))
+    if part is None:
         raise BrokenRecord("the peer closed the connection during the key agreement")
     return part

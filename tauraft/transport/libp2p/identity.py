@@ -1,7 +1,4 @@
-"""Computes a node's peer id without py-libp2p.
-
-Importing that library takes a sixth of the startup time, and a node without peers never needs it.
-"""
+"""Encodes Ed25519 public keys and peer ids as libp2p's peer id specification defines them."""
 
 from __future__ import annotations
 
@@ -9,17 +6,21 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-NOISE: Final = "/noise"
-# A peer id is a multihash in base 58. For an Ed25519 key, it is the identity hash (36 bytes) of the public key encoded
-# as protobuf (the key type and 32 bytes).
-_BEFORE_THE_KEY: Final = bytes.fromhex("0024 08011220")
+# libp2p encodes a public key as protobuf, deterministically: the key type (1 is Ed25519), and then its 32 bytes.
+ED25519_PREFIX: Final = bytes.fromhex("0801 1220")
+# A peer id is a multihash in base 58. For a key this short it is the identity hash: code 0, length 36, the encoded key.
+_IDENTITY_HASH: Final = bytes.fromhex("0024")
 _DIGITS: Final = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
 
 def peer_id_of(private_key: bytes) -> str:
-    """Return the libp2p peer id that belongs to ``private_key``, a 32-byte Ed25519 seed."""
-    public_key = Ed25519PrivateKey.from_private_bytes(private_key).public_key().public_bytes_raw()
-    number = int.from_bytes(_BEFORE_THE_KEY + public_key)
+    """Return the peer id that belongs to ``private_key``, a 32-byte Ed25519 seed."""
+    return peer_id_of_public(Ed25519PrivateKey.from_private_bytes(private_key).public_key().public_bytes_raw())
+
+
+def peer_id_of_public(public_key: bytes) -> str:
+    """Return the peer id that belongs to a 32-byte Ed25519 public key."""
+    number = int.from_bytes(_IDENTITY_HASH + ED25519_PREFIX + public_key)
     digits = ""
     while number:
         number, digit = divmod(number, 58)

@@ -2,12 +2,13 @@
 
 A node supports only ``MUXERS``, because any other muxer would be a second code path that any peer could select. There
 is one muxer for each of ``PROTOCOLS``, and the dialler proposes the newest that both sides support. It learns the
-listener's list in the Noise handshake (``library.Noise``), so a man in the middle cannot force a downgrade. Nothing
+listener's list in the Noise handshake (``handshake.py``), so a man in the middle cannot force a downgrade. Nothing
 needs to be cached either, because a peer that returns with another release sends its new list. The first release sends
 no list and supports only the first muxer.
 
-A peer with no muxer in common is refused with an explanation that both sides log. The explanation is also sent in place
-of the usual refusal, so that it appears in the traceback of a release that does not expect it.
+A peer with no muxer in common is another release, or a stock libp2p peer if it does not use tauraft's muxers at all. It
+is refused with an explanation in the log. The explanation is also sent in place of the usual refusal, so that it
+appears in the peer's own error.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from operator import itemgetter
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 import trio
 
@@ -32,10 +33,11 @@ from tauraft.limits import (
 )
 from tauraft.logs import get_logger
 from tauraft.protocol import PROTOCOLS
-from tauraft.transport.libp2p.agreement import agree, muxer_of
+from tauraft.transport.libp2p.agreement import MUXER_PREFIX, agree, muxer_of
 from tauraft.transport.libp2p.carrier import Carrier
 from tauraft.transport.libp2p.carrier_stream import CarrierStream
 from tauraft.transport.libp2p.guarded_tcp import GuardedStream
+from tauraft.transport.libp2p.handshake import NoiseSession
 from tauraft.transport.libp2p.negotiation import answer, is_accepted, propose, read_proposal
 from tauraft.transport.libp2p.turns import Turns
 from tauraft.transport.peer_log import PeerLog
@@ -71,21 +73,17 @@ class Muxer:
         self._take_stream = take_stream
         self._on_wrong_key = on_wrong_key
         self._is_member = is_member
-        self._told: dict[str, None] = {}  # peers whose incompatible release has been logged, oldest first
+        self._told: dict[str, None] = {}  # peers whose refusal has been logged, oldest first
         self.peer_log = PeerLog(log)
         self.turns = Turns()
 
-    async def upgrade(self, session: Any, raw: object, theirs: Sequence[str] = ()) -> Carrier:
+    async def upgrade(self, session: NoiseSession, raw: object) -> Carrier:
         """Negotiate the muxer and the keys on a Noise ``session`` that runs over ``raw``, and return a ``Carrier``.
 
-        ``theirs`` lists the muxers that the listener announced in the handshake. Raises ``AnotherRelease`` or
-        ``WrongKey``.
+        Raises ``AnotherRelease``, ``PeerUnreachable`` or ``WrongKey``.
         """
-        peer_id = str(session.get_remote_peer())
-        try:
-            muxer = await (_propose(session, theirs) if session.is_initiator else _accept(session))
-        except AnotherRelease as error:
-            raise self._told_once(peer_id, session.get_remote_address(), str(error)) from None
+        peer_id = session.remote_peer
+        muxer = await (self._propose(session) if session.is_initiator else self._accept(session))
         guarded = raw if isinstance(raw, GuardedStream) else None
         try:
             agreed = await agree(session, MUXERS[muxer], self._ring, has_socket=guarded is not None)
@@ -217,42 +215,50 @@ class Muxer:
         )
         carrier.end("the connection has too much unread data")
 
-    def _told_once(self, peer_id: str, address: tuple[str, int] | None, what: str) -> AnotherRelease:
+    # Negotiating the muxer.
+
+    async def _propose(self, session: NoiseSession) -> str:
+        spoken = session.remote_muxers or [muxer_of(1)]
+        # Propose a muxer even if none is in common, because the refusal informs both sides.
+        muxer = next((one for one in MUXERS if one in spoken), next(iter(MUXERS)))
+        await propose(session, muxer)
+        if not await is_accepted(session, muxer):
+            raise self._refuse(session, session.remote_muxers, f"does not know {muxer}")
+        return muxer
+
+    async def _accept(self, session: NoiseSession) -> str:
+        asked = await read_proposal(session)
+        if asked not in MUXERS:
+            spoken = " or ".join(MUXERS)
+            await answer(session, f"this is a tauraft node, which accepts only tauraft nodes and clients with {spoken}")
+            raise self._refuse(session, [asked], f"asks for {asked[:100]!r} and not for {spoken}")
+        await answer(session, asked)
+        return asked
+
+    def _refuse(self, session: NoiseSession, muxers: Sequence[str], what: str) -> PeerUnreachable:
+        """Log why a peer with these ``muxers`` is refused, and return the error to raise."""
+        if not any(muxer.startswith(MUXER_PREFIX) for muxer in muxers):
+            return self.refuse_stock_peer(session.remote_peer, session.remote_address, what)
+        text = (
+            f"runs another release of tauraft: it {what}, which this node uses to talk to other nodes; nothing was "
+            "exchanged: install the same release on all nodes and clients"
+        )
+        return AnotherRelease(self._log_once(session.remote_peer, session.remote_address, text))
+
+    def refuse_stock_peer(self, peer_id: str, address: tuple[str, int] | None, what: str) -> PeerUnreachable:
+        """Log that a libp2p peer is refused because it is not tauraft, and return the error to raise."""
+        text = f"is a libp2p peer, but not a tauraft node or client: it {what}; nothing was exchanged"
+        return PeerUnreachable(self._log_once(peer_id, address, text))
+
+    def _log_once(self, peer_id: str, address: tuple[str, int] | None, what: str) -> str:
         where = "" if address is None else f" at {address[0]}:{address[1]}"
-        error = AnotherRelease(f"{peer_id}{where} {what}")
-        if peer_id not in self._told and self.peer_log.warning("%s", error):
+        text = f"{peer_id}{where} {what}"
+        if peer_id not in self._told and self.peer_log.warning("%s", text):
             self._told[peer_id] = None
             if len(self._told) > _TOLD_PEERS:
                 del self._told[next(iter(self._told))]
-        return error
+        return text
 
 
 def _host_of(carrier: Carrier) -> str:
     return "" if carrier.remote_address is None else carrier.remote_address[0]
-
-
-def _another_release(what: str) -> AnotherRelease:
-    return AnotherRelease(
-        f"runs another release of tauraft: it {what}, which this node uses to talk to other nodes; nothing was "
-        "exchanged: install the same release on all nodes and clients"
-    )
-
-
-async def _propose(session: Any, theirs: Sequence[str]) -> str:
-    spoken = theirs or [muxer_of(1)]
-    # Propose a muxer even if none is in common, because the refusal informs both sides.
-    muxer = next((one for one in MUXERS if one in spoken), next(iter(MUXERS)))
-    await propose(session, muxer)
-    if not await is_accepted(session, muxer):
-        raise _another_release(f"does not know {muxer}")
-    return muxer
-
-
-async def _accept(session: Any) -> str:
-    asked = await read_proposal(session)
-    if asked not in MUXERS:
-        spoken = " or ".join(MUXERS)
-        await answer(session, f"this node speaks {spoken}: install the release of tauraft that it runs")
-        raise _another_release(f"asks for {asked[:100]!r} and not for {spoken}")
-    await answer(session, asked)
-    return asked

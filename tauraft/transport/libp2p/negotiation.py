@@ -84,17 +84,25 @@ async def _read_line(way: Bytes) -> str:
         if more & 0x80:
             raise NoAgreement("the peer sent a protocol name that is too long")
         size = size & 0x7F | more << 7
-    line = await _read(way, size) if size else b""
+    line = await _read(way, size)
     if not line.endswith(b"\n"):
         raise NoAgreement("the peer sent a protocol negotiation message that does not end with a newline")
-    return line[:-1].decode()
+    return line[:-1].decode(errors="replace")
 
 
 async def _read(way: Bytes, size: int) -> bytes:
-    data = await way.read(size)
+    data = await read_exactly(way, size)
+    if data is None:
+        raise NoAgreement("the peer closed the stream during protocol negotiation")
+    return data
+
+
+async def read_exactly(way: Bytes, size: int) -> bytes | None:
+    """Read ``size`` bytes, or return None if the stream ends first."""
+    data = b""
     while len(data) < size:
         more = await way.read(size - len(data))
         if not more:
-            raise NoAgreement("the peer closed the stream during protocol negotiation")
+            return None
         data += more
     return data

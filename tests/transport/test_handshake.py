@@ -1,0 +1,162 @@
+"""Our Noise handshake and its parsers, with input from peers that misbehave."""
+
+from contextlib import suppress
+from random import Random
+
+import pytest
+import trio
+import trio.testing
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from tauraft.transport.libp2p.handshake import Noise
+from tauraft.transport.libp2p.handshake_payload import BadHandshake, make_payload, verify_payload
+from tauraft.transport.libp2p.identity import peer_id_of
+from tauraft.transport.libp2p.negotiation import NoAgreement, accept, read_exactly
+from tauraft.transport.secure_frames import BrokenRecord
+
+SEED, OTHER_SEED, STATIC_KEY = bytes(range(32)), bytes(32), b"s" * 32
+MUXERS = ("/tauraft/mux/2", "/tauraft/mux/1")
+PAYLOAD = make_payload(Ed25519PrivateKey.from_private_bytes(SEED), STATIC_KEY, MUXERS)
+
+
+class Pipe:
+    """One end of a connection in memory. ``alter`` may change what is written, given its number and its bytes."""
+
+    def __init__(self, stream, alter=lambda number, data: data):
+        self._stream, self._alter, self._written = stream, alter, 0
+
+    async def read(self, n=None):
+        return bytes(await self._stream.receive_some(n))
+
+    async def write(self, data):
+        self._written += 1
+        with suppress(trio.BrokenResourceError):
+            await self._stream.send_all(self._alter(self._written, bytes(data)))
+
+    def get_remote_address(self):
+        return None
+
+    async def close(self):
+        await self._stream.aclose()
+
+
+async def both(dialler, listener, dialler_alters=lambda _, data: data, listener_alters=lambda _, data: data):
+    """Run two sides against each other. Return their results, with None for one that refused or waited in vain."""
+    results = [None, None]
+
+    async def side(place, function, pipe):
+        with trio.move_on_after(10), suppress(BadHandshake):
+            results[place] = await function(pipe)
+
+    left, right = trio.testing.memory_stream_pair()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(side, 0, dialler, Pipe(left, dialler_alters))
+        nursery.start_soon(side, 1, listener, Pipe(right, listener_alters))
+    return results
+
+
+def run(story):
+    return trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def mutated(data, random):
+    data = bytearray(data)
+    for _ in range(random.randint(1, 3)):
+        at = random.randrange(len(data) + 1)
+        data[at : at + random.choice((0, 1, 1, 5, 500))] = random.choice(
+            (b"", random.randbytes(1), b"\xff" * random.randint(1, 12), random.randbytes(8))
+        )
+    return bytes(data)
+
+
+def ours():
+    return Noise(SEED, MUXERS).secure_outbound, Noise(OTHER_SEED, ()).secure_inbound
+
+
+def test_both_sides_learn_the_identity_and_the_muxers_and_can_send_more_than_one_message_holds():
+    async def story():
+        dialler, listener = await both(*ours())
+        assert (dialler.remote_peer, dialler.remote_muxers) == (peer_id_of(OTHER_SEED), ())
+        assert (listener.remote_peer, listener.remote_muxers) == (peer_id_of(SEED), MUXERS)
+        data = Random(0).randbytes(200_000)
+        await dialler.write(data)
+        await dialler.close()
+        assert await read_exactly(listener, len(data)) == data
+        assert await listener.read() == b""
+
+    run(story)
+
+
+def test_a_payload_vouches_only_for_the_noise_key_that_was_signed():
+    assert verify_payload(PAYLOAD, STATIC_KEY) == (peer_id_of(SEED), MUXERS)
+    with pytest.raises(BadHandshake, match="signature"):
+        verify_payload(PAYLOAD, b"t" * 32)
+
+
+def test_a_peer_cannot_present_the_payload_that_it_saw_from_another():
+    impostor = Noise(OTHER_SEED, MUXERS)
+    impostor._payload = Noise(SEED, MUXERS)._payload
+    dialler, listener = ours()
+    assert run(lambda: both(impostor.secure_outbound, listener))[1] is None
+    assert run(lambda: both(dialler, impostor.secure_inbound))[0] is None
+
+
+@pytest.mark.parametrize(
+    "unknown", [b"\x28\xff\x01", b"\x29" + bytes(8), b"\x2d" + bytes(4), b"\xa2\x06\x80\x01" + bytes(128)]
+)
+def test_unknown_fields_of_every_wire_type_are_skipped(unknown):
+    assert verify_payload(unknown + PAYLOAD + unknown, STATIC_KEY) == (peer_id_of(SEED), MUXERS)
+
+
+def test_a_damaged_payload_is_refused_or_has_the_right_identity():
+    random, refused = Random(1), 0
+    for _ in range(5_000):
+        try:
+            assert verify_payload(mutated(PAYLOAD, random), STATIC_KEY)[0] == peer_id_of(SEED)
+        except BadHandshake:
+            refused += 1
+    assert 3_000 < refused < 5_000
+
+
+@pytest.mark.parametrize(("side", "number"), [("dialler", 1), ("listener", 1), ("dialler", 2)])
+def test_a_handshake_whose_message_was_changed_never_gives_the_listener_a_session(side, number):
+    random = Random(number)
+
+    def alter(count, data):
+        if count != number:
+            return data
+        body = data[2:]
+        while (changed := random.choice((mutated(body, random), bytes(len(body))))) == body:
+            pass
+        return len(changed).to_bytes(2) + changed
+
+    for _ in range(60):
+        assert run(lambda: both(*ours(), **{f"{side}_alters": alter}))[1] is None
+
+
+def test_a_message_that_is_replayed_after_the_handshake_is_refused():
+    async def story():
+        dialler, listener = await both(*ours(), dialler_alters=lambda count, data: data * (2 if count == 3 else 1))
+        await dialler.write(b"once")
+        assert await listener.read() == b"once"
+        with pytest.raises(BrokenRecord):
+            await listener.read()
+
+    run(story)
+
+
+def test_a_damaged_negotiation_ends_with_an_agreement_or_its_own_error():
+    random, outcomes = Random(2), set()
+
+    async def story():
+        for _ in range(2_000):
+            left, right = trio.testing.memory_stream_pair()
+            await left.send_all(mutated(b"\x13/multistream/1.0.0\n\x0b/tls/1.0.0\n\x07/noise\n", random))
+            await left.send_eof()
+            try:
+                outcomes.add(await accept(Pipe(right), "/noise".__eq__))
+            except NoAgreement:
+                outcomes.add(None)
+
+    run(story)
+    assert outcomes == {"/noise", None}
