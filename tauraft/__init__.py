@@ -57,6 +57,7 @@ _EXPORTS: Final = {
         "PluginMissing",
         "PluginSuspended",
         "QueueEmpty",
+        "QuotaExceeded",
         "Refused",
         "SessionLost",
         "Shutdown",

@@ -36,6 +36,7 @@ from tauraft.errors import Overloaded as Overloaded
 from tauraft.errors import PluginMissing as PluginMissing
 from tauraft.errors import PluginSuspended as PluginSuspended
 from tauraft.errors import QueueEmpty as QueueEmpty
+from tauraft.errors import QuotaExceeded as QuotaExceeded
 from tauraft.errors import Refused as Refused
 from tauraft.errors import SessionLost as SessionLost
 from tauraft.errors import Shutdown as Shutdown

@@ -192,6 +192,13 @@ class BrokenBarrier(_Coded):
     wire_attributes: ClassVar[tuple[str, ...]] = ("who",)
 
 
+class QuotaExceeded(_Coded):
+    """The command would make the cluster's state larger than its quota, ``quota_bytes``. Reads and deletes still work."""
+
+    quota_bytes: int = 0
+    wire_attributes: ClassVar[tuple[str, ...]] = ("quota_bytes",)
+
+
 class CommandFailed(TauraftError):
     """A plugin's handler raised an unexpected exception. The command was rolled back on every replica."""
 

@@ -195,6 +195,11 @@ MAX_PROPOSED_BYTES: Final = 32 * MIB
 
 # ---- memory ----
 
+# The largest quota on the state that can be set. It only keeps the number within 64 bits.
+MAX_QUOTA_BYTES: Final = 1 << 50
+# How much of the quota the state uses when the status begins to warn, and when `tauraft doctor` calls it urgent.
+QUOTA_WARN_PERCENT: Final = 80
+QUOTA_URGENT_PERCENT: Final = 95
 # Memory of the process that runs SQL, for the state, recent history and all queries together. A million rows of 100
 # bytes take about a third of this.
 SQL_MEMORY_BYTES: Final = 1024 * MIB

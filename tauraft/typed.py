@@ -130,3 +130,17 @@ def meant(word: str, known: Iterable[str]) -> str:
     names = {re.sub(r"[^a-z0-9]", "", name.lower()): name for name in known}
     near = get_close_matches(re.sub(r"[^a-z0-9]", "", word.lower()), names, 1, 0.75)
     return f"; did you mean {names[near[0]]}?" if near else ""
+
+
+def format_size(size_bytes: int) -> str:
+    """Format a size for people to read, rounded down to one decimal.
+
+    >>> format_size(1_600_000)
+    '1.5 MiB'
+    """
+    # Stored errors contain this text, so it must not change without a new cluster level.
+    for unit, shift in (("GiB", 30), ("MiB", 20), ("KiB", 10)):
+        if size_bytes >> shift:
+            units, tenths = divmod(10 * size_bytes >> shift, 10)
+            return f"{units}.{tenths} {unit}" if tenths else f"{units} {unit}"
+    return f"{size_bytes} B"

@@ -128,6 +128,8 @@ class Status:
     plugins: Mapping[str, int] = field(default_factory=dict)
     level: int = 1
     failures_tolerated: int | None = None
+    used_bytes: int | None = None  # the size of the state (see ``Quota``), or None if the node's release lacks it
+    quota_bytes: int | None = None  # None if there is no quota
 
     @property
     def plugins_of_others(self) -> dict[str, int]:
@@ -194,6 +196,33 @@ class StopVerdict:
     def __bool__(self) -> bool:
         """Return ``can_stop``."""
         return self.can_stop
+
+
+@dataclass(frozen=True, slots=True)
+class TableUsage:
+    """How much of the quota one table of the state machine ``fsm`` uses."""
+
+    fsm: str
+    table: str
+    rows: int
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """The size of the cluster's state, and its limit. Sizes estimate memory, and are the same on every member.
+
+    ``quota_bytes`` is None if there is no quota. If ``is_automatic``, it follows the members' memory. Locks, claims and
+    the like may use ``reserve_bytes`` more. ``capacity_bytes`` is the size that the member with the least memory can
+    safely hold, or None if that is unknown. ``tables`` lists the tables that have rows, the largest first.
+    """
+
+    used_bytes: int
+    quota_bytes: int | None
+    is_automatic: bool
+    reserve_bytes: int
+    capacity_bytes: int | None
+    tables: tuple[TableUsage, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,7 +383,7 @@ else:
     }
     __all__ = [
         "NOBODY", "Bytes", "Consistency", "Examination", "Finding", "Member", "MemberHealth", "MemberKeys", "Owner", "Page",
-        "Revision", "Rows", "Sample", "Status", "TableInfo", "instant",
+        "Revision", "Rows", "Sample", "Status", "TableInfo", "instant", "Quota", "TableUsage",
     ]  # fmt: skip
     __all__ += list(_HOME_OF)
 

@@ -69,6 +69,29 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not get to work in time"
           description: "Its process, or its host, is busy with something else: run `tauraft up` beside the application."
+      - alert: TauraftQuotaNearlyUsed
+        expr: max by (namespace) (tauraft_quota_used_bytes / tauraft_quota_limit_bytes) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The state of {{ $labels.namespace }} uses {{ $value | humanizePercentage }} of its quota"
+          description: "`tauraft quota` shows which tables use the space."
+      - alert: TauraftQuotaUsedUp
+        expr: max by (namespace) (tauraft_quota_used_bytes / tauraft_quota_limit_bytes) > 0.95
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.namespace }} refuses, or is about to refuse, writes that add data"
+          description: "Delete data, or raise the quota with `tauraft set-quota`."
+      - alert: TauraftStateOutgrowsMemory
+        expr: >-
+          tauraft_quota_used_bytes / tauraft_quota_capacity_bytes > 0.8
+          unless tauraft_quota_limit_bytes <= tauraft_quota_capacity_bytes
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The state of {{ $labels.namespace }} is becoming too large for the memory of {{ $labels.instance }}"
+          description: "No quota protects this member: give it more memory, or run `tauraft set-quota`."
       - alert: TauraftDeadItems
         expr: max by (namespace, queue) (tauraft_queue_items{state="dead"}) > 0
         for: 5m

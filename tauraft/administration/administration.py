@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import trio
 
-from tauraft.administration import report
+from tauraft.administration import quota, report
 from tauraft.administration.backups import Backups
 from tauraft.administration.browsing import browse, described
 from tauraft.administration.examination import Examination
@@ -35,7 +35,7 @@ from tauraft.sql.recorder import as_of_from_wire
 from tauraft.sql.values import from_wire
 
 FOR_THE_LEADER: Final = frozenset(
-    {"add_voter", "remove_server", "transfer_leadership", "resume_plugin", "retire_plugin", "revoke_token"}
+    {"add_voter", "remove_server", "transfer_leadership", "resume_plugin", "retire_plugin", "revoke_token", "set_quota"}
 )
 ANSWER_TIMEOUT_S: Final = 5.0
 ALONE: Final = Surroundings()
@@ -89,6 +89,8 @@ class Administration:
             "resume_plugin": self._resume_plugin,
             "retire_plugin": self._retire_plugin,
             "revoke_token": self._revoke_token,
+            "quota": self._quota,
+            "set_quota": self._set_quota,
             "sql": self._sql,
             "tables": self._tables,
             "browse": self._browse,
@@ -250,6 +252,29 @@ class Administration:
             return row is not None and row.is_revoked
 
         await wait_or_raise(self._replica, is_revoked, 10.0, "the revocation was proposed, and is not committed yet")
+
+    async def _quota(self, arguments: dict[str, Any]) -> Any:
+        return quota.usage(self._replica)
+
+    async def _set_quota(self, arguments: dict[str, Any]) -> Any:
+        must_lead(self._replica)
+        machine = self._replica.machine
+        if machine.level < levels.HAS_QUOTA:
+            why = report.held_back(self._replica) or "try again shortly"
+            raise Refused(
+                "older-members", f"a quota needs cluster level {levels.HAS_QUOTA}, and nothing was done: {why}"
+            )
+        command, before = quota.command_for(self._replica, arguments.get("size", "")), machine.system.quota
+        self._replica.propose_system(command)
+
+        def is_set() -> bool:
+            row = machine.system.quota
+            if row is None or row is before or row.is_automatic != command.is_automatic:
+                return False
+            return row.is_automatic or row.size_bytes == command.size_bytes
+
+        await wait_or_raise(self._replica, is_set, 10.0, "the new quota was proposed, and is not committed yet")
+        return quota.usage(self._replica)
 
     async def _resume_plugin(self, arguments: dict[str, Any]) -> Any:
         must_lead(self._replica)

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 import trio
 
-from tauraft.administration import report
+from tauraft.administration import quota, report
 from tauraft.administration.surroundings import Surroundings
 from tauraft.core import Member
 from tauraft.errors import TauraftError
@@ -38,6 +38,7 @@ class Examination:
             "leader": None if leader is None else leader.peer_id,
             "connected": [member.peer_id for member in others if replica.is_connected(member.peer_id)],
             "warnings": [text for text in report.warnings(replica) if text not in report.unreachable(replica)],
+            "quota": quota.facts(replica),
             "slow_handlers": [
                 {"plugin": plugin, "handler": handler, "calls": calls.count, "longest_s": calls.longest_ns / 1e9}
                 for (plugin, handler), calls in sorted(replica.machine.monitor.recently_slow().items())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tauraft.administration import report
+from tauraft.administration import quota, report
 from tauraft.core import Role
 from tauraft.replica import HealthState, MemberHealth, Replica
 from tauraft.types import Sample
@@ -48,6 +48,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         yield Sample(f"tauraft_{name}", "counter", float(value), labels)
     yield from replica.disk_speed.histogram.samples("tauraft_log_fsync_seconds", labels)
     yield from replica.snapshots.taking.samples("tauraft_snapshot_seconds", labels)
+    yield from quota.measurements(replica)
     yield from _of_health("tauraft", own, labels)
     if replica.is_leader and replica.leadership is not None:
         for member, health in sorted(replica.health.members().items()):

@@ -10,6 +10,7 @@ import os
 from typing import Any, Final
 
 from tauraft.addresses import is_loopback
+from tauraft.administration import quota
 from tauraft.core import Member, Role
 from tauraft.machine import Trial, TrialState, judge, levels
 from tauraft.names import SYSTEM
@@ -41,6 +42,8 @@ def status(replica: Replica) -> dict[str, Any]:
         "warnings": warnings(replica),
         "plugins": {fsm.fsm_name: fsm.version for fsm in replica.machine.active_fsms()},
         "level": replica.machine.level,
+        "used_bytes": replica.machine.tables.size_bytes(),
+        "quota_bytes": quota.quota_bytes(replica),
         "failures_tolerated": failures_tolerated(replica),
     }
 
@@ -101,6 +104,7 @@ def warnings(replica: Replica) -> list[str]:
     said += of_health(replica)
     for member in sorted(membership.all_members()):
         said += _lacks(replica, member)
+    said += quota.warnings(replica)
     said += replica.refusals.texts(with_age=True)
     said += replica.rivals.texts()
     said += [

@@ -13,6 +13,7 @@ from tauraft.cli import Output, Target, format_table, pass_client, pass_target, 
 from tauraft.cli.target import Seconds
 from tauraft.facade.status import status_of
 from tauraft.names import SHORT_ID_LENGTH, peer_id_named
+from tauraft.typed import format_size
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -49,6 +50,7 @@ def status(target: Target) -> None:
         with target.client(stale=True) as client:
             found = client.status()
     theirs = ", ".join(f"{name} {version}" for name, version in found.plugins_of_others.items())
+    quota = "none" if found.quota_bytes is None else format_size(found.quota_bytes)
     lines = [
         f"{found.namespace}  cluster {found.cluster_id[:12]}  term {found.term}",
         f"leader    {_in_words(found.leader) if found.leader else 'none'}",
@@ -56,6 +58,7 @@ def status(target: Target) -> None:
         f"members   {len(found.members)} on {found.hosts} host(s), {found.disks} disk(s)",
         *([] if found.failures_tolerated is None else [f"health    {_health_in_words(found)}"]),
         f"commit    {found.commit_index}  applied {found.applied_index}  revision {found.revision}  level {found.level}",
+        *([] if found.used_bytes is None else [f"state     {format_size(found.used_bytes)}  quota {quota}"]),
         *([f"plugins   {theirs}"] if theirs else []),
         *(f"warning   {warning}" for warning in found.warnings),
     ]

@@ -38,6 +38,8 @@ COMMANDS = {
     "transfer-leadership": ("tauraft.cli.cluster:transfer_leadership", "Transfer leadership to another member."),
     "resume-plugin": ("tauraft.cli.cluster:resume_plugin", "Resume a suspended plugin."),
     "retire-plugin": ("tauraft.cli.cluster:retire_plugin", "Remove a plugin and delete its data."),
+    "quota": ("tauraft.cli.quota:quota", "Show the size of the state and what uses the space."),
+    "set-quota": ("tauraft.cli.quota:set_quota", "Set the quota on the state."),
     "snapshot": ("tauraft.cli.cluster:snapshot", "Make the node write a snapshot now."),
     "backup": ("tauraft.cli.ways_back:backup", "Write the whole state to a file."),
     "restore": ("tauraft.cli.ways_back:restore", "Start a new cluster from a backup."),

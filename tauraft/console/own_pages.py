@@ -21,6 +21,7 @@ from tauraft.console.blocks import (
     Tone,
 )
 from tauraft.console.page import Change, ConsolePage, View
+from tauraft.console.quota_blocks import quota_blocks
 from tauraft.errors import TauraftError
 from tauraft.types import Examination, Member, Status
 
@@ -68,6 +69,7 @@ async def show_cluster(view: View) -> Sequence[Block]:
         ),
         Plot("Changes per second", view.numbers.rate("tauraft_revision", "revisions")),
         *([Later("Health", "health")] if view.has_signed_in else []),
+        *([] if status.used_bytes is None else quota_blocks(await view.reach("quota"))),
         Heading("State machines"),
         Grid(
             ("state machine", "version"),

@@ -48,6 +48,7 @@ from tauraft.engine import lane
 from tauraft.engine.beat import next_beat
 from tauraft.engine.bridge import Call, Completions, Mailbox, Reply, begin_engine
 from tauraft.engine.exits import heed_ends
+from tauraft.engine.memory_limit import memory_limit_bytes
 from tauraft.logs import get_logger, handled_apart
 
 logger = get_logger("tauraft.engine")
@@ -92,8 +93,8 @@ class SystemClock:
 class Engine:
     """The thread and trio loop that run all replicas, connections and sessions of a process.
 
-    ``acquire`` creates the shared instance, and tests create their own. ``clock``, the trio loop's ``loop_clock`` and
-    ``entropy`` default to the system's, and ``tauraft.testing`` passes simulated ones.
+    ``acquire`` creates the shared instance, and tests create their own. ``clock``, the trio loop's ``loop_clock``,
+    ``entropy`` and ``memory_limit`` default to the system's, and ``tauraft.testing`` passes simulated ones.
     """
 
     def __init__(
@@ -102,9 +103,10 @@ class Engine:
         *,
         loop_clock: trio.abc.Clock | None = None,
         entropy: Callable[[int], bytes] = os.urandom,
+        memory_limit: Callable[[], int | None] = memory_limit_bytes,
     ) -> None:
         self.clock: Any = SystemClock() if clock is None else clock
-        self.entropy = entropy
+        self.entropy, self.memory_limit = entropy, memory_limit
         self._loop_clock = loop_clock
         self.completions = Completions(self._request_flush)
         self.lag_s = 0.0

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from tauraft.addresses import plain
+from tauraft.facade.quota_findings import quota_findings
 from tauraft.types import Examination, Finding, MemberHealth
 
 Facts: TypeAlias = Mapping[str, Any]
@@ -26,6 +27,7 @@ def examination(told: Sequence[Facts]) -> Examination:
         *_of_the_quorum(told),
         *_of_connections(told),
         *_of_nodes(told),
+        *quota_findings(told),
         *_of_plugins(told),
         *_of_warnings(told),
     ]

@@ -1,4 +1,4 @@
-"""Converts a node's answers to status requests into the public ``Status`` and ``Member`` types."""
+"""Converts a node's answers to status requests into the public ``Status``, ``Member`` and ``Quota`` types."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Final
 
-from tauraft.types import Member, Status, StopVerdict
+from tauraft.types import Member, Quota, Status, StopVerdict, TableUsage
 
 _LATER_FIELDS: Final = ("label", "health", "health_reason", "is_ready", "lag_bytes", "lag_s")
 
@@ -38,3 +38,8 @@ def status_of(told: Mapping[str, Any]) -> Status:
         "holder_pid": told.get("holder_pid", 0),
     }
     return Status(**known)
+
+
+def quota_of(told: Mapping[str, Any]) -> Quota:
+    tables = tuple(TableUsage(one["fsm"], one["table"], one["rows"], one["size_bytes"]) for one in told["tables"])
+    return Quota(**{field.name: told[field.name] for field in fields(Quota)} | {"tables": tables})

@@ -150,10 +150,15 @@ class applies(Generic[C]):
     """Mark a method as the handler of a command: ``(self, command, context) -> answer``.
 
     To make the caller wait, return the ``Ticket`` from ``context.wait`` instead of an answer.
+
+    When the state has reached its quota, a command that would add to it is refused with ``QuotaExceeded``. With
+    ``uses_reserve=True``, the command may use a limited reserve above the quota, which all plugins share. Pass it for
+    commands whose rows go away by themselves, such as holds and waits, and for those needed to remove data. To change it
+    in a plugin that a cluster already runs, make a new version.
     """
 
-    def __init__(self, kind: type[C]) -> None:
-        self.kind = kind
+    def __init__(self, kind: type[C], *, uses_reserve: bool = False) -> None:
+        self.kind, self.uses_reserve = kind, uses_reserve
 
     # The first overload keeps the return type of a handler that never returns a ticket. That matters to code that calls
     # the handler, such as ``super().add(command, context)`` in the next version.
@@ -166,7 +171,8 @@ class applies(Generic[C]):
     def __call__(
         self: applies[Command[R]], handler: Callable[[F, C, Context], R | Ticket[R]]
     ) -> Callable[[F, C, Context], R | Ticket[R]]:
-        return _mark(handler, "applies", self.kind)
+        _mark(handler, "applies", self.kind)
+        return _mark(handler, "uses_reserve", self.kind) if self.uses_reserve else handler
 
 
 class withdraws(Generic[C]):
@@ -365,7 +371,7 @@ _RESERVED = (
     "withdraw_handler",
 )  # fmt: skip
 _OVERWRITTEN = ("drops", "fsm_name", "table_hints", "table_schemas", "version")  # set when the class is defined
-_ARGUMENTS = {"applies": (3,), "withdraws": (4,), "answers": (2, 3), "session_ended": (3,)}
+_ARGUMENTS = {"applies": (3,), "uses_reserve": (3,), "withdraws": (4,), "answers": (2, 3), "session_ended": (3,)}
 
 
 class FSM:
@@ -643,6 +649,14 @@ def _handlers_of(
         if other is not kind:
             raise TypeError(f"{cls.__name__}: {why_not_both(other, kind)}")
     return found, tuple(ended)
+
+
+def reserve_commands(cls: type[FSM]) -> list[type[Message[Any]]]:
+    """Return the commands whose handlers in this state machine are marked with ``uses_reserve=True``."""
+    handlers = cls._handlers
+    return [
+        kind for (role, kind), one in handlers.items() if role == "uses_reserve" and one is handlers["applies", kind]
+    ]
 
 
 def why_not_both(one: type[Message[Any]], other: type[Message[Any]]) -> str:

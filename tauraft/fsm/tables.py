@@ -263,14 +263,14 @@ class Table(MutableMapping[K, V], Generic[K, V]):
                 self.shape += 1
             self.rows[key] = row
 
-    def adopt(self, rows: Any, digest: int, size_bytes: int) -> Any:
+    def adopt(self, rows: Any, digest: int, size_bytes: int = 0) -> Any:
         """Replace the table's contents with ``rows``, a SortedDict of that digest and size, and return the old rows."""
         before, self.rows = self.rows, rows
         self.digest, self.size_bytes, self.stale = digest, size_bytes, {}
         self.shape += 1
         return before
 
-    def fold(self, max_rows: int, committed: Mapping[Any, Any]) -> int:
+    def fold(self, max_rows: int, committed: Mapping[Any, Any] | None = None) -> int:
         """Update the digest and the size for up to ``max_rows`` changed rows, and return how many were hashed.
 
         ``committed`` has the committed row of each key that an open scope has changed.
@@ -278,7 +278,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         count, total, stale = min(max_rows, len(self.stale)), self.digest, self.stale
         for _ in range(count):
             key, old = stale.popitem()
-            new = committed[key] if key in committed else self.rows.get(key, ABSENT)
+            new = committed[key] if committed and key in committed else self.rows.get(key, ABSENT)
             # Both rows were checked when they were set.
             encoded = self.key_codec.encode_accepted(key)
             for sign, row in ((-1, old), (1, new)):
@@ -409,7 +409,7 @@ class TableSet:
         for table, key, old in _first_changes(self.journal) if self.journal else ():
             committed.setdefault(table.name, {})[key] = old
         for name, table in list(self._unfolded.items()):
-            max_rows -= table.fold(max_rows, committed.get(name, {}))
+            max_rows -= table.fold(max_rows, committed.get(name))
             if table.stale:
                 return
             del self._unfolded[name]

@@ -11,10 +11,11 @@ from tauraft.machine.floors import Floor, choose_floor
 from tauraft.machine.handler_monitor import Handler, HandlerMonitor, handler_that_raised
 from tauraft.machine.image import SESSIONS, PreparedState, read_header, read_image
 from tauraft.machine.plugin_errors import PluginErrors
+from tauraft.machine.quota import reserve_bytes
 from tauraft.machine.registry import Registry, decode_fields, encode_fields, load_plugins
 from tauraft.machine.session_runner import BETWEEN_WAITS_NS
 from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
-from tauraft.machine.tables import ReplicaRow, Trial
+from tauraft.machine.tables import MemoryRow, ReplicaRow, Trial
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.machine.trials import RunInWorker, Trials, TrialState, judge
 from tauraft.machine.unknown import AWAITED
@@ -26,5 +27,5 @@ __all__ = [
     "StoredState", "Trial", "TrialState", "Trials", "Verdict", "decode_batch", "decode_fields", "encode_batch", "encode_fields",
     "judge", "load_plugins", "pack_item", "read_header", "read_image", "unpack_items", "unpack_parts", "weigh_value",
     "Floor", "choose_floor",
-    "Handler", "HandlerMonitor", "handler_that_raised",
+    "Handler", "HandlerMonitor", "handler_that_raised", "MemoryRow", "reserve_bytes",
 ]  # fmt: skip

@@ -44,6 +44,7 @@ from tauraft.machine.divergence import Parts, digest_of, pack_parts
 from tauraft.machine.image import MachineView, PreparedState, read_image
 from tauraft.machine.plugin_schemas import after_describing
 from tauraft.machine.registry import Registry
+from tauraft.machine.runner import NO_QUOTA
 from tauraft.machine.session_runner import NO_SESSION, SessionRunner, wait_timer_key
 from tauraft.machine.sessions import (
     OpenTicket,
@@ -56,6 +57,8 @@ from tauraft.machine.tables import (
     ActiveVersion,
     Decision,
     Ending,
+    MemoryRow,
+    QuotaRow,
     ReplicaRow,
     StoredSchema,
     Trial,
@@ -68,6 +71,7 @@ from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.system import (
     MESSAGES,
     Activate,
+    AdaptQuota,
     Announce,
     Close,
     Describe,
@@ -76,8 +80,10 @@ from tauraft.protocol.system import (
     Keep,
     KeepAlive,
     Open,
+    ReportMemory,
     Resume,
     Retire,
+    SetQuota,
     SetWall,
     Suspend,
     Tick,
@@ -445,6 +451,15 @@ class Machine(SessionRunner):
             case UseToken():
                 self.revision += 1
                 self._in_own_scope(lambda: self.system.note_token(message, self.wall_ns // 1_000_000_000))
+            case SetQuota():
+                self._set_quota(message.size_bytes, message.is_automatic)
+            case AdaptQuota():
+                quota = self.system.quota
+                is_automatic = quota is None or quota.is_automatic
+                self._set_quota(message.size_bytes if quota is None or is_automatic else quota.size_bytes, is_automatic)
+            case ReportMemory():
+                memory = MemoryRow(message.limit_bytes, max(1, message.namespaces))
+                self._in_own_scope(lambda: self.system.memory.__setitem__(message.peer_id, memory))
             case Tick():
                 pass
             case SetWall():
@@ -456,6 +471,12 @@ class Machine(SessionRunner):
         self.system.replicas[peer_id] = row
         if self.system.retired:
             self.system.forget_retired()
+
+    def _set_quota(self, size_bytes: int, is_automatic: bool) -> None:
+        """Store the quota. If the state is already larger, the reserve begins at its size, so that locks still work."""
+        row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
+        self._in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
+        self._quota_bytes = size_bytes or NO_QUOTA
 
     def _keep(self, command: Keep) -> None:
         decision, known = Decision(command.number, command.cluster_id), self.system.decisions.get(0)
@@ -564,6 +585,10 @@ class Machine(SessionRunner):
         self._finish_scope(first)
         if old is not None:
             self._reshaped.append(name)
+            if (quota := self.system.quota) is not None:
+                self._set_quota(
+                    quota.size_bytes, quota.is_automatic
+                )  # an upgrade may grow the state beyond the reserve
             self._end_waits(name, self._fsms[name].tags, f"version {command.version} has none any more")
             if active is not None and active.suspended:
                 self._tell_missed(self._fsms[name])
@@ -696,6 +721,7 @@ class Machine(SessionRunner):
         self.revision, self.now_ns, self.wall_ns = state.revision, state.now_ns, state.wall_ns
         self.user_commands, self.timers.order = state.user_commands, state.order
         self.level = self.system.level
+        self._quota_bytes = NO_QUOTA if self.system.quota is None else self.system.quota.size_bytes or NO_QUOTA
         self.checkpoints.restart(state.now_ns)
         meta = state.meta
         self.applied_index, self.applied_term, self.membership = meta.index, meta.term, meta.membership

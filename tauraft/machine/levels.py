@@ -30,6 +30,7 @@ DETAILED_ERRORS: Final = 3  # a stored refusal carries its class and all of its 
 KEEPS_OTHERS_HISTORY: Final = 3  # history files mark the upgrade of a plugin with a line instead of a gap
 KEEPS_TICKETS: Final = 3  # withdrawing an answer passes the original ticket, not one with the answer's revision
 SHARES_HEALTH: Final = 3  # a member that announces this level sends health frames, whatever the cluster's level
+HAS_QUOTA: Final = 3  # the commands ``SetQuota``, ``AdaptQuota`` and ``ReportMemory``
 NEWEST: Final = 3
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

@@ -11,7 +11,7 @@ from hashlib import blake2b, sha256
 from typing import Any, cast
 
 from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing
-from tauraft.fsm import FSM, Command, Message, answer_schema, why_not_both
+from tauraft.fsm import FSM, Command, Message, answer_schema, reserve_commands, why_not_both
 from tauraft.fsm.attributes import watch_assignments
 from tauraft.fsm.codec import CodecError, ValueCodec, limit_elements, message_codec, message_schema, unpack_bytes
 from tauraft.fsm.compatibility import Incompatible
@@ -302,5 +302,7 @@ def _decides_results(fsm: type[FSM]) -> bytes:
     story += [f"teardown {fsm.teardown}"]
     if issubclass(fsm, IssuesTokens) and not fsm.fsm_name.startswith("tauraft."):
         story += ["issues tokens"]  # for bundled plugins, the cluster's level determines this
+    if not fsm.fsm_name.startswith("tauraft."):
+        story += sorted(f"{kind.tag} uses the reserve" for kind in reserve_commands(fsm))
     story += [str(item) for item in getattr(fsm, "decided_by", ())]
     return sha256(repr(story).encode()).digest()[:16]

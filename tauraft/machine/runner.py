@@ -11,17 +11,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from tauraft import errors
 from tauraft.errors import InvalidCommand, PluginSuspended, Refused, TooLarge
-from tauraft.fsm import FSM, Message, Query, Ticket
-from tauraft.fsm.codec import compile_codec, names_of
+from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
+from tauraft.fsm.codec import INT_MAX, compile_codec, names_of
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import check_answer, encode_answer
 from tauraft.fsm.tables import TableSet
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
-from tauraft.machine import levels
+from tauraft.machine import levels, quota
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.context import AnswerContext, CommandContext
 from tauraft.machine.handler_monitor import HandlerMonitor, blame
@@ -37,6 +37,7 @@ from tauraft.protocol.system import Barrier, Transaction
 from tauraft.records import dataclass
 from tauraft.types import Sample
 
+NO_QUOTA: Final = INT_MAX
 R = TypeVar("R")
 F = TypeVar("F", bound=FSM)
 # The result of a command: (None: it waits | kind, encoded answer, may be withdrawn).
@@ -67,7 +68,10 @@ class Runner:
         self._context = CommandContext(self)
         self._effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
         self._changes: list[RevisionChanges] = []
-        self._handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool]] = {}
+        self._handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool, bool]] = {}
+        self._quota_bytes = NO_QUOTA  # a copy of the size in ``system.quota``, which every command compares with
+        self._uses_reserve = False  # whether the running command and all its parts may use the quota's reserve
+        self.quota_refusals = 0  # counted by this process, for the metrics
         self.change_log = ChangeLog(self.tables)
         self._parts = self._depth = self._part_bytes = 0
         self._has_whole_stack = False
@@ -192,13 +196,20 @@ class Runner:
     # Commands.
 
     def _execute(self, message: Message[Any], session_id: int | None, sequence: int) -> _Result:
-        """Run one command in its own scope, which is committed on success and rolled back if the handler raises."""
+        """Run one command in its own scope, which is committed on success and rolled back if the handler raises.
+
+        A session's command is also rolled back if the quota refuses it. A timer's command never is, because nobody
+        could send it again.
+        """
         first, commands = self.revision + 1, self.user_commands
+        effects, order = len(self._effects), self.timers.order
         try:
             result = self._attempt(self._run_command, message, session_id, sequence)
         except MemoryError as error:
             blame(error, (message.fsm, message.tag))  # it may also come from encoding what the handler returned
             raise
+        if self.tables.size_bound > self._quota_bytes and session_id is not None and not isinstance(result, Raised):
+            result = self._check_quota((len(self.tables.marks) - 1, effects, first - 1, order, commands)) or result
         if isinstance(result, Raised):
             # A failed command always uses one revision, so that where it failed does not affect later revisions.
             self.revision, self.user_commands = first, commands + (not message.declares)
@@ -206,8 +217,19 @@ class Runner:
         self._finish_scope(first, session_id)
         return result
 
+    def _check_quota(self, mark: _Mark) -> Raised | None:
+        """Roll back the command that began at ``mark`` and return its error, if the quota refuses it."""
+        row, has_answered = self.system.quotas[0], len(self._effects) > mark[1]
+        refused = quota.refusal(row, self.tables, uses_reserve=self._uses_reserve, has_answered=has_answered)
+        if refused is None:
+            return None
+        self._undo(mark)
+        self.quota_refusals += 1
+        return Raised(refused)
+
     def _run_command(self, message: Message[Any], session_id: int | None, sequence: int) -> _Result:
         self._parts = self._depth = self._part_bytes = 0
+        self._uses_reserve = True
         if type(message) is Transaction:
             parts = tuple(self.run_part(part, session_id, sequence) for part in message.commands)
             return AnswerKind.VALUE, check_answer(_BYTES_TUPLE.encode(parts)), False
@@ -334,8 +356,10 @@ class Runner:
             if fsm is None or handler is None:
                 raise InvalidCommand(f"nobody runs {message.fsm}/{message.tag} on this cluster: is its plugin active?")
             may_withdraw = fsm.withdraw_handler(type(message)) is not None
-            found = self._handlers[type(message)] = (fsm, handler, may_withdraw)
-        fsm, handler, may_withdraw = found
+            uses_reserve = type(message) in reserve_commands(type(fsm))
+            found = self._handlers[type(message)] = (fsm, handler, may_withdraw, uses_reserve)
+        fsm, handler, may_withdraw, uses_reserve = found
+        self._uses_reserve &= uses_reserve
         self._context.enter(message.fsm, session_id, sequence, self.revision, message)
         self.user_commands += not message.declares
         self.tables.writer = message.fsm

@@ -161,6 +161,26 @@ class TokenRow:
     is_revoked: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class QuotaRow:
+    """The quota on the state (``machine.quota``). ``size_bytes`` is 0 if an operator has turned it off.
+
+    The reserve begins at ``base_bytes``. That is the quota, or the size of the state if the quota was set below it.
+    """
+
+    size_bytes: int
+    is_automatic: bool
+    base_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryRow:
+    """How much memory a member's process may use, and how many namespaces share it."""
+
+    limit_bytes: int
+    namespaces: int
+
+
 class System(FSM, name=SYSTEM, version=1):
     timers: Table[tuple[int, int], TimerRow]
     wall_timers: Table[tuple[int, int], TimerRow]
@@ -178,6 +198,12 @@ class System(FSM, name=SYSTEM, version=1):
     retired: Table[str, int]
     lasting_learners: Table[str, str]  # peers that are never promoted automatically, with their join token
     schemas: Table[str, StoredSchema]  # by the plugin's name; empty below level 3
+    quotas: Table[int, QuotaRow]  # at 0; empty below level 3, and in an upgraded cluster until an operator sets one
+    memory: Table[str, MemoryRow]  # by peer id; empty below level 3
+
+    @property
+    def quota(self) -> QuotaRow | None:
+        return self.quotas.get(0)
 
     @property
     def level(self) -> int:

@@ -37,7 +37,7 @@ from tauraft.formation import formation_namespace, formation_protocol
 from tauraft.hookspecs import DiscoveryConfig, NodeInfo, TransportConfig
 from tauraft.keys import Key, Rank
 from tauraft.logs import get_logger
-from tauraft.machine import HandlerMonitor, Registry, load_plugins
+from tauraft.machine import HandlerMonitor, MemoryRow, Registry, load_plugins
 from tauraft.node import directory_swap, join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import ASKED_OPTIONS, Namespace, only
@@ -79,6 +79,7 @@ async def open_host(options: ClusterOptions, engine: Engine) -> AsyncIterator[Na
 async def open_node(options: NodeOptions, engine: Engine, *, namespace: str = "") -> AsyncIterator[NodeHost]:
     """Start a node or a standby. Without a ``data_dir`` option, it uses the default directory of ``namespace``."""
     node = NodeHost(options, load_plugins(options.plugins), engine.clock, Random(engine.entropy(16)), engine)
+    node.memory_limit_bytes = engine.memory_limit()
     try:
         node.prepare(namespace)
         async with trio.open_nursery() as nursery:
@@ -140,6 +141,7 @@ class NodeHost:
         self._stopped_since_ns: int | None = None
         self._has_told_lacking = False
         self._began_ns = clock.monotonic_ns()
+        self.memory_limit_bytes: int | None = None  # of this process, if it is known
 
     # Used by the namespaces.
 
@@ -168,6 +170,15 @@ class NodeHost:
     @property
     def namespaces(self) -> Mapping[str, Namespace]:
         return self._namespaces
+
+    def memory(self) -> MemoryRow | None:
+        """Return this process's memory limit and the number of namespaces that share it, or None if it is unknown.
+
+        The number is rounded up to a power of two, so that not every new namespace changes the quotas of all others.
+        """
+        if self.memory_limit_bytes is None:
+            return None
+        return MemoryRow(self.memory_limit_bytes, 1 << max(0, len(self._namespaces) - 1).bit_length())
 
     @property
     def machine_id(self) -> str:

@@ -360,6 +360,7 @@ class Namespace:
             history_directory=None if node.is_in_memory else paths.history,
             history_bytes=options.history_bytes,
             sql_memory_bytes=options.sql_memory_bytes,
+            memory=node.memory,
             authority=node.hook_calls.authority(options.namespace),
             engine=node.engine,
             run_trial=None if node.is_in_memory else _run_on_a_copy,

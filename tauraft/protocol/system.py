@@ -222,6 +222,33 @@ class UseToken(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
+class SetQuota(Command[None], fsm=SYSTEM):
+    """Sets the quota on the state as an operator has asked. A size of 0 means no quota. Needs level 3."""
+
+    size_bytes: int
+    is_automatic: bool  # if true, the leader keeps it suited to the members' memory
+
+
+@dataclass(frozen=True, slots=True)
+class AdaptQuota(Command[None], fsm=SYSTEM):
+    """Sets an automatic quota, and moves the reserve to the present size of the state. Needs level 3.
+
+    The leader proposes it by itself. It never changes a size that an operator has chosen, even a moment earlier.
+    """
+
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReportMemory(Command[None], fsm=SYSTEM):
+    """Records how much memory a member's process may use, and how many namespaces share it. Needs level 3."""
+
+    peer_id: str
+    limit_bytes: int
+    namespaces: int
+
+
+@dataclass(frozen=True, slots=True)
 class Barrier(Command[int], fsm=SYSTEM):
     """A no-op that a client sends in its session. The answer is the revision at which it was applied."""
 
@@ -254,5 +281,8 @@ UNATTENDED = (
     Dissolve,
     Announce,
     UseToken,
+    SetQuota,
+    AdaptQuota,
+    ReportMemory,
 )
 MESSAGES = (*UNATTENDED, Barrier, Transaction)

@@ -62,6 +62,7 @@ from tauraft.replica.lost_tail import LostTail
 from tauraft.replica.member_filter import MemberFilter
 from tauraft.replica.pacer import Pacer
 from tauraft.replica.proposer import Proposer
+from tauraft.replica.quota_keeper import QuotaKeeper
 from tauraft.replica.reads import Reads, confirm_read
 from tauraft.replica.refusals import Refusals
 from tauraft.replica.replica_config import ReplicaConfig
@@ -138,8 +139,9 @@ class Replica:
         self.admission = Admission(machine, parts.authority)
         self.trials = Trials(machine, me, parts.run_trial or snapshots.run_in_worker)
         self.health = HealthMonitor(self, log, self._boot, channel)
+        self.quota_keeper = QuotaKeeper(parts.namespace, raft, machine, clock, parts.memory)
         self.upkeep = Upkeep(
-            me, raft, machine, self.trials, self.health, parts.whereabouts, self.admission.fields, parts.max_voters, parts.forget_after_s,
+            me, raft, machine, self.trials, self.quota_keeper, self.health, parts.whereabouts, self.admission.fields, parts.max_voters, parts.forget_after_s,
             parts.max_level,
         )  # fmt: skip
         self.refusals = Refusals(clock.monotonic_ns)

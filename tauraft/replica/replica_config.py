@@ -8,7 +8,7 @@ from random import Random
 from typing import Protocol
 
 from tauraft.limits import HISTORY_BYTES, SQL_MEMORY_BYTES
-from tauraft.machine import Registry, RunInWorker
+from tauraft.machine import MemoryRow, Registry, RunInWorker
 from tauraft.records import dataclass
 from tauraft.replica.authority import Authority
 from tauraft.replica.clock import Clock
@@ -65,6 +65,7 @@ class ReplicaConfig:
     history_directory: str | None = None  # for SQL history; if None, history is kept in memory from the first query on
     history_bytes: int = HISTORY_BYTES
     sql_memory_bytes: int = SQL_MEMORY_BYTES
+    memory: Callable[[], MemoryRow | None] = lambda: None  # the node's memory if it is known; see ``QuotaKeeper``
     authority: Authority | None = None  # asks plugins whether a command is allowed
     engine: EngineTurns = field(default_factory=NoEngine)
     run_trial: RunInWorker | None = None  # runs the trial of a plugin upgrade; if None, the snapshot worker is used

@@ -24,6 +24,7 @@ from tauraft.protocol.system import Activate, Announce, Describe, Resume, TryVer
 from tauraft.records import dataclass
 from tauraft.replica.health import HealthState, spare_voters
 from tauraft.replica.health_monitor import HealthMonitor
+from tauraft.replica.quota_keeper import QuotaKeeper
 from tauraft.replica.replacement import DeadVoters, Domain, Replacement
 
 _log = get_logger("tauraft.node")
@@ -72,6 +73,7 @@ class Upkeep:
         raft: Raft,
         machine: Machine,
         trials: Trials,
+        quota_keeper: QuotaKeeper,
         health: HealthMonitor,
         whereabouts: Whereabouts,
         fields: Iterable[bytes],
@@ -83,7 +85,7 @@ class Upkeep:
         self.is_settled = False  # for a leader: its plugins are active, and commands are accepted
         self.caught_up_at = -1  # the revision at which this process had applied all that the cluster had
         self._me, self._raft, self._machine, self._trials = me, raft, machine, trials
-        self._registry, self._health = machine.registry, health
+        self._registry, self._health, self._quota_keeper = machine.registry, health, quota_keeper
         self._fields = encode_fields(fields)
         self._max_voters, self._forget_after_ns = max_voters, int(forget_after_s * SECOND_NS)
         self._max_level = max_level or machine.registry.newest_level
@@ -127,6 +129,9 @@ class Upkeep:
         self._awaits_plugins |= bool(descriptions)
         if descriptions and self._machine.applied_term == self._raft.term:  # Otherwise the log may have them already.
             due += descriptions
+        due += self._quota_keeper.commands()
+        if not self.is_settled:
+            self._awaits_plugins |= self._quota_keeper.awaits_first_quota
         return self._patiently(due) if due else due
 
     def commands_while_stopped(self) -> list[Message[Any]]:

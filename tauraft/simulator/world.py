@@ -34,7 +34,7 @@ from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.fsm import Command, Message, Query
 from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.machine import Registry, levels
+from tauraft.machine import MemoryRow, Registry, levels
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
 from tauraft.replica import Replica, ReplicaConfig, SnapshotMover, Timing, Whereabouts, open_replica
@@ -78,6 +78,7 @@ class SimulatedNode:
         self.incarnation = number + 1
         self.plugins: Sequence[object] | None = None  # None means the world's plugins
         self.newest_level = levels.NEWEST
+        self.memory: MemoryRow | None = None  # a cluster whose members know no memory gets no automatic quota
         self.release = self.running_release = 0  # the installed release, and the one that it last started with
         # Returns whether the process with the given presence (see ``storage.presence``) has exited.
         self.has_ended: Callable[[str], bool] = lambda presence: presence != self.presence
@@ -248,6 +249,7 @@ class SimulatedNode:
                         Whereabouts(transport.addresses, self.peer_id, self.peer_id, "disk"),
                         lambda why: save_halted(self.disk, "/node", why),
                         snapshot_commands=world.snapshot_commands,
+                        memory=lambda: self.memory,
                     )
                     replica = open_replica(
                         record, store, mover, lambda sink: transport.open_channel(world.namespace, sink), parts

@@ -71,7 +71,7 @@ class SteppedEngine(Engine):
 
     def __init__(self, *, passes_in_calls: bool, entropy: Callable[[int], bytes]) -> None:
         self.time = SteppedClock()
-        super().__init__(self.time, loop_clock=self.time, entropy=entropy)
+        super().__init__(self.time, loop_clock=self.time, entropy=entropy, memory_limit=lambda: None)
         self.completions = _Completions(self)
         self._passes_in_calls = passes_in_calls
         self._under_way: dict[int, float] = {}  # the start time of each pending call; engine thread only

@@ -551,3 +551,15 @@ def loaded_by(shell: Shell, *command: str) -> set[str]:
     )
     assert done.returncode == 0
     return {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+
+
+def test_the_quota_is_shown_lowered_and_raised(shell: Shell) -> None:
+    assert shell.json("quota")["is_automatic"]
+    try:
+        assert "the quota is used up" in shell.run("set-quota", "1KiB").stdout
+        refused = shell.run("kv", "put", "over-the-quota", "v")
+        assert refused.returncode == 1 and "quota of 1 KiB" in refused.stderr
+        assert "tauraft.system" in shell.run("quota").stdout
+        assert shell.run("set-quota", "512").returncode == 2
+    finally:
+        assert shell.json("set-quota", "auto")["is_automatic"]

@@ -109,6 +109,7 @@ def test_clients_work_with_a_clients_key_and_administer_with_an_operators(nodes:
             for forbidden in (
                 lambda: client.remove_server(follower.peer_id),
                 lambda: client.transfer_leadership(follower.peer_id),
+                lambda: client.set_quota(None),
                 lambda: client.lock("l").break_("because"),
                 lambda: client.transaction(Break("l", "because")),
                 lambda: b"".join(client.backup()),

@@ -16,6 +16,7 @@ PAGE = (DOCS / "hooks.md").read_text(encoding="utf-8")
 ELSEWHERE = {
     ("tauraft_peer_round_trip_seconds", "gauge"),
     ("tauraft_measurements_left_out", "gauge"),
+    ("tauraft_quota_capacity_bytes", "gauge"),  # the test kit knows no memory
     ("tauraft_slow_handler_calls_total", "counter"),
     ("tauraft_slow_handler_longest_seconds", "gauge"),
 }
@@ -42,6 +43,7 @@ def test_every_hook_says_where_it_is_called() -> None:
 def test_every_number_is_in_the_table_with_its_kind() -> None:
     with MemoryCluster() as cluster:
         cluster.queue("mail").put(b"hello")
+        cluster.set_quota(1 << 20)
         cluster.schedules.put("nightly", "0 3 * * *")
         measured = set(re.findall(r"^# TYPE (\w+) (\w+)$", exposition(cluster.metrics()), flags=re.MULTILINE))
     page = (DOCS / "monitoring.md").read_text(encoding="utf-8")

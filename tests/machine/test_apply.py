@@ -612,8 +612,8 @@ def test_applied_advances_when_the_whole_entry_is_applied_and_not_before(desk: H
 
     handlers = machine._handlers
     alice.run(Note("first"))
-    fsm, _, may_withdraw = handlers[Note]
-    handlers[Note] = (fsm, lambda on, command, context: look(command, context), may_withdraw)
+    fsm, _, *rest = handlers[Note]
+    handlers[Note] = (fsm, lambda on, command, context: look(command, context), *rest)
     for number in (2, 3):
         desk.expect(alice.id, Reply(Note(""), number))
     desk.commit([Item(alice.id, number, 0, 0, encode_message(Note(str(number))), None) for number in (2, 3)])

@@ -74,7 +74,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
 
     # ---- waiting ----
 
-    @applies(Arrive)
+    @applies(Arrive, uses_reserve=True)
     def arrive(self, command: Arrive, context: Context) -> Ticket[Arrived]:
         name = command.name
         row = self._row(name, command)
@@ -101,7 +101,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
                 self._give_up(command.name, revision, context)
                 return
 
-    @applies(Acted)
+    @applies(Acted, uses_reserve=True)
     def acted(self, command: Acted, context: Context) -> None:
         row = self.barriers.get(command.name)
         if row is None or not row.actor or row.act != command.act:
@@ -109,7 +109,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
         self._trip(command.name, row.round_size, context)
         self._advance(command.name, context)
 
-    @applies(GiveUp)
+    @applies(GiveUp, uses_reserve=True)
     def give_up(self, command: GiveUp, context: Context) -> None:
         if context.session is None:
             return
@@ -120,7 +120,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
 
     # ---- aborting and resetting ----
 
-    @applies(Abort)
+    @applies(Abort, uses_reserve=True)
     def abort(self, command: Abort, context: Context) -> None:
         row = self.barriers.get(command.name) or CyclicRow(command.parties, command.parties, command.on_loss)
         self.barriers[command.name] = row
@@ -130,7 +130,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
             self._expect(command.name, Expected(0, owner))
         self._break(command.name, None, context)
 
-    @applies(Reset)
+    @applies(Reset, uses_reserve=True)
     def reset(self, command: Reset, context: Context) -> None:
         name = command.name
         if name not in self.barriers:

@@ -70,7 +70,7 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
 
     # ---- entering ----
 
-    @applies(Enter)
+    @applies(Enter, uses_reserve=True)
     def enter(self, command: Enter, context: Context) -> Ticket[Entered]:
         name = command.name
         row = self.barriers.get(name) or DoubleRow(command.parties, command.parties, command.on_loss)
@@ -108,7 +108,7 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
 
     # ---- leaving ----
 
-    @applies(Leave)
+    @applies(Leave, uses_reserve=True)
     def leave(self, command: Leave, context: Context) -> Ticket[None]:
         name, place = command.name, command.place
         inside = self.places.get((name, place))
@@ -134,13 +134,13 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
         if context.session is not None and inside is not None and inside.leaving == ticket:
             self._depart(command.name, command.place, context)
 
-    @applies(Depart)
+    @applies(Depart, uses_reserve=True)
     def depart(self, command: Depart, context: Context) -> None:
         inside = self.places.get((command.name, command.place))
         if inside is not None and inside.owner.session == context.session:
             self._depart(command.name, command.place, context)
 
-    @applies(GiveBackPlace)
+    @applies(GiveBackPlace, uses_reserve=True)
     def give_back(self, command: GiveBackPlace, context: Context) -> None:
         if context.session is None:
             return

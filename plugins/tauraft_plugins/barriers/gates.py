@@ -35,7 +35,7 @@ class Gates(FSM, name=GATES, version=1):
     def close(self, command: CloseGate, context: Context) -> None:
         self.open.pop(command.name, None)
 
-    @applies(PassGate)
+    @applies(PassGate, uses_reserve=True)
     def pass_(self, command: PassGate, context: Context) -> Ticket[None] | None:
         if command.name in self.open:
             return None

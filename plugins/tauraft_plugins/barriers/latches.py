@@ -44,7 +44,7 @@ class Latches(FSM, name=LATCHES, version=1):
                 context.answer(waiter.ticket, None)
         return left
 
-    @applies(AwaitLatch)
+    @applies(AwaitLatch, uses_reserve=True)
     def wait(self, command: AwaitLatch, context: Context) -> Ticket[None] | None:
         latch = self._latch(command.name, command.count)
         if latch.left == 0:

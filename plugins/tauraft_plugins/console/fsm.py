@@ -33,7 +33,7 @@ class Console(FSM, name=CONSOLE, version=1):
     visitors: Table[str, Visitor]  # by the hash of a code or visit
     by_age: Table[tuple[bool, int, str], None]  # (is_operator, revision, hash)
 
-    @applies(Serve)
+    @applies(Serve, uses_reserve=True)
     def serve(self, command: Serve, context: Context) -> None:
         if context.session is not None:
             self.serving[context.session] = Serving(command.host, command.address)
@@ -42,15 +42,15 @@ class Console(FSM, name=CONSOLE, version=1):
     def serve_no_more(self, session: int, context: Context) -> None:
         self.serving.pop(session, None)
 
-    @applies(Admit)
+    @applies(Admit, uses_reserve=True)
     def admit(self, command: Admit, context: Context) -> None:
         self._keep(command.code, Visitor(command.who, False, context.wall_ns, context.revision), context)
 
-    @applies(AdmitOperator)
+    @applies(AdmitOperator, uses_reserve=True)
     def admit_operator(self, command: AdmitOperator, context: Context) -> None:
         self._keep(command.code, Visitor(command.who, True, context.wall_ns, context.revision), context)
 
-    @applies(Enter)
+    @applies(Enter, uses_reserve=True)
     def enter(self, command: Enter, context: Context) -> bool:
         code = hash_of(command.code)
         visitor = self.visitors.get(code)

@@ -117,7 +117,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
     # ---- jobs ----
 
-    @applies(Declare)
+    @applies(Declare, uses_reserve=True)
     def declare(self, command: Declare, context: Context) -> JobInfo:
         job, schedule, policy, wall_us = command.job, command.schedule, command.policy, context.wall_ns // 1_000
         try:
@@ -147,7 +147,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self._settle(job, context)
         return self._info(job, row, self.stands[job])
 
-    @applies(Pause)
+    @applies(Pause, uses_reserve=True)
     def pause(self, command: Pause, context: Context) -> None:
         job = command.job
         row, stand = self._known(job)
@@ -173,7 +173,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self._settle(job, context)
         return as_row(job, moment(at_us), self.ticks[job, moment(at_us)])
 
-    @applies(Delete)
+    @applies(Delete, uses_reserve=True)
     def delete(self, command: Delete, context: Context) -> bool:
         job = command.job
         if job not in self.jobs:
@@ -190,7 +190,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
     # ---- registering and waiting for ticks ----
 
-    @applies(Register)
+    @applies(Register, uses_reserve=True)
     def register(self, command: Register, context: Context) -> None:
         session = _session(context)
         jobs = tuple(sorted(set(command.jobs)))
@@ -225,7 +225,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         # A run_on="all" tick may be waiting for any process to register, even one that is not idle.
         self._settle_stuck(tuple(sorted({*had, *jobs})), context)
 
-    @applies(Serve)
+    @applies(Serve, uses_reserve=True)
     def serve(self, command: Serve, context: Context) -> Ticket[Assigned]:
         session = _session(context)
         runner = self.runners.get(session)
@@ -276,7 +276,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
     # ---- a run, from its start to its end ----
 
-    @applies(Start)
+    @applies(Start, uses_reserve=True)
     def start(self, command: Start, context: Context) -> None:
         token = command.token
         run = self._run_of(token, context)
@@ -290,17 +290,17 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         if row is not None and row.policy.timeout is not None:
             context.schedule(f"run/{token}", context.now_ns + _ns(row.policy.timeout), Overdue(token))
 
-    @applies(Finish)
+    @applies(Finish, uses_reserve=True)
     def finish(self, command: Finish, context: Context) -> None:
         self._run_of(command.token, context)
         self._close(command.token, "ok" if command.error is None else "failed", command.error, context)
 
-    @applies(GiveBack)
+    @applies(GiveBack, uses_reserve=True)
     def give_back(self, command: GiveBack, context: Context) -> None:
         self._run_of(command.token, context)
         self._give_back(command.token, context)
 
-    @applies(AwaitStop)
+    @applies(AwaitStop, uses_reserve=True)
     def await_stop(self, command: AwaitStop, context: Context) -> Ticket[None] | None:
         if command.token not in self.runs:
             return None

@@ -70,7 +70,7 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
 
     # ---- campaigning ----
 
-    @applies(Campaign)
+    @applies(Campaign, uses_reserve=True)
     def campaign(self, command: Campaign, context: Context) -> Grant | Ticket[Grant]:
         ticket = context.wait(Campaign)
         owner = replace(command.who, session=ticket.session)
@@ -99,17 +99,17 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
 
     # ---- leading ----
 
-    @applies(Resign)
+    @applies(Resign, uses_reserve=True)
     def resign(self, command: Resign, context: Context) -> None:
         self._end(command.name, self._led_by(command.name, command.token, context), context)
 
-    @applies(GiveBackTerm)
+    @applies(GiveBackTerm, uses_reserve=True)
     def give_back(self, command: GiveBackTerm, context: Context) -> None:
         term = self.terms.get(command.name)
         if term is not None and (term.session, term.attempt) == (context.session, command.attempt):
             self._end(command.name, term, context)
 
-    @applies(Transfer)
+    @applies(Transfer, uses_reserve=True)
     def transfer(self, command: Transfer, context: Context) -> None:
         name = command.name
         term = self._led_by(name, command.token, context)
@@ -122,7 +122,7 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
         self._forget(name, term)
         context.answer(candidate.ticket, self._elect(name, candidate, context, waited=True))
 
-    @applies(Proclaim)
+    @applies(Proclaim, uses_reserve=True)
     def proclaim(self, command: Proclaim, context: Context) -> None:
         self.terms[command.name] = replace(self._led_by(command.name, command.token, context), value=command.value)
 

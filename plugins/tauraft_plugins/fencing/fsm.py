@@ -37,7 +37,7 @@ HOLDERS: tuple[type[FSM], ...] = (
 
 
 class Fencing(FSM, name=FENCING, version=1, reads=HOLDERS):
-    @applies(CheckHold)
+    @applies(CheckHold, uses_reserve=True)
     def check_hold(self, command: CheckHold, context: Context) -> None:
         if not context.is_held(command.token):
             raise NotHolder(f"token {command.token} holds nothing any more; nothing changed")

@@ -39,7 +39,7 @@ class Groups(IssuesTokens, FSM, name=GROUPS, version=1):
     by_session: Table[tuple[int, str, str], None]  # (session, group, id)
     tokens: Table[int, None]
 
-    @applies(Join)
+    @applies(Join, uses_reserve=True)
     def join(self, command: Join, context: Context) -> Joined:
         assert context.session is not None
         token = context.new_revision()
@@ -58,17 +58,17 @@ class Groups(IssuesTokens, FSM, name=GROUPS, version=1):
         self.tokens[token] = None
         return Joined(id_, token)
 
-    @applies(LeaveGroup)
+    @applies(LeaveGroup, uses_reserve=True)
     def leave(self, command: LeaveGroup, context: Context) -> None:
         self._member(command.group, command.id, command.token, context)
         self._drop(command.group, command.id)
 
-    @applies(UpdateMember)
+    @applies(UpdateMember, uses_reserve=True)
     def update(self, command: UpdateMember, context: Context) -> None:
         member = self._member(command.group, command.id, command.token, context)
         self.members[command.group, command.id] = replace(member, metadata=command.metadata)
 
-    @applies(GiveBackMember)
+    @applies(GiveBackMember, uses_reserve=True)
     def give_back(self, command: GiveBackMember, context: Context) -> None:
         session, group = context.session, command.group
         if session is None:

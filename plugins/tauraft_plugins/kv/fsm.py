@@ -177,7 +177,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
 
     # Leases.
 
-    @applies(GrantLease)
+    @applies(GrantLease, uses_reserve=True)
     def grant(self, command: GrantLease, context: Context) -> LeaseGrant:
         if context.session is None:
             raise InvalidCommand("a lease belongs to a session, and a timer has none; nothing changed")
@@ -191,7 +191,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         if lease is not None and lease.token == ticket.revision:  # otherwise it has been transferred
             self._end(ticket.revision, context)
 
-    @applies(AdoptLease)
+    @applies(AdoptLease, uses_reserve=True)
     def adopt(self, command: AdoptLease, context: Context) -> LeaseGrant:
         lease = self.leases.get(command.id)
         if lease is None or lease.session != context.session:
@@ -199,11 +199,11 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         self._hand_over(command.id, replace(lease, ttl_ns=int(command.ttl * NANOSECONDS)), context)
         return LeaseGrant(command.id, lease.token)
 
-    @applies(RenewLease)
+    @applies(RenewLease, uses_reserve=True)
     def renew(self, command: RenewLease, context: Context) -> None:
         self._hand_over(command.id, self._held(command.id, command.token, context), context)
 
-    @applies(TransferLease)
+    @applies(TransferLease, uses_reserve=True)
     def transfer(self, command: TransferLease, context: Context) -> None:
         lease = self._held(command.id, command.token, context)
         del self.tokens[lease.token]

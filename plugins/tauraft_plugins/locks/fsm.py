@@ -78,7 +78,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
 
     # ---- acquiring ----
 
-    @applies(Acquire)
+    @applies(Acquire, uses_reserve=True)
     def acquire(self, command: Acquire, context: Context) -> Grant | Ticket[Grant]:
         ticket = context.wait(Acquire)
         request = Request(
@@ -88,7 +88,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         )  # fmt: skip
         return self._ask(request, command.patience == 0, context)
 
-    @applies(AcquireAll)
+    @applies(AcquireAll, uses_reserve=True)
     def acquire_all(self, command: AcquireAll, context: Context) -> Grant | Ticket[Grant]:
         ticket = context.wait(AcquireAll)
         request = Request(
@@ -107,18 +107,18 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
 
     # ---- releasing, renewing and breaking ----
 
-    @applies(Release)
+    @applies(Release, uses_reserve=True)
     def release(self, command: Release, context: Context) -> None:
         self._free(command.name, self._held_by(command.name, command.token, context), context)
 
-    @applies(GiveBack)
+    @applies(GiveBack, uses_reserve=True)
     def give_back(self, command: GiveBack, context: Context) -> None:
         for name in command.names:
             hold = self.holds.get(name)
             if hold is not None and (hold.session, hold.request.attempt) == (context.session, command.attempt):
                 self._free(name, hold, context)
 
-    @applies(Renew)
+    @applies(Renew, uses_reserve=True)
     def renew(self, command: Renew, context: Context) -> None:
         hold = self._held_by(command.name, command.token, context)
         if hold.is_broken:
@@ -129,7 +129,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         self.holds[command.name] = replace(hold, renewed_ns=context.wall_ns, expires_ns=expires_ns)
         context.schedule(f"hold/{command.name}", expires_ns, HoldEnds(command.name, command.token))
 
-    @applies(Break)
+    @applies(Break, uses_reserve=True)
     def break_(self, command: Break, context: Context) -> int | None:
         hold = self.holds.get(command.name)
         if hold is None:
@@ -155,7 +155,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
             context.answer(listener, self._broken_of(hold.session))
         return hold.token
 
-    @applies(AwaitRecall)
+    @applies(AwaitRecall, uses_reserve=True)
     def await_recall(self, command: AwaitRecall, context: Context) -> Ticket[tuple[int, ...]] | tuple[int, ...]:
         ticket = context.wait(AwaitRecall)
         broken = self._broken_of(ticket.session)
@@ -172,7 +172,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         if self.listeners.get(ticket.session) == ticket:
             del self.listeners[ticket.session]
 
-    @applies(AwaitEnd)
+    @applies(AwaitEnd, uses_reserve=True)
     def await_end(self, command: AwaitEnd, context: Context) -> Ticket[None] | None:
         if self.tokens.get(command.token) != command.name:
             return None

@@ -86,7 +86,7 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         if run is not None and run.state == "running" and (run.owner.session, run.sequence) == caller:
             self._make_way(command.name, run, context)
 
-    @applies(Finish)
+    @applies(Finish, uses_reserve=True)
     def finish(self, command: Finish, context: Context) -> None:
         run = self._running(command.name, command.token, context)
         self._end_turn(command.name, run)
@@ -98,11 +98,11 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
             del self.waiters[key]
             context.answer(waiter.ticket, Begun(0, command.result))
 
-    @applies(GiveUpTurn)
+    @applies(GiveUpTurn, uses_reserve=True)
     def give_up(self, command: GiveUpTurn, context: Context) -> None:
         self._make_way(command.name, self._running(command.name, command.token, context), context)
 
-    @applies(GiveBackTurn)
+    @applies(GiveBackTurn, uses_reserve=True)
     def give_back(self, command: GiveBackTurn, context: Context) -> None:
         run = self.runs.get(command.name)
         caller = context.session, command.attempt

@@ -84,7 +84,7 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
 
     # ---- workers ----
 
-    @applies(JoinWorkers)
+    @applies(JoinWorkers, uses_reserve=True)
     def join(self, command: JoinWorkers, context: Context) -> int:
         assert context.session is not None
         name = command.name
@@ -99,13 +99,13 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         self._share(name, context)
         return worker
 
-    @applies(LeaveWorkers)
+    @applies(LeaveWorkers, uses_reserve=True)
     def leave(self, command: LeaveWorkers, context: Context) -> None:
         worker = self.workers.get((command.name, command.worker))
         if worker is not None and worker.owner.session == context.session:
             self._remove(command.name, [command.worker], context)
 
-    @applies(GiveBackWorker)
+    @applies(GiveBackWorker, uses_reserve=True)
     def give_back_worker(self, command: GiveBackWorker, context: Context) -> None:
         session, name = context.session, command.name
         if session is None:
@@ -125,7 +125,7 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
 
     # ---- partitions ----
 
-    @applies(TakePartition)
+    @applies(TakePartition, uses_reserve=True)
     def take(self, command: TakePartition, context: Context) -> TakenPartition | Ticket[TakenPartition]:
         name, worker = command.name, command.worker
         found = self.workers.get((name, worker))
@@ -152,7 +152,7 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
             if self.assigned[name, partition].sequence == ticket.sequence:
                 self._let_go(name, partition, context)
 
-    @applies(ReleasePartition)
+    @applies(ReleasePartition, uses_reserve=True)
     def release(self, command: ReleasePartition, context: Context) -> None:
         row = self.assigned.get((command.name, command.partition))
         if row is None or not row.holder or (row.token, row.session) != (command.token, context.session):
@@ -161,7 +161,7 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
             )
         self._let_go(command.name, command.partition, context)
 
-    @applies(GiveBackPartition)
+    @applies(GiveBackPartition, uses_reserve=True)
     def give_back(self, command: GiveBackPartition, context: Context) -> None:
         if context.session is None:
             return
@@ -169,7 +169,7 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
             if self.assigned[command.name, partition].attempt == command.attempt:
                 self._let_go(command.name, partition, context)
 
-    @applies(AwaitCall)
+    @applies(AwaitCall, uses_reserve=True)
     def await_call(self, command: AwaitCall, context: Context) -> Ticket[None] | None:
         row = self.assigned.get((command.name, command.partition))
         if row is None or not row.holder or row.token != command.token or row.target != row.holder:

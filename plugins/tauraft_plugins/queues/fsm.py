@@ -164,7 +164,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
 
     # ---- claims ----
 
-    @applies(TakeItems)
+    @applies(TakeItems, uses_reserve=True)
     def take(self, command: TakeItems, context: Context) -> tuple[Claimed, ...] | Ticket[tuple[Claimed, ...]]:
         queue = command.queue
         ticket = context.wait(TakeItems)
@@ -191,23 +191,23 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         # The caller gave up before it learned of its claims: return them, without counting the attempt.
         self._return_all(self.by_session.under(ticket.session, ticket.sequence), context, counts=False)
 
-    @applies(Ack)
+    @applies(Ack, uses_reserve=True)
     def ack(self, command: Ack, context: Context) -> None:
         key, row = self._held(command.token, context)
         self._offer(key[0], self._finish(key, row, "acked", context), context)
 
-    @applies(Nack)
+    @applies(Nack, uses_reserve=True)
     def nack(self, command: Nack, context: Context) -> None:
         key, row = self._held(command.token, context)
         note = "nack" if command.reason is None else f"nack: {command.reason}"
         self._offer(key[0], self._return(key, row, context, note=note, delay_ns=_ns(command.delay)), context)
 
-    @applies(GiveBack)
+    @applies(GiveBack, uses_reserve=True)
     def give_back(self, command: GiveBack, context: Context) -> None:
         key, row = self._held(command.token, context)
         self._offer(key[0], self._return(key, row, context, counts=False), context)
 
-    @applies(Extend)
+    @applies(Extend, uses_reserve=True)
     def extend(self, command: Extend, context: Context) -> tuple[int, ...]:
         extended = []
         for token in command.tokens:
@@ -220,12 +220,12 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
                 extended.append(token)
         return tuple(extended)
 
-    @applies(Bury)
+    @applies(Bury, uses_reserve=True)
     def bury(self, command: Bury, context: Context) -> None:
         key, row = self._held(command.token, context)
         self._offer(key[0], self._die(key, row, command.reason, context), context)
 
-    @applies(Pop)
+    @applies(Pop, uses_reserve=True)
     def pop(self, command: Pop, context: Context) -> Item | None:
         freed: list[Place] = []
         found = self._next(command.queue, None, freed, context)
@@ -273,12 +273,12 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
 
     # ---- operators ----
 
-    @applies(Declare)
+    @applies(Declare, uses_reserve=True)
     def declare(self, command: Declare, context: Context) -> None:
         row = self.queues.get(command.queue, NOTHING)
         self._set_queue(command.queue, replace(row, max_attempts=command.max_attempts))
 
-    @applies(Pause)
+    @applies(Pause, uses_reserve=True)
     def pause(self, command: Pause, context: Context) -> None:
         queue = command.queue
         self._set_queue(queue, replace(self.queues.get(queue, NOTHING), is_paused=command.paused))
@@ -303,7 +303,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         self._offer(queue, freed, context)
         return _swept(step, len(step), up_to, most)
 
-    @applies(Purge)
+    @applies(Purge, uses_reserve=True)
     def purge(self, command: Purge, context: Context) -> Swept:
         queue = command.queue
         up_to = context.revision if command.up_to is None else command.up_to

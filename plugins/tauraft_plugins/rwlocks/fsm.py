@@ -61,7 +61,7 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
     by_session: Table[tuple[int, int], str]  # (session, token) -> name
     by_party: Table[tuple[str, int, int, int], None]  # (name, session, party, token)
 
-    @applies(AcquireRw)
+    @applies(AcquireRw, uses_reserve=True)
     def acquire(self, command: AcquireRw, context: Context) -> Grant | Ticket[Grant]:
         ticket = context.wait(AcquireRw)
         owner = replace(command.who, session=ticket.session)
@@ -86,15 +86,15 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
     def withdraw(self, command: AcquireRw, ticket: Ticket[Grant], context: Context) -> None:
         self._withdraw(command.name, ticket, context)
 
-    @applies(ReleaseRw)
+    @applies(ReleaseRw, uses_reserve=True)
     def release(self, command: ReleaseRw, context: Context) -> None:
         self._free(command.name, self._held_by(command.name, command.token, context), context)
 
-    @applies(GiveBackRw)
+    @applies(GiveBackRw, uses_reserve=True)
     def give_back(self, command: GiveBackRw, context: Context) -> None:
         self._give_back(command.name, command.attempt, context)
 
-    @applies(Downgrade)
+    @applies(Downgrade, uses_reserve=True)
     def downgrade(self, command: Downgrade, context: Context) -> None:
         hold = self._held_by(command.name, command.token, context)
         self.holds[command.name, command.token] = replace(hold, mode="read")

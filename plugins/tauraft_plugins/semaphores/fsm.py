@@ -75,7 +75,7 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
     by_session: Table[tuple[int, int], str]  # (session, token) -> name
     idle: Table[int, str]  # ``idle_since`` -> name
 
-    @applies(AcquirePermits)
+    @applies(AcquirePermits, uses_reserve=True)
     def acquire(self, command: AcquirePermits, context: Context) -> Grant | Ticket[Grant]:
         ticket = context.wait(AcquirePermits)
         pool = self.pools.get(command.name)
@@ -97,18 +97,18 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
     def withdraw(self, command: AcquirePermits, ticket: Ticket[Grant], context: Context) -> None:
         self._withdraw(command.name, ticket, context)
 
-    @applies(ReleasePermits)
+    @applies(ReleasePermits, uses_reserve=True)
     def release(self, command: ReleasePermits, context: Context) -> None:
         hold = self.holds.get((command.name, command.token))
         if hold is None or hold.session != context.session:
             raise NotHolder(f"token {command.token} holds no permit of {command.name!r} (any more); nothing changed")
         self._free(command.name, hold, context)
 
-    @applies(GiveBackPermits)
+    @applies(GiveBackPermits, uses_reserve=True)
     def give_back(self, command: GiveBackPermits, context: Context) -> None:
         self._give_back(command.name, command.attempt, context)
 
-    @applies(Resize)
+    @applies(Resize, uses_reserve=True)
     def resize(self, command: Resize, context: Context) -> None:
         pool = self.pools.get(command.name)
         if pool is None:

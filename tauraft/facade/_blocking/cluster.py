@@ -23,11 +23,12 @@ from tauraft.facade._blocking.caller import Caller, HostKeeper
 from tauraft.facade.caller_core import Host, HostManager, OpenHost
 from tauraft.facade.findings import examination
 from tauraft.facade._blocking.primitives import Primitives, Session
-from tauraft.facade.status import stop_verdict_of
+from tauraft.facade.status import quota_of, stop_verdict_of
 from tauraft.fsm import Command
 from tauraft.handle import Signal, check_name, check_patience, check_timeout
+from tauraft.limits import MAX_QUOTA_BYTES
 from tauraft.logs import get_logger
-from tauraft.types import Examination, Member, MemberKeys, Sample, StopVerdict
+from tauraft.types import Examination, Member, MemberKeys, Quota, Sample, StopVerdict
 
 R = TypeVar("R")
 Path: TypeAlias = str | os.PathLike[str]
@@ -194,6 +195,22 @@ class Administration(Primitives):
             index = {"index": told["index"]} if "index" in told else {}
             told = self._caller.call("retire_plugin", {"name": name, **index}, None)
         return tuple(told["away"])
+
+    def quota(self) -> Quota:
+        """Return the size of the state, its quota, and the tables that use the space, as the connected node sees them."""
+        return quota_of(self._caller.call("quota", {}, None))
+
+    def set_quota(self, size: int | Literal["auto"] | None) -> Quota:
+        """Set the quota on the state, and return the result. This needs an operator's key, and is idempotent.
+
+        ``size`` is a number of bytes, "auto" to follow the memory of the smallest member, or None for no quota. A quota
+        below the size of the state deletes nothing, but refuses all growth. Raises ``Refused`` below cluster level 3.
+        """
+        if size not in (None, "auto") and not (type(size) is int and 0 < size <= MAX_QUOTA_BYTES):
+            raise errors.InvalidArgument(
+                f'size must be a number of bytes from 1 to 2**50, "auto" or None, got {size!r:.50}', option="size"
+            )
+        return quota_of(self._caller.call("set_quota", {"size": size}, None))
 
     def heal(self, keep: str = "", *, keep_ids: bool = False) -> Mapping[str, Any]:
         """Resolve a split brain: of two clusters with this name that both have data, keep the one whose id begins with

@@ -1,0 +1,62 @@
+"""Finds out how much memory this process may use, from the host's memory, its cgroups and its resource limits."""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+# For each type of cgroup file system, the files that limit memory. Above memory.high, the kernel throttles a process.
+_LIMIT_FILES: Final = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
+
+
+def memory_limit_bytes(root: str = "/") -> int | None:
+    """Return the lowest limit on this process's memory, or None if none is known. Tests pass another ``root``."""
+    return min([*_of_host(), *_of_process(), *_of_cgroups(Path(root))], default=None)
+
+
+def _of_host() -> Iterator[int]:
+    with suppress(ValueError, OSError):
+        pages = os.sysconf("SC_PHYS_PAGES")
+        if pages > 0:
+            yield pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def _of_process() -> Iterator[int]:
+    # Libraries and the allocator's arenas take much more address space than memory, so only half of that limit counts.
+    for kind, divisor in ((resource.RLIMIT_DATA, 1), (resource.RLIMIT_AS, 2)):
+        soft, _ = resource.getrlimit(kind)
+        if soft != resource.RLIM_INFINITY and soft > 0:
+            yield soft // divisor
+
+
+def _of_cgroups(root: Path) -> Iterator[int]:
+    """Yield the limits of this process's cgroup and of all its visible ancestors, each of which applies."""
+    groups = {}
+    for line in _read(root / "proc/self/cgroup").splitlines():  # "0::/a/b" in version 2, "4:memory:/a/b" in version 1
+        controllers, _, path = line.partition(":")[2].partition(":")
+        if not controllers or "memory" in controllers.split(","):
+            groups["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+    for line in _read(root / "proc/self/mountinfo").splitlines():
+        # 36 32 0:33 /docker/1f /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory
+        mount, _, file_system = (part.split(" ") for part in line.partition(" - "))
+        group = groups.get(file_system[0])
+        if group is None or len(mount) < 5:
+            continue
+        # A container often has its own cgroup mounted as the top, under a name that /proc/self/cgroup does not show.
+        below = group.relative_to(mount[3]) if group.is_relative_to(mount[3]) else PurePosixPath()
+        for directory in (below, *below.parents):
+            for name in _LIMIT_FILES[file_system[0]]:
+                text = _read(root / mount[4].lstrip("/") / directory / name).strip()
+                if text.isdecimal() and int(text):  # "max" means that there is no limit
+                    yield int(text)
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""

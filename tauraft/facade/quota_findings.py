@@ -1,0 +1,45 @@
+"""Turns the members' facts about the quota on the state into findings of `tauraft doctor`.
+
+A state that is merely close to its limit is one of the members' status warnings, which ``findings`` reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from tauraft.limits import QUOTA_URGENT_PERCENT
+from tauraft.typed import format_size
+from tauraft.types import Finding
+
+
+def quota_findings(told: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
+    """Report a quota that is used up, and a state that no quota keeps within the members' memory."""
+    answers = [one for one in told if "quota" in one]
+    if not answers:
+        return
+    # The leader has the newest state. Below level 3, each member knows only its own memory.
+    newest = max(answers, key=lambda one: one.get("leader") == one["peer_id"])["quota"]
+    capacity_bytes = min(filter(None, [one["quota"]["capacity_bytes"] for one in answers]), default=None)
+    used_bytes, quota_bytes = newest["used_bytes"], newest["quota_bytes"]
+    if quota_bytes is not None and 100 * used_bytes >= QUOTA_URGENT_PERCENT * quota_bytes:
+        yield Finding(
+            True,
+            f"the state has all but used up its memory quota of {format_size(quota_bytes)}, so writes that add data fail",
+            "`tauraft quota` shows which tables use the space: delete data, or give the members more memory and raise "
+            "the quota with `tauraft set-quota`",
+        )
+    if capacity_bytes is None or (quota_bytes is not None and quota_bytes <= capacity_bytes):
+        return
+    is_urgent = used_bytes >= capacity_bytes
+    if quota_bytes is None and newest["was_chosen"] and not is_urgent:
+        return  # an operator has turned the quota off
+    limit = "there is no quota" if quota_bytes is None else f"the quota is {format_size(quota_bytes)}"
+    yield Finding(
+        is_urgent,
+        f"the smallest member's memory can safely hold a state of {format_size(capacity_bytes)}, but {limit}, and the "
+        f"state has {format_size(used_bytes)}",
+        "give that member more memory or delete data; a quota below the size of the state would stop all growth at once"
+        if is_urgent
+        else "once all members run this release, `tauraft set-quota auto` keeps writes from exhausting their memory",
+    )

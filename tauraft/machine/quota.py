@@ -1,0 +1,55 @@
+"""Decides whether the quota on the state admits a command (docs/internals/quota.md).
+
+The runner asks after the command's handler has run, and rolls a refused command back. The decision depends only on the
+replicated rows, so it is the same on every replica. Changing it, or the text of a refusal, needs a new cluster level.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tauraft.errors import QuotaExceeded
+from tauraft.fsm.tables import TableSet
+from tauraft.limits import MIB
+from tauraft.machine.tables import QuotaRow
+from tauraft.typed import format_size
+
+MIN_RESERVE_BYTES: Final = 8 * MIB
+# Revisions, times and counters take more bytes as they rise, so a row that is merely updated may grow by this much.
+UPDATE_BYTES: Final = 8
+
+
+def reserve_bytes(quota: QuotaRow) -> int:
+    """Return how far above ``quota.base_bytes`` the commands that use the reserve may take the state."""
+    return max(quota.size_bytes // 4, MIN_RESERVE_BYTES)
+
+
+def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answered: bool) -> QuotaExceeded | None:
+    """Return the error for the command whose scope is open, or None if the command may be committed.
+
+    ``has_answered`` says whether the command has answered other callers that were waiting.
+    """
+    growth = tables.growth()
+    used_bytes = tables.size_bytes()
+    # The bound must also hold if the command is rolled back. Until it passes the quota again, nothing is measured.
+    tables.size_bound = used_bytes + max(0, growth.size_bytes)
+    if growth.size_bytes <= 0 or tables.size_bound <= quota.size_bytes:
+        return None
+    adds_rows = growth.added_rows > 0
+    if not uses_reserve and (adds_rows or growth.size_bytes > UPDATE_BYTES * growth.changed_rows):
+        return _error(quota, "and this command would add to it")
+    # New holds and waits stop at half of the reserve, so that the existing ones can still be renewed and handed over.
+    is_continuation = uses_reserve and (has_answered or not adds_rows)
+    if tables.size_bound <= quota.base_bytes + reserve_bytes(quota) // (1 if is_continuation else 2):
+        return None
+    return _error(quota, "and the reserve for locks and claims is used up too")
+
+
+def _error(quota: QuotaRow, why: str) -> QuotaExceeded:
+    # The text leaves out the size of the state: if one plugin's rows differ on a replica, that must not make the
+    # answers of the other plugins differ.
+    return QuotaExceeded(
+        f"the cluster's state has reached its quota of {format_size(quota.size_bytes)}, {why}; nothing changed. Delete "
+        "data, or raise the quota with `tauraft set-quota`; `tauraft quota` shows which tables use the space",
+        quota_bytes=quota.size_bytes,
+    )

@@ -1,0 +1,148 @@
+"""Keeps an automatic quota suited to the members' memory, and logs when the state nears it (docs/internals/quota.md).
+
+Every replica reports how much memory it has, and the leader derives the quota from those reports. ``Upkeep`` proposes
+the commands that this module returns, and ``tauraft.machine.quota`` enforces the quota.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from tauraft.core import Member, Raft
+from tauraft.fsm import Message
+from tauraft.limits import MIB, QUOTA_URGENT_PERCENT, QUOTA_WARN_PERCENT, SECOND_NS
+from tauraft.logs import get_logger
+from tauraft.machine import Machine, MemoryRow, levels, reserve_bytes
+from tauraft.protocol.system import AdaptQuota, ReportMemory
+from tauraft.replica.clock import Clock
+from tauraft.typed import format_size
+
+PROCESS_BYTES: Final = 128 * MIB  # the interpreter, threads, recent changes and network buffers of a node
+# The state may take a quarter of the remaining memory. The reserve adds to it, and a replica briefly holds two states
+# while it installs a snapshot. The rest is for the program in which the node runs.
+MEMORY_PER_STATE_BYTE: Final = 4
+MIN_CAPACITY_BYTES: Final = 8 * MIB
+MAX_AUTOMATIC_BYTES: Final = 2048 * MIB  # a larger state takes long to start and to send, so an operator must choose it
+CALM_PERCENT: Final = 70  # the log warns again only after the usage has been below this
+# A node opens and closes its namespaces one after another, so a lower count is reported only after this long.
+FEWER_NAMESPACES_NS: Final = 60 * SECOND_NS
+
+_log = get_logger("tauraft.node")
+
+
+def capacity_bytes(memory: MemoryRow) -> int:
+    """Return the size of the largest state that one namespace can safely have on a node with this memory."""
+    share = (memory.limit_bytes - PROCESS_BYTES) // MEMORY_PER_STATE_BYTE // memory.namespaces
+    return max(share // MIB * MIB, MIN_CAPACITY_BYTES)
+
+
+class QuotaKeeper:
+    """Decides which commands about the quota one replica should propose.
+
+    ``own_memory`` returns this node's memory, or None if it is unknown, as in a simulation.
+    """
+
+    def __init__(
+        self, namespace: str, raft: Raft, machine: Machine, clock: Clock, own_memory: Callable[[], MemoryRow | None]
+    ) -> None:
+        self._namespace, self._raft, self._machine, self._clock = namespace, raft, machine, clock
+        self.own_memory = own_memory
+        self._is_new_cluster = False  # whether this replica has led the cluster before anything was written to it
+        self._fewer_since_ns: int | None = None
+        self._none_due_at: object = None  # the state in which nothing was to be proposed or logged
+        self._logged_percent = 0
+
+    def commands(self) -> list[Message[Any]]:
+        """Return the commands that are due, and log a warning if the state has grown close to its limit."""
+        machine, raft, memory = self._machine, self._raft, self.own_memory()
+        looked_at = machine.applied_index, raft.is_leader, memory
+        if looked_at == self._none_due_at or machine.applied_term != raft.term:
+            return []
+        self._is_new_cluster |= raft.is_leader and not machine.has_data
+        self._log_usage()
+        due: list[Message[Any]] = []
+        if machine.level >= levels.HAS_QUOTA:
+            due += self._due_report(memory)
+            due += self._due_adaptation() if raft.is_leader else []
+        if not due and self._fewer_since_ns is None:
+            self._none_due_at = looked_at
+        return due
+
+    @property
+    def awaits_first_quota(self) -> bool:
+        """Whether this replica leads a new cluster that is about to get its quota."""
+        machine = self._machine
+        return (
+            self._is_new_cluster
+            and machine.system.quota is None
+            and machine.level >= levels.HAS_QUOTA
+            and bool(self.capacities())
+        )
+
+    def capacities(self) -> dict[Member, int]:
+        """Return the capacity of each member whose memory is known. Below level 3, that is only this one."""
+        reported, me = self._machine.system.memory, self._raft.me
+        known = {
+            member: reported.get(member.peer_id) or (self.own_memory() if member == me else None)
+            for member in sorted(self._raft.membership.all_members())
+        }
+        return {member: capacity_bytes(memory) for member, memory in known.items() if memory is not None}
+
+    def _due_report(self, memory: MemoryRow | None) -> list[ReportMemory]:
+        peer_id = self._raft.me.peer_id
+        reported = self._machine.system.memory.get(peer_id)
+        if memory is not None and reported is not None and memory.namespaces < reported.namespaces:
+            now_ns = self._clock.monotonic_ns()
+            if self._fewer_since_ns is None:
+                self._fewer_since_ns = now_ns
+            if now_ns - self._fewer_since_ns < FEWER_NAMESPACES_NS:
+                memory = MemoryRow(memory.limit_bytes, reported.namespaces)
+        else:
+            self._fewer_since_ns = None
+        if memory is None or memory == reported:
+            return []
+        return [ReportMemory(peer_id, memory.limit_bytes, memory.namespaces)]
+
+    def _due_adaptation(self) -> list[AdaptQuota]:
+        quota = self._machine.system.quota
+        if quota is None:
+            first = self.automatic_bytes() if self._is_new_cluster else 0
+            return [AdaptQuota(first)] if first else []
+        wanted = (self.automatic_bytes() if quota.is_automatic else 0) or quota.size_bytes
+        if wanted != quota.size_bytes:
+            return [AdaptQuota(wanted)]
+        if quota.base_bytes > quota.size_bytes:
+            # The quota was set below the size of the state. As the state shrinks, the reserve has to follow it down.
+            used_bytes = self._machine.tables.size_bytes()
+            if used_bytes <= max(quota.size_bytes, quota.base_bytes - reserve_bytes(quota)):
+                return [AdaptQuota(wanted)]
+        return []
+
+    def automatic_bytes(self) -> int:
+        """Return the quota that suits the smallest member, or 0 if no member's memory is known.
+
+        A learner that is too small for the state as it is does not count. Stopping all writes would not help it, and
+        the cluster works without it.
+        """
+        quota, learners = self._machine.system.quota, self._raft.membership.learners
+        needed_bytes = 0 if quota is None else min(quota.size_bytes, self._machine.tables.size_bytes())
+        counted = [size for member, size in self.capacities().items() if member not in learners or size >= needed_bytes]
+        return min(*counted, MAX_AUTOMATIC_BYTES) if counted else 0
+
+    def _log_usage(self) -> None:
+        quota, memory = self._machine.system.quota, self.own_memory()
+        limits = [(quota.size_bytes, "its quota")] if quota is not None and quota.size_bytes else []
+        limits += [] if memory is None else [(capacity_bytes(memory), "what this node's memory can safely hold")]
+        if not limits:
+            return
+        limit_bytes, what = min(limits)
+        percent = 100 * self._machine.tables.size_bytes() // limit_bytes
+        if any(self._logged_percent < step <= percent for step in (QUOTA_WARN_PERCENT, QUOTA_URGENT_PERCENT)):
+            self._logged_percent = percent
+            _log.warning(
+                "the state of %s uses %d %% of %s (%s); `tauraft quota` shows which tables use the space",
+                self._namespace, percent, what, format_size(limit_bytes),
+            )  # fmt: skip
+        elif percent < CALM_PERCENT:
+            self._logged_percent = 0

@@ -1,0 +1,237 @@
+"""A cluster's quota follows its members' memory, is announced before it is reached, and spares what must go on."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any
+
+import pytest
+
+import tauraft
+from tauraft.core import Member, MembershipChange, Step, StepKind
+from tauraft.facade.quota_findings import quota_findings
+from tauraft.limits import KIB, MIB
+from tauraft.machine import MemoryRow
+from tauraft.replica.quota_keeper import PROCESS_BYTES
+from tauraft.testing import MemoryCluster, SimulatedCluster
+from tauraft.types import TableUsage
+
+
+def memory_for(capacity_mib: int, namespaces: int = 1) -> MemoryRow:
+    return MemoryRow(PROCESS_BYTES + 4 * capacity_mib * MIB, namespaces)
+
+
+def give_memory(cluster: SimulatedCluster, *memories: MemoryRow) -> None:
+    for node, memory in zip(cluster.world.nodes, memories, strict=True):
+        node.memory = memory
+    cluster.advance(3)
+
+
+def change(cluster: SimulatedCluster, kind: StepKind, number: int) -> None:
+    async def propose() -> None:
+        leader, node = cluster.world.leader, cluster.world.nodes[number]
+        assert leader is not None and leader.replica is not None
+        leader.replica.upkeep._max_voters = 1  # so that a learner stays one
+        leader.replica.propose_change(MembershipChange((Step(kind, Member(node.peer_id, node.incarnation)),)))
+
+    cluster._do(propose)
+    cluster.advance(3)
+
+
+def fill(client: Any, mebibytes: int) -> None:
+    for number in range(mebibytes):
+        client.kv.put(f"k{number}", bytes(MIB - KIB))
+
+
+def of_quota(client: Any) -> list[str]:
+    return [warning for warning in client.status().warnings if "quota" in warning]
+
+
+def test_a_new_cluster_follows_its_smallest_member_until_an_operator_sets_a_size() -> None:
+    with SimulatedCluster() as cluster:
+        client = cluster.client()
+        give_memory(cluster, memory_for(100), memory_for(50), memory_for(70))
+        client.kv.put("k", b"v")
+        assert (client.quota().quota_bytes, client.quota().is_automatic) == (50 * MIB, True)
+        give_memory(cluster, memory_for(100), memory_for(90), memory_for(70))
+        assert client.status().quota_bytes == 70 * MIB
+        assert cluster.leader is not None
+        assert cluster.client((cluster.leader + 1) % 3).set_quota(80 * MIB).quota_bytes == 80 * MIB
+        give_memory(cluster, *[memory_for(9_000)] * 3)
+        assert (client.quota().quota_bytes, client.quota().is_automatic) == (80 * MIB, False)
+        assert client.set_quota("auto").quota_bytes == 2048 * MIB
+        assert client.set_quota(None).quota_bytes is None
+        give_memory(cluster, *[memory_for(10)] * 3)
+        assert client.quota().quota_bytes is None
+
+
+def test_namespaces_share_the_memory_and_a_share_grows_only_after_a_minute() -> None:
+    with SimulatedCluster(replicas=1) as cluster:
+        client = cluster.client()
+        give_memory(cluster, memory_for(100))
+        give_memory(cluster, memory_for(100, namespaces=4))
+        assert client.quota().quota_bytes == 25 * MIB
+        give_memory(cluster, memory_for(100))
+        assert client.quota().quota_bytes == 25 * MIB
+        cluster.advance(60)
+        assert client.quota().quota_bytes == 100 * MIB
+
+
+def test_a_learner_lowers_the_quota_only_if_it_can_hold_the_state() -> None:
+    with SimulatedCluster() as cluster:
+        client = cluster.client(cluster.leader)
+        give_memory(cluster, *[memory_for(100)] * 3)
+        fill(client, 9)
+        learner = cluster.world.nodes[1 if cluster.leader == 0 else 0]
+        change(cluster, StepKind.ADD_LEARNER, learner.number)
+        learner.memory = memory_for(8)
+        cluster.advance(3)
+        assert client.quota().quota_bytes == 100 * MIB
+        assert [learner.peer_id in warning for warning in of_quota(client)] == [True]
+        learner.memory = memory_for(20)
+        cluster.advance(3)
+        assert client.quota().quota_bytes == 20 * MIB
+        change(cluster, StepKind.REMOVE, learner.number)
+        assert client.quota().quota_bytes == 100 * MIB
+
+
+def test_an_upgraded_cluster_only_warns_until_an_operator_sets_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("tauraft.machine.levels.NEWEST", 2)
+        cluster = SimulatedCluster(replicas=1).__enter__()
+    with ExitStack() as stack:
+        stack.push(cluster)
+        client = cluster.client()
+        give_memory(cluster, memory_for(8))
+        fill(client, 7)
+        assert ["there is no quota" in warning for warning in of_quota(client)] == [True]
+        with pytest.raises(tauraft.Refused, match="needs cluster level 3"):
+            client.set_quota(MIB)
+        cluster.world.nodes[0].newest_level = 3
+        cluster.restart(0)
+        cluster.advance(5)
+        fill(client, 9)
+        assert (client.status().level, client.quota().quota_bytes) == (3, None)
+        assert client.set_quota("auto").quota_bytes == 8 * MIB
+        with pytest.raises(tauraft.QuotaExceeded):
+            client.kv.put("new", b"")
+
+
+def test_the_reserve_follows_a_state_that_shrinks_to_a_lowered_quota() -> None:
+    with SimulatedCluster(replicas=1) as cluster:
+        client = cluster.client()
+        fill(client, 3)
+        client.set_quota(MIB)
+        replica = cluster.world.nodes[0].replica
+        assert replica is not None and replica.machine.system.quotas[0].base_bytes > 2 * MIB
+        for number in range(3):
+            client.kv.delete(f"k{number}")
+        cluster.advance(1)
+        assert replica.machine.system.quotas[0].base_bytes == MIB
+
+
+def test_members_agree_on_every_refusal_across_restarts_and_snapshots() -> None:
+    with SimulatedCluster(seed=3) as cluster:
+        client, refused = cluster.client(), 0
+        client.set_quota(client.quota().used_bytes + 20 * KIB)
+        for number in range(90):
+            try:
+                client.kv.put(f"k{number * 7 % 23}", bytes(number * 131 % 2_500))
+            except tauraft.QuotaExceeded:
+                refused += 1
+            if number % 31 == 0:
+                client.snapshot()
+                cluster.restart(number % 3)
+        cluster.advance(5)
+        machines = [node.replica.machine for node in cluster.world.nodes if node.replica is not None]
+        assert len({(one.tables.size_bytes(), one.tables.digest()) for one in machines}) == 1 < refused < 80
+
+
+def test_the_status_the_log_and_the_metrics_warn_before_the_quota_is_reached(caplog: pytest.LogCaptureFixture) -> None:
+    with MemoryCluster() as cluster, caplog.at_level(logging.WARNING, "tauraft"):
+        assert cluster.quota().quota_bytes is None  # whatever memory the machine has that runs the test
+        cluster.set_quota(MIB)
+        cluster.kv.put("a", bytes(600 * KIB))
+        assert not of_quota(cluster)
+        cluster.kv.put("b", bytes(220 * KIB))
+        [warning] = of_quota(cluster)
+        assert "quota of 1 MiB" in warning and "tauraft.kv/kv" in warning
+        with suppress(tauraft.QuotaExceeded):
+            cluster.kv.put("c", bytes(220 * KIB))
+        cluster.advance(30)
+        found = cluster.quota()
+        values = {(one.name, dict(one.labels).get("plugin")): one.value for one in cluster.metrics()}
+    assert found.tables[0] == TableUsage("tauraft.kv", "kv", 2, int(values["tauraft_plugin_used_bytes", "tauraft.kv"]))
+    assert sum(one.size_bytes for one in found.tables) == found.used_bytes == values["tauraft_quota_used_bytes", None]
+    assert (values["tauraft_quota_limit_bytes", None], values["tauraft_quota_refusals_total", None]) == (MIB, 1)
+    assert sum("of its quota (1 MiB)" in message for message in caplog.messages) == 1
+
+
+def _hold(make: Callable[[Any], Any]) -> Callable[[Any], None]:
+    def use(cluster: Any) -> None:
+        with make(cluster):
+            pass
+
+    return use
+
+
+def _work_off_the_queue(cluster: Any) -> None:
+    queue = cluster.queue("mail")
+    queue.claim(timeout=0).nack(reason="try again")
+    queue.claim(timeout=0).ack()
+    queue.pop()
+    assert queue.purge() == 1
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        _hold(lambda cluster: cluster.lock("l", ttl=5)),
+        _hold(lambda cluster: cluster.lock_all(["a", "b"])),
+        _hold(lambda cluster: cluster.semaphore("s", 2)),
+        _hold(lambda cluster: cluster.rwlock("r").write),
+        _hold(lambda cluster: cluster.lease(5)),
+        _hold(lambda cluster: cluster.election("e").campaign()),
+        _hold(lambda cluster: cluster.group("g").join("me")),
+        _work_off_the_queue,
+    ],
+)
+def test_coordination_goes_on_above_the_quota(use: Callable[[Any], None]) -> None:
+    with MemoryCluster() as cluster:
+        cluster.queue("mail").put_many([b"a", b"b", b"c"])
+        cluster.set_quota(1)
+        with pytest.raises(tauraft.QuotaExceeded) as refused:
+            cluster.queue("mail").put(b"d")
+        assert (refused.value.quota_bytes, refused.value.outcome) == (1, "not-applied")
+        use(cluster)
+
+
+@pytest.mark.parametrize("size", [0, -1, True, 1.5, "1MiB", 1 << 60])
+def test_an_impossible_quota_is_refused(size: Any) -> None:
+    with MemoryCluster() as cluster:
+        with pytest.raises(tauraft.InvalidArgument, match="size must be"):
+            cluster.set_quota(size)
+        with pytest.raises(tauraft.InvalidCommand, match="a quota must be"):
+            cluster._caller.call("set_quota", {"size": size}, None)
+
+
+@pytest.mark.parametrize(
+    ("used", "quota", "was_chosen", "expected"),
+    [
+        (90, 100, True, []),
+        (96, 100, True, [(True, "used up")]),
+        (10, None, False, [(False, "there is no quota")]),
+        (10, None, True, []),
+        (101, None, True, [(True, "there is no quota")]),
+        (10, 200, True, [(False, "the quota is 200 B")]),
+    ],
+)
+def test_doctor_reports_a_full_quota_and_one_that_does_not_protect_the_members(
+    used: int, quota: int | None, was_chosen: bool, expected: list[tuple[bool, str]]
+) -> None:
+    facts = {"used_bytes": used, "quota_bytes": quota, "capacity_bytes": 100, "was_chosen": was_chosen}
+    found = list(quota_findings([{"peer_id": "of an earlier release"}, {"peer_id": "a", "quota": facts}]))
+    for finding, (is_urgent, text) in zip(found, expected, strict=True):
+        assert finding.is_urgent == is_urgent and text in finding.text
