@@ -23,12 +23,15 @@ class Standing:
         health: The verdict of the health model, which can take seconds to notice a failure.
         is_confirmed: The member has stored the newest entry and has answered since the request was made.
         reserved_s: For how much longer an operator has permission to stop the member, or 0.
+        cut_off_from: The peer ids of the members to which it has no connection, as far as it has said.
     """
 
     name: str
     health: MemberHealth
     is_confirmed: bool = True
     reserved_s: float = 0.0
+    cut_off_from: frozenset[str] = frozenset()
+    is_leader: bool = False
 
     @property
     def problem(self) -> str:
@@ -81,7 +84,32 @@ def objection_to_stop(membership: Membership, member: Member, standings: Standin
         return Objection(reason, is_final=len(membership.all_members()) < 3)  # learners may yet be promoted
     if _are_lost([member], standings) and _commits(membership, standings):
         return None
-    return _objection_to(membership, [member], standings)
+    objection = _objection_to(membership, [member], standings)
+    if objection is None and standings[member].is_leader:
+        return _objection_to_election(membership, member, standings)
+    return objection
+
+
+def _objection_to_election(membership: Membership, leader: Member, standings: Standings) -> Objection | None:
+    """Object unless the other voters are certain to elect a successor of ``leader``.
+
+    Following a leader takes less than electing one. The followers must be connected to each other. A voter that cannot
+    lead does not count either: if its log happens to be the longest, it votes for nobody.
+    """
+    remaining = _voters(membership) - {leader}
+    fit = {member for member in remaining if not standings[member].problem}
+
+    def is_majority(members: set[Member]) -> bool:
+        return all(len(members & half) > len(half) // 2 for half in (membership.voters, membership.outgoing) if half)
+
+    if not is_majority(fit):
+        return _objection("it is the leader, and the others might not elect a successor", remaining, standings)
+    reached = {one: {other for other in fit if other.peer_id not in standings[one].cut_off_from} for one in fit}
+    if any(map(is_majority, reached.values())):
+        return None
+    apart = tuple(member for member in sorted(fit) if reached[member] != fit)
+    names = ", ".join(standings[member].name for member in apart)
+    return Objection(f"it is the leader, and these possible successors are not connected to each other: {names}", apart)
 
 
 def _objection_to(membership: Membership, stopped: Collection[Member], standings: Standings) -> Objection | None:

@@ -27,6 +27,15 @@ TIMEOUT_S: Final = 3.0
 ASK_AGAIN_S: Final = 0.2
 
 
+def own_answer(replica: Replica, reservations: Reservations) -> dict[str, Any]:
+    """Return what this member says in a roll call: for how long it is reserved, and which members it cannot reach."""
+    others = sorted(replica.raft.membership.all_members() - {replica.me})
+    return {
+        "reserved_s": reservations.remaining_s(),
+        "cut_off_from": [member.peer_id for member in others if not replica.is_connected(member.peer_id)],
+    }
+
+
 class RollCall:
     """One check of the voters, and of the learners in ``also``."""
 
@@ -37,6 +46,7 @@ class RollCall:
         self._also = frozenset(also)
         self._term, self._is_leader = replica.raft.term, replica.is_leader
         self._reserved_s: dict[Member, float] = {}  # has a value for each member that is confirmed
+        self._cut_off_from: dict[Member, frozenset[str]] = {}
 
     async def objection(self, judge: Callable[[Standings], Objection | None]) -> Objection | None:
         """Collect answers until ``judge`` has no objection or the time is up, and return its last verdict.
@@ -78,7 +88,12 @@ class RollCall:
         replica = self._replica
         return {
             member: Standing(
-                name_of(replica, member), health, member in self._reserved_s, self._reserved_s.get(member, 0)
+                name_of(replica, member),
+                health,
+                is_confirmed=member in self._reserved_s,
+                reserved_s=self._reserved_s.get(member, 0),
+                cut_off_from=self._cut_off_from.get(member, frozenset()),
+                is_leader=member == replica.raft.leader,
             )
             for member, health in replica.health.members().items()
         }
@@ -111,25 +126,30 @@ class RollCall:
         """Confirm ``member`` once it has reached ``index`` and has said whether it is reserved."""
         replica = self._replica
         if member == replica.me:
-            self._reserved_s[member] = self._reservations.remaining_s()
+            self._confirm(member, own_answer(replica, self._reservations))
             return
         if self._is_leader:
             await poll_until(replica, lambda: replica.raft.acknowledged().get(member, 0) >= index, float("inf"))
         while True:
             with suppress(Refused, Unavailable, TransportError, MalformedFrame, TimeoutError):
                 if self._is_leader or (await self._ask(member, "status"))["applied_index"] >= index:
-                    self._reserved_s[member] = await self._reservation_of(member)
+                    self._confirm(member, await self._answer_of(member))
                     return
             await trio.sleep(ASK_AGAIN_S)
 
-    async def _reservation_of(self, member: Member) -> float:
+    def _confirm(self, member: Member, answer: dict[str, Any]) -> None:
+        self._reserved_s[member] = answer.get("reserved_s", 0.0)
+        self._cut_off_from[member] = frozenset(answer.get("cut_off_from", ()))
+
+    async def _answer_of(self, member: Member) -> dict[str, Any]:
+        """Return the ``own_answer`` of ``member``, or an empty one if it cannot give any."""
         health = self._replica.health.members().get(member)
         if self._around.ask is None or (health is not None and health.state is HealthState.MISSING_PLUGIN):
-            return 0.0  # a member without a plugin answers no requests, so nobody can have reserved it
+            return {}  # a member without a plugin answers no requests, so nobody can have reserved it
         try:
-            return float(await self._ask(member, "stop_reservation"))
+            return dict(await self._ask(member, "stop_reservation"))
         except Refused:  # it runs release 0.3.0 or earlier, which has no reservations
-            return 0.0
+            return {}
 
     async def _ask(self, member: Member, method: str) -> Any:
         assert self._around.ask is not None

@@ -18,7 +18,7 @@ import trio
 from tauraft.administration.lookup import member_named
 from tauraft.administration.quorum_safety import Objection, Standings, objection_to_stop
 from tauraft.administration.reservations import Reservations
-from tauraft.administration.roll_call import TIMEOUT_S as ROLL_CALL_S, RollCall
+from tauraft.administration.roll_call import TIMEOUT_S as ROLL_CALL_S, RollCall, own_answer
 from tauraft.administration.surroundings import Surroundings
 from tauraft.core import Member
 from tauraft.errors import InvalidCommand, NoLeader, NotLeader, Refused, TauraftError, Unavailable
@@ -138,13 +138,13 @@ class Stopping:
                 await self._tell(member, {"release": request_id})
         return self._verdict(member, objection) | {"is_reserved": objection is None and bool(is_reserved)}
 
-    async def reservation(self, arguments: dict[str, Any]) -> float:
-        """Add or release a reservation of this member if the request says so, and return the seconds that remain."""
+    async def reservation(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Add or release a reservation of this member if the request says so, and return its answer to a roll call."""
         if arguments.get("add") is not None:
             self._reservations.add(arguments["add"])
         if arguments.get("release") is not None:
             self._reservations.release(arguments["release"])
-        return self._reservations.remaining_s()
+        return own_answer(self._replica, self._reservations)
 
     async def _objection(self, member: Member) -> Objection | None:
         raft = self._replica.raft

@@ -27,6 +27,8 @@ KINDS: dict[str, dict[str, Any]] = {
     "c": {"health": health.CATCHING_UP, "is_confirmed": False},
     "b": {"health": health.FALLEN_BEHIND},  # behind, but it stored the test write
     "j": {"health": health.HEALTHY, "is_confirmed": False},  # it has just died
+    "L": {"health": health.HEALTHY, "is_leader": True},
+    "x": {"health": health.HEALTHY, "cut_off_from": frozenset("123")},  # it cannot reach these members
     "r": {"health": health.HEALTHY, "reserved_s": 30.0},
 }
 
@@ -80,6 +82,36 @@ def test_a_demotion_is_judged_like_a_removal() -> None:
 def test_the_last_voter_may_be_stopped_only_if_the_rest_work(voters: str, is_safe: bool) -> None:
     membership, standings, members = cluster_of(voters)
     assert (objection_to_stop(membership, members[-1], standings) is None) == is_safe
+
+
+@pytest.mark.parametrize(
+    ("voters", "is_safe"),
+    [
+        ("hhL", True),
+        ("hsL", True),
+        ("hhhpL", True),
+        ("hpL", False),
+        ("hhpdL", False),
+        ("xhhhL", True),
+        ("xxxxL", False),
+    ],
+)
+def test_the_leader_may_be_stopped_only_if_the_rest_are_certain_to_elect_another(voters: str, is_safe: bool) -> None:
+    membership, standings, members = cluster_of(voters)
+    assert (objection_to_stop(membership, members[-1], standings) is None) == is_safe
+
+
+def test_the_leader_may_not_be_stopped_while_its_followers_cannot_reach_each_other() -> None:
+    async def story(world: World) -> None:
+        world.start_all()
+        await world.wait_until(lambda: all(node.replica and node.replica.health.own().is_ready for node in world.nodes))
+        leader = await world.wait_for_leader()
+        one, other = [node for node in world.nodes if node is not leader]
+        world.network.cut(one.peer_id, other.peer_id)
+        assert "not connected to each other" in (await leader.administration.call("can_stop", {}))["reason"]
+        assert (await one.administration.call("can_stop", {}))["can_stop"]
+
+    run_world(0, story)
 
 
 @pytest.mark.parametrize(("voters", "learners", "is_final"), [("h", "", True), ("hh", "", True), ("h", "cc", False)])
