@@ -137,6 +137,12 @@ MAX_DEPTH: Final = 32
 # How long the cluster keeps a session after it last heard from its client.
 MIN_SESSION_TTL_S: Final = 1.0
 MAX_SESSION_TTL_S: Final = 3_600.0
+# How much longer than its ttl the cluster keeps a resting session, which holds nothing. Its member renews it after half
+# of this time, and ends the rest as soon as the client falls silent. Changing this needs a new cluster level.
+REST_NS: Final = 600 * SECOND_NS
+# When a cluster replaces an old state, its revisions, and therefore its fencing tokens, continue this far above the old
+# ones (SAFETY 1). No cluster executes this many commands between a backup and its end.
+RAISED_BY: Final = 1 << 40
 # Sessions in the whole cluster. Each takes 3 KB on every replica and is renewed three times per TTL. With a TTL of 10
 # s, that is 3,300 renewals a second.
 MAX_SESSIONS: Final = 10_000

@@ -257,6 +257,17 @@ class Raft:
         state = self._state
         return isinstance(state, Leader) and state.pending_config_index > self.log.applied
 
+    @property
+    def is_quiet(self) -> bool:
+        """Return whether the whole log is applied, so that heartbeats would only show that the members are alive.
+
+        On a leader, every member must also have the whole log, and no read or transfer may be in progress.
+        """
+        state, log = self._state, self.log
+        if log.applied != log.last_index or not self.is_term_saved:
+            return False
+        return state.is_quiet if isinstance(state, Leader) else self.leader is not None
+
     def status(self) -> Status:
         state = self._state
         progress: dict[Member, MemberProgress] = {}
@@ -299,6 +310,17 @@ class Raft:
         """
         self.log.read_again()
         self._state.tick(ticks)
+
+    def tick_quietly(self, ticks: int) -> None:
+        """Advance the timers of a member that ``is_quiet``, without sending heartbeats.
+
+        The driver must exchange signs of life by other means, and report them with ``peer_at_work``.
+        """
+        state = self._state
+        if isinstance(state, Leader):
+            state.tick_quietly(ticks)
+        else:
+            state.tick(ticks)
 
     def propose(self, data: bytes | Sequence[bytes], kind: EntryKind = EntryKind.BATCH) -> tuple[Index, Term]:
         """Append one or more entries to the leader's log. Return the index of the first entry and the current term.
@@ -417,9 +439,9 @@ class Raft:
             self.start_campaign(is_transfer=False)
 
     def peer_at_work(self, peer_id: str) -> None:
-        """Count a peer as alive because a large message is being transferred to or from it.
+        """Count a peer as alive without a message from it.
 
-        The peer's heartbeats or replies may be queued behind that message.
+        Its heartbeats or replies may be queued behind a large message, or be replaced by others (``tick_quietly``).
         """
         state = self._state
         if isinstance(state, Leader):

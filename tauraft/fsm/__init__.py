@@ -213,6 +213,9 @@ def session_ended(handler: Callable[[S, int, Context], R]) -> Callable[[S, int, 
 
     If a session may hold thousands of items, release about a hundred and return True. The handler is then called again
     for the rest, after other commands have had a chance to run.
+
+    The handler is also called for idle sessions, to find out whether they hold anything. Its changes are then rolled
+    back. If it changes nothing, the session's keepalives need no log entries.
     """
     return _mark(handler, "session_ended", None)
 

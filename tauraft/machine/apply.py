@@ -76,11 +76,13 @@ from tauraft.protocol.system import (
     Close,
     Describe,
     Dissolve,
+    EndRest,
     ExpireSession,
     Keep,
     KeepAlive,
     Open,
     ReportMemory,
+    Rest,
     Resume,
     Retire,
     SetQuota,
@@ -282,6 +284,10 @@ class Machine(SessionRunner):
             lost = errors.encode(SessionLost(NO_SESSION))
             self._outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, lost))
             return
+        if session.rest is not None:
+            # The command may acquire something, so the deadline must again be one that the client can rely on, and
+            # that frees it in time (SAFETY 48).
+            self._expire_in(session, session.ttl_ns)
         session.acknowledge(acked_below, kept)
         if sequence in session.acknowledged:
             return  # acknowledged or given up by its client, so it must not run (SAFETY 5)
@@ -405,16 +411,11 @@ class Machine(SessionRunner):
                 self._open(message)
             case KeepAlive():
                 for session_id, serial in message.sessions:
-                    session = self.sessions.to_change(session_id)
-                    if session is not None and session.expires_ns <= self.now_ns:
-                        # The session's deadline has passed, although its expiry timer is still queued behind other
-                        # timers (SAFETY 16).
-                        self._end(session_id)
-                    elif session is not None:
-                        session.expires_ns = min(self.now_ns + session.ttl_ns, INT_MAX)
-                        self._events.append(SessionEvent("renewed", session_id, serial=serial))
-                    else:
-                        self._events.append(SessionEvent("ended", session_id))
+                    self._keep_alive(session_id, serial)
+            case Rest():
+                self._rest(message)
+            case EndRest():
+                self._end_rest(message)
             case Close():
                 self._end(message.session)
             case ExpireSession():

@@ -31,6 +31,7 @@ KEEPS_OTHERS_HISTORY: Final = 3  # history files mark the upgrade of a plugin wi
 KEEPS_TICKETS: Final = 3  # withdrawing an answer passes the original ticket, not one with the answer's revision
 SHARES_HEALTH: Final = 3  # a member that announces this level sends health frames, whatever the cluster's level
 HAS_QUOTA: Final = 3  # the commands ``SetQuota``, ``AdaptQuota`` and ``ReportMemory``
+RESTS_SESSIONS: Final = 3  # the commands ``Rest`` and ``EndRest``
 NEWEST: Final = 3
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

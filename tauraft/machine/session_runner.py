@@ -19,7 +19,7 @@ from tauraft.errors import InvalidCommand, SessionLost
 from tauraft.fsm import FSM, Ticket
 from tauraft.fsm.codec import INT_MAX, names_of
 from tauraft.fsm.tables import Change
-from tauraft.limits import MAX_SESSIONS
+from tauraft.limits import MAX_SESSIONS, REST_NS
 from tauraft.machine import levels
 from tauraft.machine.change_log import RevisionChanges
 from tauraft.machine.divergence import Checkpoints
@@ -30,7 +30,7 @@ from tauraft.machine.tables import MissedCall
 from tauraft.machine.unknown import Unknown
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import ExpireSession, Open, Withdraw
+from tauraft.protocol.system import EndRest, ExpireSession, Open, Rest, Withdraw
 
 # A session with more waiting commands than this is ended in batches. One batch takes about 5 ms, and the next follows
 # after twice that time.
@@ -69,6 +69,33 @@ class SessionRunner(Runner):
             answer.undo is not None and sequence < below and sequence not in unfinished
             for sequence, answer in session.answers.items()
         )
+
+    def holds_nothing(self, session: Session) -> bool:
+        """Return whether the end of ``session`` would change nothing for any plugin. Call this between entries.
+
+        Only the plugins know what a session holds, so their ``@session_ended`` handlers are run and rolled back. The
+        result must not be computed while applying an entry, because it may differ if a plugin's rows have diverged.
+        """
+        if session.tickets or any(answer.undo is not None for answer in session.answers.values()):
+            return False
+        mark = self._begin()
+        try:
+            for name, fsm in self._fsms.items():
+                if self._why_suspended(name) is not None:
+                    return False
+                self.tables.writer = name
+                self._context.enter(name, None, 0, self.revision, None)
+                for handler in fsm.session_ended_handlers():
+                    has_more = self.monitor.call(name, "session_ended", handler, fsm, session.id, self._context)
+                    if has_more is True or self.tables.journal or self._effects:
+                        return False
+        except MemoryError:
+            raise
+        except BaseException:  # the error is reported when the session really ends
+            return False
+        finally:
+            self._undo(mark)
+        return True
 
     def _store(
         self,
@@ -124,6 +151,42 @@ class SessionRunner(Runner):
             self.sessions.add(session)
             self._watch_expiry(session)
         self._events.append(SessionEvent("opened", session.id, command.nonce))
+
+    def _keep_alive(self, session_id: int, serial: int, rests_at: str | None = None) -> None:
+        """Renew a session for a keepalive. If ``rests_at`` names a member, let the session rest there."""
+        session = self.sessions.to_change(session_id)
+        if session is None:
+            self._events.append(SessionEvent("ended", session_id))
+            return
+        if session.expires_ns <= self.now_ns:
+            # The session's deadline has passed, although its expiry timer is still queued behind other timers
+            # (SAFETY 16).
+            self._end(session_id)
+            return
+        if session.rest is None or serial > session.rest[1]:
+            session.rest = None if rests_at is None else (rests_at, serial)
+            self._expire_in(session, session.ttl_ns if rests_at is None else session.ttl_ns + REST_NS)
+        elif not session.is_resting(self.now_ns):  # a delayed keepalive must not end a later rest
+            self._expire_in(session, session.ttl_ns)
+        self._events.append(SessionEvent("renewed", session_id, serial=serial))
+
+    def _rest(self, command: Rest) -> None:
+        for session_id, serial, revision in command.sessions:
+            self._keep_alive(session_id, serial, command.peer_id if revision == self.revision else None)
+
+    def _end_rest(self, command: EndRest) -> None:
+        for session_id, serial, silent_ns in command.sessions:
+            session = self.sessions.to_change(session_id)
+            if session is not None and session.rest and session.rest[1] == serial and session.is_resting(self.now_ns):
+                self._expire_in(session, session.ttl_ns - min(max(0, silent_ns), session.ttl_ns))
+                self._events.append(SessionEvent("rest-ended", session_id))
+
+    def _expire_in(self, session: Session, duration_ns: int) -> None:
+        """Set the session's deadline. Its timer moves only if a rest begins or ends, and otherwise when it fires."""
+        was_resting = session.is_resting(self.now_ns)
+        session.expires_ns = min(self.now_ns + duration_ns, INT_MAX)
+        if was_resting or duration_ns > session.ttl_ns:
+            self._watch_expiry(session)
 
     def _watch_expiry(self, session: Session, at_ns: int | None = None) -> None:
         payload = self.registry.encode(ExpireSession(session.id))

@@ -29,7 +29,7 @@ from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
 from tauraft.records import dataclass
 
-_BEFORE_RANK: Final = 10  # the number of encoded session fields before the rank, which is omitted for members
+_BEFORE_RANK: Final = 10  # the number of encoded session fields before the optional ones, the rank and the rest
 
 
 def payload_hash(payload: bytes) -> bytes:
@@ -57,7 +57,7 @@ class SessionEvent:
     """Reports what an applied log entry did to a session.
 
     ``kind`` is ``opened``, ``refused`` (too many sessions; ``nonce`` identifies the request), ``renewed`` (``serial``
-    identifies the keepalive) or ``ended``.
+    identifies the keepalive), ``rest-ended`` (it needs a keepalive soon) or ``ended``.
 
     Two more kinds are not about a session. ``announced`` means that a replica announced its addresses. ``replaced``
     means that a snapshot replaced this replica's state, so the events of the skipped entries were never reported.
@@ -102,10 +102,16 @@ class Session:
     label: str | None
     presence: str = ""  # its process's presence in the data directory of ``peer_id``
     rank: Rank = Rank.MEMBER
+    # The member that may have answered keepalives without the log, and the serial number of the keepalive that allowed
+    # it. This stays set after the rest has ended, until a later keepalive is applied (SAFETY 48).
+    rest: tuple[str, int] | None = None
     acknowledged: Acknowledged = field(default_factory=Acknowledged)
     answers: dict[int, StoredAnswer] = field(default_factory=dict)
     tickets: dict[int, OpenTicket] = field(default_factory=dict)
     kept_bytes: int = 0  # bytes of the answers and of the tickets' payloads
+
+    def is_resting(self, now_ns: int) -> bool:
+        return self.expires_ns > now_ns + self.ttl_ns
 
     def answer(self, sequence: int, answer: StoredAnswer) -> None:
         before = self.answers.get(sequence)
@@ -153,7 +159,8 @@ class Session:
                 self.pid,
                 self.label,
                 self.presence,
-                *([] if self.rank is Rank.MEMBER else [self.rank.value]),
+                *([] if self.rank is Rank.MEMBER and self.rest is None else [self.rank.value]),
+                *(self.rest or ()),
                 self.acknowledged.floor,
                 self.acknowledged.kept,
                 [[s, int(a.kind), a.data, a.hash, a.revision, a.undo] for s, a in self.answers.items()],
@@ -165,7 +172,8 @@ class Session:
     @classmethod
     def decode(cls, data: bytes) -> Session:
         *plain, floor, kept, answers, tickets = msgpack.unpackb(data, strict_map_key=True)
-        session = cls(*plain[:_BEFORE_RANK], *map(Rank, plain[_BEFORE_RANK:]))
+        rank, *rest = plain[_BEFORE_RANK:] or [Rank.MEMBER]
+        session = cls(*plain[:_BEFORE_RANK], rank=Rank(rank), rest=(rest[0], rest[1]) if rest else None)  # type: ignore[misc]
         session.acknowledged = Acknowledged(floor, kept)
         for sequence, kind, *rest in answers:
             session.answer(sequence, StoredAnswer(AnswerKind(kind), *rest))
@@ -219,6 +227,10 @@ class Sessions:
         The peer uses the marker to detect that the session's process has exited.
         """
         return {one.id: one.presence for one in self if one.presence and one.peer_id == peer_id}
+
+    def resting(self, now_ns: int) -> list[tuple[Session, str, int]]:
+        """Return each resting session with the peer id of its member and the serial number of its rest."""
+        return [(one, *one.rest) for one in self._by_id.values() if one.rest is not None and one.is_resting(now_ns)]
 
     def opened_by(self, nonce: bytes) -> Session | None:
         found = self._by_nonce.get(nonce)

@@ -26,7 +26,7 @@ import trio
 
 from tauraft.addresses import is_loopback
 from tauraft.client.key_file import follow_key_file
-from tauraft.config import ClusterOptions, NodeOptions, cluster_options, shared_options
+from tauraft.config import PRESETS, ClusterOptions, NodeOptions, cluster_options, shared_options
 from tauraft.discovery.discovery import Discoverer, OwnNode
 from tauraft.discovery.rendezvous import PROTOCOL as RENDEZVOUS
 from tauraft.discovery.ways import Ways
@@ -41,7 +41,7 @@ from tauraft.machine import HandlerMonitor, MemoryRow, Registry, load_plugins
 from tauraft.node import directory_swap, join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import ASKED_OPTIONS, Namespace, only
-from tauraft.replica import Clock
+from tauraft.replica import Clock, Coalescer, Timing
 from tauraft.storage import first_release, machine, presence
 from tauraft.storage.data_dir import (
     DataDirectory,
@@ -119,6 +119,8 @@ class NodeHost:
         self.engine = engine
         self.registry, self.clock, self.random = registry, clock, random
         self.hook_calls = HookCalls(registry.hooks, clock.monotonic_ns)
+        preset = PRESETS[options.preset]
+        self.coalescer = Coalescer(clock, Timing(preset.heartbeat_s, preset.election_s))
         self.is_settled = trio.Event()  # set once this process is either the holder or a standby
         self.is_closing = False  # no more namespaces are opened for standbys, because one will take over
         # Plugins that the user lists must be active; those that are merely installed need not be, since an upgrade may
@@ -451,6 +453,7 @@ class NodeHost:
                     )
                     self._ways = Ways(self.options.discovery, self.options.peers, node)
                 nursery.start_soon(self.hook_calls.run, self)
+                nursery.start_soon(self.coalescer.run)
                 for namespace in list(self._namespaces.values()):
                     self._start(namespace)
                 self.hook_calls.node_started(NodeInfo(transport.peer_id, transport.addresses, self._data_dir))

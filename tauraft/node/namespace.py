@@ -71,6 +71,7 @@ from tauraft.replica import (
 )
 from tauraft.service.client_ends import not_served
 from tauraft.service.command_service import CommandService
+from tauraft.service.rests import Rests
 from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
 from tauraft.storage.file_system import FileSystem, is_transient
 from tauraft.storage.log_store import StorageFailed, StorageFull
@@ -364,6 +365,7 @@ class Namespace:
             authority=node.hook_calls.authority(options.namespace),
             engine=node.engine,
             run_trial=None if node.is_in_memory else _run_on_a_copy,
+            coalescer=node.coalescer,
         )
         channels: list[Channel] = []
 
@@ -407,6 +409,7 @@ class Namespace:
             authority=parts.authority,
             has_ended=None if node.is_in_memory else node.has_ended,
             before=[(one.cluster_id, one.had_data) for one in before],
+            rests=Rests(replica),
         )
         leadership = node.hook_calls.leadership_listener(replica)
         if leadership is not None:

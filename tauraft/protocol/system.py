@@ -45,6 +45,28 @@ class KeepAlive(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
+class Rest(Command[None], fsm=SYSTEM):
+    """Renews sessions like ``KeepAlive``, and lets the member ``peer_id`` answer their next keepalives by itself.
+
+    Each session is listed as (session id, keepalive serial number, revision at which it held nothing). If the revision
+    has changed since, the session is only renewed (docs/internals/idle.md).
+    """
+
+    peer_id: str
+    sessions: tuple[tuple[int, int, int], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class EndRest(Command[None], fsm=SYSTEM):
+    """Makes resting sessions expire one ttl after their last sign of life, unless they are renewed.
+
+    Each session is listed as (session id, serial number in its ``Rest``, nanoseconds since that sign of life).
+    """
+
+    sessions: tuple[tuple[int, int, int], ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Close(Command[None], fsm=SYSTEM):
     """Ends a session, because its client closed it or its process is proven to have ended."""
 
@@ -265,6 +287,8 @@ class Transaction(Command[tuple[bytes, ...]], fsm=SYSTEM):
 UNATTENDED = (
     Open,
     KeepAlive,
+    Rest,
+    EndRest,
     Close,
     ExpireSession,
     Withdraw,

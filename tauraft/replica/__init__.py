@@ -2,6 +2,7 @@
 
 from tauraft.replica.authority import Authority, refusal, refused_to
 from tauraft.replica.clock import Clock
+from tauraft.replica.coalescer import Coalescer
 from tauraft.replica.health import HealthState, MemberHealth, spare_voters
 from tauraft.replica.leaderless import name_of, unavailable_reason
 from tauraft.replica.opening import open_replica
@@ -15,6 +16,6 @@ from tauraft.replica.snapshots import SnapshotMover, run_at_once
 from tauraft.replica.upkeep import Whereabouts
 
 __all__ = [
-    "Authority", "Clock", "HealthState", "LeaderInfo", "MemberHealth", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
+    "Authority", "Clock", "Coalescer", "HealthState", "LeaderInfo", "MemberHealth", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason",
 ]  # fmt: skip

@@ -83,7 +83,7 @@ class Watch:
 
         The reply may be arbitrarily delayed.
         """
-        self._answered[member] = max(says.round, self._answered.get(member, 0))
+        self.answered(member, says.round)
         if self._has_come_back(member, says):
             return Finding.CLONED
         then, now = self._acknowledged.get(says.round), self._acknowledged[self._round]
@@ -93,6 +93,9 @@ class Watch:
         if says.last_index >= min(then.get(member, 0), now.get(member, 0)):
             return Finding.SOUND
         return Finding.LOST_TAIL if says.is_tail_suspect else Finding.RESTORED
+
+    def answered(self, member: Member, number: int) -> None:
+        self._answered[member] = max(number, self._answered.get(member, 0))
 
     def last_answered(self, member: Member) -> int:
         """Return the number of the latest heartbeat round that ``member`` has answered, or 0 if there is none."""

@@ -119,6 +119,24 @@ class Rounds:
         """Return the time at which heartbeat round ``number`` was sent, or None if it is too old to be remembered."""
         return self._sent_ns.get(number)
 
+    @property
+    def confirmed_ns(self) -> int | None:
+        """The time at which the newest round that a quorum has answered was sent, or None if there is no recent one."""
+        return self._sent_ns.get(self._confirmed)
+
+    def have_answered(self, voters: Iterable[Member], number: int) -> bool:
+        """Return whether each of ``voters`` has answered round ``number`` or a later one."""
+        for voter in voters:
+            reading = self._readings.get(voter)
+            if reading is None or reading.round < number:
+                return False
+        return True
+
+    def boot_of(self, voter: Member) -> int | None:
+        """Return the id of the process that last answered for ``voter``, or None if none has."""
+        reading = self._readings.get(voter)
+        return None if reading is None else reading.boot
+
     def answered(self, voter: Member, says: MemberSays, voters: Collection[Member]) -> bool:
         """Record a voter's heartbeat reply. Return True if it gives a newer round its quorum, counting the leader."""
         before = self._readings.get(voter)

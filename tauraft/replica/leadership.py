@@ -14,7 +14,7 @@ from tauraft.errors import InvalidCommand, Overloaded, Refused
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Item, Jury, Machine, Verdict
-from tauraft.protocol.system import UNATTENDED, Suspend
+from tauraft.protocol.system import UNATTENDED, EndRest, Suspend
 from tauraft.replica.admission import Admission
 from tauraft.replica.clock import ClusterClock
 from tauraft.replica.disk_trust import Finding, Watch
@@ -23,6 +23,8 @@ from tauraft.replica.proposer import Proposer
 
 _log = get_logger("tauraft.node")
 TOLD_AT_ONCE_NS: Final = SECOND_NS  # a replica is sent commits immediately for this long after it forwards a command
+
+CHECK_RESTS_NS: Final = SECOND_NS // 4  # how often the members of resting sessions are checked
 
 
 class Leadership:
@@ -33,6 +35,9 @@ class Leadership:
         self._raft, self._machine, self._proposer, self._cluster_clock = raft, machine, proposer, cluster_clock
         self._forwarded_ns: dict[str, int] = {}  # the time at which each replica last forwarded a command
         self.round_trips_ns: dict[str, int] = {}  # the round-trip time of the last heartbeat, by peer id
+        # These are cluster times, so that a pause of this process does not count as the silence of others.
+        self._began_ns = self._check_rests_ns = cluster_clock.greatest_now_ns
+        self._heard_ns: dict[str, int] = {}
 
     def begin(self) -> None:
         self._proposer.begin_term()
@@ -46,11 +51,16 @@ class Leadership:
             self._cluster_clock.confirmed((), ())
             self._proposer.look_at_timers()
 
-    def heartbeat_payload(self, now_ns: int) -> bytes:
+    def start_round(self, now_ns: int) -> int:
+        """Begin a round of ordinary or brief heartbeats, and return the cluster time that they carry."""
         cluster_now, _ = self._cluster_clock.stamp()
         self.rounds.start(now_ns)
         self._watch.start_round(self.rounds.number, self._raft.acknowledged())
         self._confirm_alone()
+        return cluster_now
+
+    def heartbeat_payload(self, now_ns: int) -> bytes:
+        cluster_now = self.start_round(now_ns)
         verdict = self._jury.verdict or Verdict(0, b"")
         last_index = self._raft.last_index
         return LeaderSays(
@@ -62,6 +72,18 @@ class Leadership:
 
         Return what it shows about the member's disk.
         """
+        self.heard_clocks(member, says, now_ns)
+        voters = self._raft.membership.voters
+        checkpoints = self._machine.checkpoints
+        self._jury.heard(member, says.checkpoint, says.digest, checkpoints, voters, self._suspended, now_ns)
+        if self._jury.suspects:
+            self._suspend_plugins(self._jury.suspects)
+        return self._watch.heard(member, says)
+
+    def heard_clocks(self, member: Member, says: MemberSays, now_ns: int) -> None:
+        """Process the round and the clocks of a reply, which is all that the reply to a brief heartbeat has."""
+        self._watch.answered(member, says.round)
+        self._heard_ns[member.peer_id] = self._cluster_clock.greatest_now_ns
         voters = self._raft.membership.voters
         sent_ns = self.rounds.sent_ns(says.round)
         if sent_ns is not None:
@@ -69,11 +91,24 @@ class Leadership:
         if member in voters and self.rounds.answered(member, says, voters):
             self._cluster_clock.confirmed(self.rounds.leads(voters), self.rounds.walls(voters), len(voters))
             self._proposer.look_at_timers()
-        checkpoints = self._machine.checkpoints
-        self._jury.heard(member, says.checkpoint, says.digest, checkpoints, voters, self._suspended, now_ns)
-        if self._jury.suspects:
-            self._suspend_plugins(self._jury.suspects)
-        return self._watch.heard(member, says)
+
+    def lapsed_rests(self) -> list[EndRest]:
+        """Return a command for the sessions that rest at silent or removed members, which cannot time them any more."""
+        now_ns = self._cluster_clock.greatest_now_ns
+        if now_ns < self._check_rests_ns:
+            return []
+        self._check_rests_ns = now_ns + CHECK_RESTS_NS
+        lapsed = []
+        for session, peer_id, serial in self._machine.sessions.resting(self._machine.now_ns):
+            silent_ns = now_ns - self._heard_ns.get(peer_id, self._began_ns)
+            if peer_id != self._raft.me.peer_id and silent_ns > session.ttl_ns // 2:
+                lapsed.append((session.id, serial, silent_ns))
+        return [EndRest(tuple(lapsed))] if lapsed else []
+
+    @property
+    def is_comparing_states(self) -> bool:
+        """Whether a member's digest has differed, and the members are being asked for details."""
+        return bool(self._jury.asked)
 
     @property
     def verdict(self) -> Verdict | None:

@@ -4,6 +4,9 @@ A leader ticks by its own clock and sends heartbeats at each tick. When idle, it
 ticks when a heartbeat arrives, so that an idle follower wakes only once for both. It ticks by its own clock only if the
 heartbeat is late. One call may stand for several ticks, so timeouts, which are counted in ticks, keep their length. A
 replica without peers ticks rarely.
+
+While a replica is *quiescent* (``quiescence``), its ticks stay due at the same times, but the node's shared timer waits
+for them. Any tick that the replica performs itself ends that state.
 """
 
 from __future__ import annotations
@@ -37,7 +40,9 @@ class Pacer:
 
     def __init__(self, timing: Timing, now_ns: int) -> None:
         self.next_tick_ns = self._last_tick_ns = self._heard_ns = now_ns
+        self.leader_heard_ns = now_ns  # when the last heartbeat arrived
         self.is_alone = False
+        self.is_quiescent = False
         self.has_ticked = False  # in this turn
         self.has_heard_leader = False  # in this turn
         self._pace = 1  # the number of ticks that the current interval stands for
@@ -59,11 +64,21 @@ class Pacer:
 
     def role_changed(self, now_ns: int) -> None:
         """Ensure that the next tick is due within one period. Call this when the replica's Raft role changes."""
+        self.is_quiescent = False
         if now_ns + self._period_ns < self.next_tick_ns:
             self.next_tick_ns, self._pace = now_ns + self._period_ns, 1
 
     def heard_leader(self) -> None:
         self.has_heard_leader = True
+
+    def quiesce_until(self, next_tick_ns: int) -> None:
+        """Make a leader quiescent, with its next tick at the node's next beat."""
+        self.is_quiescent, self.next_tick_ns, self._pace = True, next_tick_ns, IDLE_PACE
+
+    def heard_brief_heartbeat(self, now_ns: int) -> None:
+        """Make a follower quiescent, and postpone its next tick as the heartbeat of an idle leader would."""
+        self.is_quiescent, self._heard_ns, self._pace = True, now_ns, IDLE_PACE * 3 // 2
+        self.leader_heard_ns, self.next_tick_ns = now_ns, now_ns + self._pace * self._heartbeat_ns
 
     def ticks_due(self, now_ns: int, may_idle: Callable[[], bool]) -> int:
         """Return the number of ticks to perform now, and schedule the next tick.
@@ -74,6 +89,10 @@ class Pacer:
         period = self._period_ns
         has_heard_leader, self.has_heard_leader = self.has_heard_leader, False
         self.has_ticked = False
+        if has_heard_leader:
+            self.leader_heard_ns = now_ns
+        if now_ns >= self.next_tick_ns or has_heard_leader:
+            self.is_quiescent = False
         ticks = 1
         if now_ns >= self.next_tick_ns:
             # Count only the ticks that were skipped on purpose. If this process was stopped for longer, it must first

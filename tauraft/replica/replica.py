@@ -51,6 +51,7 @@ from tauraft.replica import heartbeats, leaderless, wire
 from tauraft.replica.admission import Admission
 from tauraft.replica.applying import Applying
 from tauraft.replica.clock import ClusterClock
+from tauraft.replica.coalescer import Coalescer
 from tauraft.replica.compaction import Compaction
 from tauraft.replica.disk_speed import SLOW_SYNC_NS, DiskSpeed
 from tauraft.replica.disk_trust import MOVE_AWAY, DiskTrust, Finding
@@ -62,6 +63,7 @@ from tauraft.replica.lost_tail import LostTail
 from tauraft.replica.member_filter import MemberFilter
 from tauraft.replica.pacer import Pacer
 from tauraft.replica.proposer import Proposer
+from tauraft.replica.quiescence import Quiescence
 from tauraft.replica.quota_keeper import QuotaKeeper
 from tauraft.replica.reads import Reads, confirm_read
 from tauraft.replica.refusals import Refusals
@@ -82,6 +84,7 @@ _log = get_logger("tauraft.node")
 MAX_FOLDED_ROWS: Final = 2_000  # changed rows hashed into the digest per tick, which takes a few milliseconds
 FEW_STALE_ROWS: Final = 200  # this many changed rows wait for the next checkpoint; most will change again or be deleted
 QUIET_NS: Final = 2 * SECOND_NS  # after this long without activity, a leader sends heartbeats at its idle rate
+QUIESCENT_SLEEP_NS: Final = 3_600 * SECOND_NS  # how long a quiescent replica sleeps if nothing wakes it
 LONG_TURN_NS: Final = 10_000_000  # after this long, remaining work is deferred to the next turn
 # After a slow write, the replica takes no turn for a twentieth of the write's duration, up to this limit. A write blocks
 # the event loop, and under load every pass of the loop would contain one. A handshake or an operator's request needs
@@ -148,6 +151,11 @@ class Replica:
         self.rivals = Rivals(cluster_id, clock.monotonic_ns)
         self._member_filter = MemberFilter(me.peer_id, raft.membership)
         self._withheld = Withheld(raft, self.applying)
+        self._coalescer = parts.coalescer or Coalescer(clock, parts.timing)
+        self._quiescence = Quiescence(
+            self._coalescer, self.namespace, raft, self._pacer, self.proposer, cluster_clock, self.health, channel,
+            self._boot, has_work=self._has_work, wake=self.wake,
+        )  # fmt: skip
         # These methods of ``ServedReplica`` are delegated to components.
         self.stored, self.answer, self.decode = machine.stored, machine.answer, parts.registry.decode
         self.has_grants = machine.has_grants
@@ -193,11 +201,15 @@ class Replica:
         self.when_applied(self.raft.commit, self.raft.campaign_at_start)
         async with trio.open_nursery() as tasks:
             self.snapshots.spawn = lambda task: tasks.start_soon(task)
-            tasks.start_soon(self._loop.run)
+            tasks.start_soon(self._run_turns)
             tasks.start_soon(self.compaction.run)
             tasks.start_soon(self.recorder.run)
             tasks.start_soon(self.trials.run)
             tasks.start_soon(self._note_caught_up)
+
+    async def _run_turns(self) -> None:
+        with self._coalescer.serving(self._quiescence):
+            await self._loop.run()
 
     async def _note_caught_up(self) -> None:
         await confirm_read(self)
@@ -237,6 +249,19 @@ class Replica:
         A replica that lacks a plugin still stores entries and votes.
         """
         return self.applying.missing_plugin
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether this replica accepts commands, is in touch with its cluster, and has applied all that it knows of."""
+        raft, leadership = self.raft, self._leads()
+        if raft.leader is None or self.suspension is not None:
+            return False
+        if self.machine.applied_index < max(raft.last_index, self.trust.last_of_leader(raft.term)):
+            return False
+        if raft.membership.voters == {self.me}:
+            return True
+        heard_ns = self._pacer.leader_heard_ns if leadership is None else leadership.rounds.confirmed_ns
+        return heard_ns is not None and self.clock.monotonic_ns() - heard_ns <= 2 * self._coalescer.interval_ns
 
     @property
     def unavailable_reason(self) -> str:
@@ -383,11 +408,12 @@ class Replica:
             return self._rests_until_ns
         if self._unwritten is not None:
             return self._retry_at_ns
+        tick_ns = self._pacer.next_tick_ns
+        if self._pacer.is_quiescent:
+            tick_ns += QUIESCENT_SLEEP_NS  # the node's coalescer waits for the tick instead
         if not self.raft.is_leader:
-            return self._pacer.next_tick_ns
-        return min(
-            self._pacer.next_tick_ns, self._withheld.due_ns, self.proposer.next_deadline_ns(self.clock.monotonic_ns())
-        )
+            return tick_ns
+        return min(tick_ns, self._withheld.due_ns, self.proposer.next_deadline_ns(self.clock.monotonic_ns()))
 
     def _propose_batch(self) -> None:
         queue = self.proposer.queue
@@ -435,6 +461,10 @@ class Replica:
         if self.is_leader and self.upkeep.is_settled and not self.applying.is_split:
             self.proposer.set_wall_back(now)
         self._tick_upkeep(now)
+        if leadership is not None and self.is_leader:
+            self._propose_due(leadership.lapsed_rests())
+            if self._may_idle():
+                self._quiescence.leader_ticked(leadership, now)
 
     def _may_idle(self) -> bool:
         """Return whether this replica leads a stable cluster without recent writes, and may send fewer heartbeats."""
@@ -442,6 +472,23 @@ class Replica:
             return False
         membership = self.raft.membership
         return self.upkeep.is_settled and not membership.learners and not membership.is_joint
+
+    def _has_work(self) -> bool:
+        """Return whether anything besides Raft's timers depends on ticks, so that the replica cannot be quiescent."""
+        applying = self.applying
+        return bool(
+            self.proposer.queue.count
+            or self._reads.waiting
+            or self._reads.asked
+            or self._full
+            or applying.is_split
+            or applying.is_renewing
+            or applying.missing_plugin is not None
+            or self.trust.is_tail_suspect
+            or self.snapshots.needs_ticks
+            or self.upkeep.needs_ticks
+            or not self.health.is_quiet
+        )
 
     def _tick_upkeep(self, now: int) -> None:
         self._ticks += 1
@@ -498,6 +545,7 @@ class Replica:
     def peer_closed(self, peer_id: str) -> None:
         """Handle the end of a peer's stream. Any of its frames that are still in the inbox are processed first."""
         self._closed.append(peer_id)
+        self._quiescence.peer_closed(self.clock.monotonic_ns())
         self._turn_now()
 
     def peer_at_work(self, peer_id: str) -> None:
@@ -545,6 +593,8 @@ class Replica:
                 self._withheld.hear_unattended(sender)
             elif kind in (wire.REPORT, wire.VIEW):
                 self.health.take_frame(sender, frame)
+            elif kind in (wire.HEARTBEATS, wire.REPLIES):
+                self._coalescer.take_frame(sender, frame, self._channel)
             elif kind == wire.EXCLUDED:
                 self._take_excluded(sender, frame)
             elif kind == wire.MISMATCH:

@@ -12,6 +12,7 @@ from tauraft.machine import MemoryRow, Registry, RunInWorker
 from tauraft.records import dataclass
 from tauraft.replica.authority import Authority
 from tauraft.replica.clock import Clock
+from tauraft.replica.coalescer import Coalescer
 from tauraft.replica.pacer import Timing
 from tauraft.replica.upkeep import Whereabouts
 
@@ -69,3 +70,4 @@ class ReplicaConfig:
     authority: Authority | None = None  # asks plugins whether a command is allowed
     engine: EngineTurns = field(default_factory=NoEngine)
     run_trial: RunInWorker | None = None  # runs the trial of a plugin upgrade; if None, the snapshot worker is used
+    coalescer: Coalescer | None = None  # shared by the node's replicas; if None, the replica is never quiescent

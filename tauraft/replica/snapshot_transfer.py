@@ -41,6 +41,9 @@ class Offers:
         # Each reader comes with the time of the member's last request, or of the core's last repetition of the offer.
         self._open: dict[Member, tuple[SnapshotReader, int]] = {}
 
+    def __len__(self) -> int:
+        return len(self._open)
+
     def add(self, member: Member, identifier: bytes, now_ns: int) -> None:
         """Offer the snapshot ``identifier`` to ``member``, replacing any earlier offer.
 

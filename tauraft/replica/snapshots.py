@@ -334,6 +334,10 @@ class SnapshotMover:
         self._ready, self._ready_ns = outcome, self._clock.monotonic_ns()
         wanted.arrived(message)
 
+    @property
+    def needs_ticks(self) -> bool:
+        return self._ready is not None or self._fetch is not None or len(self.offers) > 0
+
     def tick(self) -> None:
         """Request missing chunks again, and abandon downloads and offers that have been idle for ``STALLED_NS``."""
         now_ns = self._clock.monotonic_ns()

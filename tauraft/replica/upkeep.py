@@ -94,6 +94,7 @@ class Upkeep:
         self._announced: tuple[ReplicaRow, Whereabouts, int] | None = None  # the last row found to be up to date
         self._none_due_at: tuple[int, Membership, bool] | None = None  # the state in which nothing was to be activated
         self._all_described_at: object = None  # the state in which no schema was to be stored
+        self._none_to_describe_at: tuple[int, bool] | None = None  # the last applied index and role with that state
         self._awaits_plugins = False
         self._dead_voters: DeadVoters | None = None  # while leading, if there are learners
         self._looked_ns = 0  # when this leader last checked for unreachable members
@@ -133,6 +134,13 @@ class Upkeep:
         if not self.is_settled:
             self._awaits_plugins |= self._quota_keeper.awaits_first_quota
         return self._patiently(due) if due else due
+
+    @property
+    def needs_ticks(self) -> bool:
+        """Whether a command may become due without another entry being applied."""
+        system = self._machine.system
+        row = system.replicas.rows.get(self._me.peer_id)
+        return self._awaits_plugins or bool(system.trials.rows) or row is None or not self._announces(row)
 
     def commands_while_stopped(self) -> list[Message[Any]]:
         """Return the commands to propose while this replica has stopped applying entries.
@@ -222,8 +230,13 @@ class Upkeep:
         Only the leader stores the first schema of a version, so that the members do not all send the same one.
         """
         machine, system = self._machine, self._machine.system
-        looked_at = machine.level, self._raft.is_leader, [*system.manifest.rows.values(), *system.schemas.rows.values()]
-        if machine.level < levels.KEEPS_SCHEMAS or looked_at == self._all_described_at:
+        checked_at = machine.applied_index, self._raft.is_leader
+        if machine.level < levels.KEEPS_SCHEMAS or checked_at == self._none_to_describe_at:
+            return []
+        # Most entries change neither table, and comparing their rows is much cheaper than comparing the schemas.
+        looked_at = self._raft.is_leader, [*system.manifest.rows.values(), *system.schemas.rows.values()]
+        if looked_at == self._all_described_at:
+            self._none_to_describe_at = checked_at
             return []
         due = [
             command

@@ -9,6 +9,7 @@
 - ``WHO`` asks for the current member list, and ``MEMBERS`` is the reply (``member_filter.py``).
 - ``UNATTENDED`` reports that no client is watching or waiting on a follower (``withheld.py``).
 - ``REPORT`` carries a member's own health, and ``VIEW`` the leader's assessment of all (``health_frames.py``).
+- ``HEARTBEATS`` carries the heartbeats of many idle namespaces, and ``REPLIES`` answers them (``coalescer.py``).
 
 A release ignores kinds that it does not know. The high four bits of the first byte are the format number, and
 tests/golden has reference encodings. Frames from peers are never assumed to be well formed, and any decoding problem
@@ -45,8 +46,8 @@ from tauraft.fsm.codec import pack_bytes
 from tauraft.storage.state_codec import snapshot_meta_from_plain, snapshot_meta_to_plain
 
 FORMAT = 1
-RAFT, FORWARD, PULL, CHUNK, EXCLUDED, MISMATCH, WHO, MEMBERS, WANT, UNATTENDED, REPORT, VIEW = (
-    FORMAT << 4 | kind for kind in range(12)
+RAFT, FORWARD, PULL, CHUNK, EXCLUDED, MISMATCH, WHO, MEMBERS, WANT, UNATTENDED, REPORT, VIEW, HEARTBEATS, REPLIES = (
+    FORMAT << 4 | kind for kind in range(14)
 )
 
 

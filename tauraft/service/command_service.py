@@ -82,6 +82,7 @@ from tauraft.service.client_ends import ClientEnd, LocalEnd, StreamEnd
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.reason_teller import ReasonTeller
 from tauraft.service.requests import Administer, Requests, plain
+from tauraft.service.rests import Rests
 from tauraft.service.shares import Shares, too_many
 from tauraft.service.watch_service import WatchService
 from tauraft.transport.peer_log import PeerLog
@@ -148,6 +149,8 @@ class CommandService:
 
     ``has_ended`` reports whether the process that owns a presence file (``storage.presence``) has exited. It is None if
     there is no data directory.
+
+    ``rests`` answers the keepalives of idle sessions that hold nothing. Without it, every keepalive enters the log.
     """
 
     def __init__(
@@ -160,6 +163,7 @@ class CommandService:
         authority: Authority | None = None,
         has_ended: Callable[[str], bool] | None = None,
         before: Sequence[tuple[bytes, bool]] = (),
+        rests: Rests | None = None,
     ) -> None:
         self._at_end_of_turn = at_end_of_turn
         self._before = [Moved(*one) for one in before]
@@ -179,6 +183,8 @@ class CommandService:
         self._closes: dict[int, _Changing] = {}
         self._to_propose: list[Item] = []
         self._keepalives: dict[int, int] = {}
+        self._rests = rests
+        self._has_renewed = True  # whether a keepalive was proposed since the clients were last asked to renew
         self._keepalive_at = self._sweep_at = self._renew_at = NEVER
         self._unavailable_reason = ReasonTeller(replica, clock, self._ends)
         self._shortest_ttl_ns = DEFAULT_TTL_NS
@@ -350,6 +356,8 @@ class CommandService:
                 nursery.start_soon(self._keep_time)
                 nursery.start_soon(self._watches.run)
                 nursery.start_soon(self._dead_processes.run)
+                if self._rests is not None:
+                    nursery.start_soon(self._rests.run)
                 while True:
                     await self._wake.wait()
                     self._wake = trio.Event()
@@ -451,7 +459,7 @@ class CommandService:
             if now >= self._keepalive_at:
                 self._send_keepalives()
             if now >= self._renew_at:
-                self._renew_at = now + self._shortest_ttl_ns // 3 if self._by_session else NEVER
+                self._renew_at = self._next_renewal_ns(now) if self._by_session else NEVER
                 for end in dict.fromkeys(self._by_session.values()):
                     end.deliver(RenewNow())
                 self._watches.bookmark()
@@ -459,6 +467,15 @@ class CommandService:
                 self._unavailable_reason.look()
             if now >= self._sweep_at:
                 self._sweep(now)
+
+    def _next_renewal_ns(self, now: int) -> int:
+        """Return when to ask the clients for their next keepalives.
+
+        Namespaces whose sessions all rest choose the same moments, so that the node wakes once for all of them. Others
+        do not, because their syncs would come in bursts.
+        """
+        interval_ns, has_renewed, self._has_renewed = self._shortest_ttl_ns // 3, self._has_renewed, False
+        return now + interval_ns if has_renewed or self._rests is None else (now // interval_ns + 1) * interval_ns
 
     def _sweep_soon(self) -> None:
         if self._sweep_at == NEVER:
@@ -655,16 +672,21 @@ class CommandService:
         pending = _Pending(end, item, is_withdrawal, self._clock())
         suspension = self._replica.suspension
         if suspension is not None:
-            end.deliver(Failed(0, *key, errors.encode(suspension.error())))
+            self._refuse_for_now(end, key, suspension.error())
             return
         if not self._commands.take(end, len(item.payload)):
-            end.deliver(Failed(0, *key, errors.encode(too_many(self._commands.of(end), "commands"))))
+            self._refuse_for_now(end, key, too_many(self._commands.of(end), "commands"))
             return
         self._pending[key] = pending
         if self._look(key, pending):
             pending.is_proposed = True
             self._to_propose.append(item)
             self._sweep_soon()
+
+    def _refuse_for_now(self, end: ClientEnd, key: Key, error: errors.TauraftError) -> None:
+        if self._rests is not None:
+            self._rests.command_refused(key[0], self._ends[end])
+        end.deliver(Failed(0, *key, errors.encode(error)))
 
     def _look(self, key: Key, pending: _Pending) -> bool:
         """Answer a command from the applied state if possible. Return True if it still has to be proposed."""
@@ -701,6 +723,10 @@ class CommandService:
     def _keep_alive(self, end: ClientEnd, message: KeepAlive) -> None:
         if not self._is_attached(end, message.session):
             return
+        rests, is_busy = self._rests, bool(self._pending)
+        if rests is not None and rests.answers_here(message.session, message.serial, self._ends[end], is_busy=is_busy):
+            end.deliver(Alive(message.session, message.serial))
+            return
         self._keepalives[message.session] = max(message.serial, self._keepalives.get(message.session, 0))
         if len(self._keepalives) == len(self._by_session):
             self._send_keepalives()  # all sessions attached here have sent one
@@ -712,8 +738,10 @@ class CommandService:
         renewed, self._keepalives = self._keepalives, {}
         self._keepalive_at = NEVER
         if renewed:
-            keepalive = system.KeepAlive(tuple(sorted(renewed.items())))
-            self._to_propose.append(_system_item(keepalive, wait_ns=self._shortest_ttl_ns // 20))
+            self._has_renewed = True
+            rests = self._rests
+            commands = [system.KeepAlive(tuple(sorted(renewed.items())))] if rests is None else rests.commands(renewed)
+            self._to_propose += [_system_item(command, wait_ns=self._shortest_ttl_ns // 20) for command in commands]
             self._flush()  # if it is lost, the client sends another
 
     def _close(self, end: ClientEnd, message: Close) -> None:
@@ -794,6 +822,9 @@ class CommandService:
         if event.kind == "renewed":
             if end is not None:
                 end.deliver(Alive(event.session, event.serial))
+        elif event.kind == "rest-ended":
+            if end is not None:
+                end.deliver(RenewNow())
         elif event.kind == "opened":
             asker = self._stop_opening(event.nonce)
             if asker is not None:
@@ -809,6 +840,8 @@ class CommandService:
         else:
             closing = self._closes.pop(event.session, None)
             self._dead_processes.session_ended(event.session)
+            if self._rests is not None:
+                self._rests.session_ended(event.session)
             if end is not None:
                 for table in (self._pending, self._tickets):
                     for key in [key for key in table if key[0] == event.session]:

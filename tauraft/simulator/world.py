@@ -37,8 +37,9 @@ from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.machine import MemoryRow, Registry, levels
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
-from tauraft.replica import Replica, ReplicaConfig, SnapshotMover, Timing, Whereabouts, open_replica
+from tauraft.replica import Coalescer, Replica, ReplicaConfig, SnapshotMover, Timing, Whereabouts, open_replica
 from tauraft.service.command_service import CommandService
+from tauraft.service.rests import Rests
 from tauraft.simulator.agreement import Agreement, ElectionSafety
 from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.storage.file_system import MemoryFileSystem
@@ -46,7 +47,7 @@ from tauraft.storage.member_record import MemberRecord, load_member, save_halted
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.transport.memory import Alarm, MemoryNetwork
-from tauraft.transport.transport import MessageStream, PeerUnreachable
+from tauraft.transport.transport import MessageStream, PeerUnreachable, Transport
 
 NAMESPACE = "/raft/simulated"
 TIMING = Timing(heartbeat_s=0.1, election_s=1.0)
@@ -70,6 +71,7 @@ class SimulatedNode:
         self.disk = MemoryFileSystem()
         self.clock = SimulatedClock(rate=world.random.uniform(*CLOCK_RATES))
         self.replica: Replica | None = None
+        self.other_replicas: list[Replica] = []  # see ``World.other_namespaces``
         self.administration: Administration
         self.service: CommandService
         self.stopped_by: BaseException | None = None
@@ -221,39 +223,47 @@ class SimulatedNode:
             self._scope.cancel()
         await self._ended.wait()
 
+    def _open_replica(self, namespace: str, folder: str, transport: Transport, coalescer: Coalescer) -> Replica:
+        world = self.world
+        for parent, name in (("/", folder[1:]), (folder, "log"), (folder, "snapshots")):
+            self.disk.make_directory(f"{parent}/{name}")
+            self.disk.sync_directory(parent)
+        record = load_member(self.disk, folder)
+        if record is None:
+            record = world.founding_record(self)
+            fresh = SegmentLog(f"{folder}/log", files=self.disk, segment_bytes=1 << 16)
+            fresh.open()
+            fresh.close()
+            save_member(self.disk, folder, record)
+        store = SegmentLog(f"{folder}/log", files=self.disk, segment_bytes=1 << 16, must_exist=True)
+        snapshots = SnapshotStore(f"{folder}/snapshots", files=self.disk)
+        mover = SnapshotMover(snapshots, self.clock, self._run_in_worker)
+        parts = ReplicaConfig(
+            namespace,
+            self.clock,
+            Random(world.random.getrandbits(64)),
+            world.registry(self.plugins, self.newest_level),
+            TIMING,
+            Whereabouts(transport.addresses, self.peer_id, self.peer_id, "disk"),
+            lambda why: save_halted(self.disk, folder, why),
+            snapshot_commands=world.snapshot_commands,
+            memory=lambda: self.memory,
+            coalescer=coalescer,
+        )
+        return open_replica(record, store, mover, lambda sink: transport.open_channel(namespace, sink), parts)
+
     async def _live(self, scope: trio.CancelScope) -> None:
         world = self.world
         self._task = trio.lowlevel.current_task()
         try:
             with scope:
                 async with world.network.transport(self.peer_id) as transport:
-                    for parent, name in (("/", "node"), ("/node", "log"), ("/node", "snapshots")):
-                        self.disk.make_directory(f"{parent}/{name}")
-                        self.disk.sync_directory(parent)
-                    record = load_member(self.disk, "/node")
-                    if record is None:
-                        record = world.founding_record(self)
-                        fresh = SegmentLog("/node/log", files=self.disk, segment_bytes=1 << 16)
-                        fresh.open()
-                        fresh.close()
-                        save_member(self.disk, "/node", record)
-                    store = SegmentLog("/node/log", files=self.disk, segment_bytes=1 << 16, must_exist=True)
-                    snapshots = SnapshotStore("/node/snapshots", files=self.disk)
-                    mover = SnapshotMover(snapshots, self.clock, self._run_in_worker)
-                    parts = ReplicaConfig(
-                        world.namespace,
-                        self.clock,
-                        Random(world.random.getrandbits(64)),
-                        world.registry(self.plugins, self.newest_level),
-                        TIMING,
-                        Whereabouts(transport.addresses, self.peer_id, self.peer_id, "disk"),
-                        lambda why: save_halted(self.disk, "/node", why),
-                        snapshot_commands=world.snapshot_commands,
-                        memory=lambda: self.memory,
-                    )
-                    replica = open_replica(
-                        record, store, mover, lambda sink: transport.open_channel(world.namespace, sink), parts
-                    )
+                    coalescer = Coalescer(self.clock, TIMING)
+                    replica = self._open_replica(world.namespace, "/node", transport, coalescer)
+                    self.other_replicas = [
+                        self._open_replica(f"{world.namespace}/{number}", f"/other-{number}", transport, coalescer)
+                        for number in range(world.other_namespaces)
+                    ]
                     for number in range(len(world.nodes)):
                         transport.learn(f"node-{number}", [f"/memory/node-{number}"])
                     around = Surroundings(
@@ -262,12 +272,18 @@ class SimulatedNode:
                     )
                     administration = Administration(replica, around)
                     service = CommandService(
-                        replica, self.clock.monotonic_ns, call=administration.call, has_ended=self.has_ended
+                        replica,
+                        self.clock.monotonic_ns,
+                        call=administration.call,
+                        has_ended=self.has_ended,
+                        rests=Rests(replica),
                     )
                     transport.serve(world.namespace, service.serve_stream)
                     self.replica, self.administration, self.service = replica, administration, service
                     async with trio.open_nursery() as nursery:
-                        nursery.start_soon(replica.run)
+                        nursery.start_soon(coalescer.run)
+                        for one in (replica, *self.other_replicas):
+                            nursery.start_soon(one.run)
                         async with trio.open_nursery() as serving:
                             serving.start_soon(service.run)
                             await replica.stopped.wait()
@@ -301,6 +317,8 @@ class World:
         self.agreement = Agreement()
         self.election_safety = ElectionSafety()
         self.snapshot_commands = 200
+        # Each node also runs this many namespaces without clients. With any, idle namespaces become quiescent.
+        self.other_namespaces = 0
         self.plugins: Sequence[object] = ()
         self.fickle: frozenset[str] = frozenset()  # nondeterministic plugins, whose rows are not compared
         self.may_stop: Callable[[SimulatedNode, BaseException], bool] = lambda node, error: node.is_doomed

@@ -227,7 +227,17 @@ class Leader:
 
     # Time.
 
-    def tick(self, ticks: int) -> None:
+    @property
+    def is_quiet(self) -> bool:
+        """Return whether every member has the whole log, and no read or transfer is in progress."""
+        last_index = self._raft.log.last_index
+        for progress in self.progress.values():
+            if progress.match != last_index or progress.state is not _REPLICATE or progress.is_distrusted:
+                return False
+        return not (self.transferee or self.is_leaving or self.reads.has_waiting or self.reads.is_round_in_flight)
+
+    def tick_quietly(self, ticks: int) -> bool:
+        """Check the quorum when that is due, but send no heartbeats. Return False if the leader has stepped down."""
         raft = self._raft
         raft.election_elapsed += ticks
         if raft.election_elapsed >= raft.config.election_ticks:
@@ -235,7 +245,13 @@ class Leader:
             self._offer_snapshots_again()
             if raft.config.check_quorum and not self._has_active_quorum():
                 raft.become_follower(raft.term, None)
-                return
+                return False
+        return True
+
+    def tick(self, ticks: int) -> None:
+        if not self.tick_quietly(ticks):
+            return
+        raft = self._raft
         if self.transferee is not None:
             self._transfer_elapsed += ticks
             if self._transfer_elapsed >= raft.config.election_ticks:

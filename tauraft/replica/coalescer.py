@@ -1,0 +1,181 @@
+"""Combines the heartbeats of a node's idle namespaces into one frame for each peer (docs/internals/idle.md).
+
+A node has one ``Coalescer``. It is the only timer of all *quiescent* replicas, so the node wakes once for all of them.
+At each *beat*, it asks each quiescent leader for a ``BriefHeartbeat`` and sends those for one peer together. The peer's
+coalescer passes each to its replica, and returns the replies together.
+
+The frames travel over the channel of one of the namespaces, so transports need not know about them. A release
+that does not know them drops them. Its node then never counts as listening, and gets ordinary heartbeats.
+
+``quiescence`` decides for each replica whether it is idle, and what a brief heartbeat means to it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, get_type_hints
+
+import trio
+
+from tauraft.limits import SECOND_NS
+from tauraft.replica import wire
+from tauraft.replica.clock import Clock
+from tauraft.replica.pacer import IDLE_PACE, Pacer, Timing
+from tauraft.transport.transport import Channel
+
+AT_ONCE: Final = 128  # replicas that are served before other tasks run; this takes a few milliseconds
+LISTENS_FOR_BEATS: Final = 3  # a peer counts as listening for this many beats after its last reply
+REFUSED: Final = -1  # in place of ``BriefReply.boot``
+
+
+class BriefHeartbeat(NamedTuple):
+    """Says that the sender still leads in ``term``, and that its committed log ends at ``last_index``."""
+
+    namespace: str
+    cluster_id: bytes
+    term: int
+    round: int
+    last_index: int
+    now_ns: int  # the cluster's clock
+
+
+class BriefReply(NamedTuple):
+    """Confirms a ``BriefHeartbeat``. If ``boot`` is ``REFUSED``, the member needs ordinary heartbeats instead."""
+
+    namespace: str
+    cluster_id: bytes
+    term: int
+    round: int
+    boot: int
+
+
+class CoalescedReplica(Protocol):
+    """What a coalescer needs of a replica. ``quiescence.Quiescence`` implements and documents it."""
+
+    namespace: str
+    pacer: Pacer
+    channel: Channel
+    followers: Sequence[str]
+
+    def beat(self, now_ns: int) -> BriefHeartbeat | None: ...
+
+    def hear_heartbeat(self, sender: str, heartbeat: BriefHeartbeat, now_ns: int) -> int: ...
+
+    def hear_reply(self, sender: str, reply: BriefReply, monotonic_ns: int, wall_ns: int, now_ns: int) -> None: ...
+
+
+class Coalescer:
+    """Keeps time and exchanges heartbeats for the quiescent replicas of one node, while ``run`` runs."""
+
+    def __init__(self, clock: Clock, timing: Timing) -> None:
+        self.interval_ns = IDLE_PACE * int(timing.heartbeat_s * SECOND_NS)
+        self._clock = clock
+        self._replicas: dict[str, CoalescedReplica] = {}
+        self._quiescent: dict[str, CoalescedReplica] = {}
+        self._is_needed = trio.Event()
+        self._listens_until_ns: dict[str, int] = {}
+        self._next_probe_ns: dict[str, int] = {}
+
+    @contextmanager
+    def serving(self, replica: CoalescedReplica) -> Iterator[None]:
+        """Pass brief heartbeats and their replies to ``replica`` until the block exits."""
+        self._replicas[replica.namespace] = replica
+        try:
+            yield
+        finally:
+            del self._replicas[replica.namespace]
+            self._quiescent.pop(replica.namespace, None)
+
+    @property
+    def is_worthwhile(self) -> bool:
+        """Whether the node has several replicas. A single one has nothing to share its heartbeats with."""
+        return len(self._replicas) > 1
+
+    def next_beat_ns(self, now_ns: int) -> int:
+        return (now_ns // self.interval_ns + 1) * self.interval_ns
+
+    def keep_time_for(self, replica: CoalescedReplica) -> None:
+        """Call ``replica.beat`` whenever its next tick is due, for as long as its pacer is quiescent.
+
+        That tick must not be due before the next beat.
+        """
+        self._quiescent[replica.namespace] = replica
+        self._is_needed.set()
+
+    def probe(self, peer_id: str, channel: Channel, now_ns: int) -> bool:
+        """Return whether the peer has recently answered coalesced heartbeats. If not, send it an empty frame of them."""
+        if now_ns < self._listens_until_ns.get(peer_id, 0):
+            return True
+        if now_ns >= self._next_probe_ns.get(peer_id, 0):
+            self._next_probe_ns[peer_id] = now_ns + self.interval_ns
+            channel.send(peer_id, wire.pack(wire.HEARTBEATS, []))
+        return False
+
+    async def run(self) -> None:
+        while True:
+            while not self._quiescent:
+                self._is_needed = trio.Event()
+                await self._is_needed.wait()
+            now_ns = self._clock.monotonic_ns()
+            due_ns = min([self.next_beat_ns(now_ns), *[one.pacer.next_tick_ns for one in self._quiescent.values()]])
+            # Round up to a microsecond, because waking slightly too early would cause a busy loop.
+            await trio.sleep(max(0, math.ceil((due_ns - now_ns) / 1_000)) / 1e6)
+            namespaces = list(self._quiescent)
+            for start in range(0, len(namespaces), AT_ONCE):
+                if start:
+                    await trio.lowlevel.checkpoint()
+                self._beat(namespaces[start : start + AT_ONCE])
+
+    def _beat(self, namespaces: Sequence[str]) -> None:
+        now_ns = self._clock.monotonic_ns()
+        frames: defaultdict[str, list[BriefHeartbeat]] = defaultdict(list)
+        for namespace in namespaces:
+            replica = self._quiescent.get(namespace)
+            if replica is None:
+                continue
+            pacer = replica.pacer
+            if pacer.is_quiescent and now_ns >= pacer.next_tick_ns and (heartbeat := replica.beat(now_ns)) is not None:
+                for peer_id in replica.followers:
+                    frames[peer_id].append(heartbeat)
+            if not pacer.is_quiescent:
+                del self._quiescent[namespace]
+        for peer_id, heartbeats in frames.items():
+            # The channels take turns, so that one broken replica of the peer loses no more than single frames.
+            carrier = heartbeats[now_ns // self.interval_ns % len(heartbeats)].namespace
+            self._replicas[carrier].channel.send(peer_id, wire.pack(wire.HEARTBEATS, list(map(list, heartbeats))))
+
+    def take_frame(self, sender: str, frame: bytes, channel: Channel) -> None:
+        """Handle a ``HEARTBEATS`` or ``REPLIES`` frame from ``channel``. Raise ``WireError`` if it is malformed.
+
+        The sender is known to be a member only of the channel's namespace, so each replica checks it again.
+        """
+        now_ns, replicas = self._clock.monotonic_ns(), self._replicas
+        if frame[0] == wire.HEARTBEATS:
+            replies = []
+            for heartbeat in _decode(BriefHeartbeat, wire.items(frame)):
+                replica = replicas.get(heartbeat.namespace)
+                boot = REFUSED if replica is None else replica.hear_heartbeat(sender, heartbeat, now_ns)
+                replies.append([heartbeat.namespace, heartbeat.cluster_id, heartbeat.term, heartbeat.round, boot])
+            channel.send(sender, wire.pack(wire.REPLIES, [now_ns, self._clock.wall_ns(), replies]))
+            return
+        monotonic_ns, wall_ns, rows = wire.fields(frame, int, int, list)
+        self._listens_until_ns[sender] = now_ns + LISTENS_FOR_BEATS * self.interval_ns
+        for reply in _decode(BriefReply, rows):
+            replica = replicas.get(reply.namespace)
+            if replica is not None:
+                replica.hear_reply(sender, reply, monotonic_ns, wall_ns, now_ns)
+
+
+R = TypeVar("R", BriefHeartbeat, BriefReply)
+_TYPES_OF: Final = {kind: list(get_type_hints(kind).values()) for kind in (BriefHeartbeat, BriefReply)}
+
+
+def _decode(kind: type[R], rows: list[Any]) -> list[R]:
+    types = _TYPES_OF[kind]
+    for row in rows:
+        if type(row) is not list or list(map(type, row)) != types:
+            raise wire.WireError(f"expected a list with the fields of {kind.__name__}, got {row!r:.100}")
+    return list(map(kind._make, rows))

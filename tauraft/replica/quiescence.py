@@ -1,0 +1,185 @@
+"""Decides when an idle replica stops its own ticks, and leaves its heartbeats to the node (docs/internals/idle.md).
+
+A *quiescent* replica runs no turns by itself. A leader gives the node's ``Coalescer`` a brief heartbeat instead, as
+often as an idle leader sends ordinary ones. A follower confirms it if it has applied the same log and has nothing to do.
+The exchange resets the same Raft timers and confirms the cluster's clock in the same way as an ordinary heartbeat round,
+so no timeout changes.
+
+The members never agree to be quiescent, and nobody has to wake anybody. Commands, reads and messages are handled at once
+as usual. Whenever a replica finds something to do, or a member refuses or stays silent, the replica returns to
+ordinary ticks and heartbeats.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from tauraft.core import Member, Raft
+from tauraft.limits import SECOND_NS
+from tauraft.replica.clock import ClusterClock
+from tauraft.replica.coalescer import REFUSED, BriefHeartbeat, BriefReply, Coalescer
+from tauraft.replica.health_monitor import HealthMonitor
+from tauraft.replica.heartbeats import MemberSays
+from tauraft.replica.leadership import Leadership
+from tauraft.replica.pacer import IDLE_PACE, Pacer
+from tauraft.replica.proposer import Proposer
+from tauraft.transport.transport import Channel
+
+# A quiescent leader performs an ordinary tick at least this often, for the maintenance that depends on time alone.
+REFRESH_NS: Final = 30 * SECOND_NS
+AFTER_REFUSAL_NS: Final = 2 * SECOND_NS  # how long a member that refused a brief heartbeat gets ordinary ones
+
+
+class Quiescence:
+    """Connects one replica to its node's ``Coalescer``.
+
+    ``has_work`` returns whether the replica has anything to do at its next tick, apart from Raft itself. ``wake``
+    schedules a turn. ``boot`` is the id of this process in heartbeat replies.
+    """
+
+    def __init__(
+        self,
+        coalescer: Coalescer,
+        namespace: str,
+        raft: Raft,
+        pacer: Pacer,
+        proposer: Proposer,
+        cluster_clock: ClusterClock,
+        health: HealthMonitor,
+        channel: Channel,
+        boot: int,
+        *,
+        has_work: Callable[[], bool],
+        wake: Callable[[], object],
+    ) -> None:
+        self.coalescer, self.namespace, self.pacer, self.channel = coalescer, namespace, pacer, channel
+        self.followers: Sequence[str] = ()  # the peers that get this leader's brief heartbeats
+        self._raft, self._proposer, self._cluster_clock, self._boot = raft, proposer, cluster_clock, boot
+        self._health, self._has_work, self._wake = health, has_work, wake
+        # These describe the moment at which this replica last became quiescent as a leader.
+        self._leadership: Leadership | None = None
+        self._members: dict[str, Member] = {}
+        self._last_index = 0
+        self._refresh_ns = 0
+        self._not_before_ns = 0
+
+    # On the leader.
+
+    def leader_ticked(self, leadership: Leadership, now_ns: int) -> None:
+        """Become quiescent if possible. Call this after each tick of a leader that has had no recent writes.
+
+        The heartbeats of that tick tell the followers that the whole log is committed.
+        """
+        raft, coalescer = self._raft, self.coalescer
+        if not coalescer.is_worthwhile or now_ns < self._not_before_ns or not self._is_leader_idle(leadership):
+            return
+        members = {member.peer_id: member for member in sorted(raft.membership.all_members()) if member != raft.me}
+        if not self._are_answering(leadership, members):
+            return
+        if not all([coalescer.probe(peer_id, self.channel, now_ns) for peer_id in members]):  # noqa: C419 - probes all
+            return
+        self._leadership, self._members, self.followers = leadership, members, list(members)
+        # The random boot id keeps the namespaces of a node from all refreshing at the same beat.
+        self._last_index, self._refresh_ns = raft.last_index, now_ns + REFRESH_NS - self._boot % (REFRESH_NS // 4)
+        self.pacer.quiesce_until(coalescer.next_beat_ns(now_ns))
+        coalescer.keep_time_for(self)
+
+    def _is_leader_idle(self, leadership: Leadership) -> bool:
+        return self._raft.is_quiet and not leadership.is_comparing_states and not self._has_work()
+
+    def beat(self, now_ns: int) -> BriefHeartbeat | None:
+        """Stand in for the tick that is due, or end quiescence. Return the heartbeat to send, if any."""
+        raft, leadership = self._raft, self._leadership
+        if not raft.is_leader:
+            self._wait_for_leader(now_ns)
+            return None
+        if leadership is None or not self._may_stay(leadership, now_ns):
+            self._resume()
+            return None
+        raft.tick_quietly(IDLE_PACE)
+        if not raft.is_leader:
+            self._resume()
+            return None
+        cluster_now_ns = leadership.start_round(now_ns)
+        self._health.heartbeats_sent(now_ns)
+        self._health.heard_leader(self._last_index, now_ns)  # a leader hears itself
+        next_beat_ns = self.coalescer.next_beat_ns(now_ns)
+        self.pacer.quiesce_until(next_beat_ns)
+        # The time of a timer is known only once the cluster's clock has come near it.
+        if self._proposer.next_deadline_ns(now_ns) <= next_beat_ns + self.coalescer.interval_ns:
+            self._wake()
+        return BriefHeartbeat(
+            self.namespace, raft.cluster_id, raft.term, leadership.rounds.number, self._last_index, cluster_now_ns
+        )
+
+    def _may_stay(self, leadership: Leadership, now_ns: int) -> bool:
+        raft = self._raft
+        if raft.term != leadership.term or raft.last_index != self._last_index or now_ns >= self._refresh_ns:
+            return False
+        return self._are_answering(leadership, self._members) and self._is_leader_idle(leadership)
+
+    def _are_answering(self, leadership: Leadership, members: Mapping[str, Member]) -> bool:
+        """Return whether all members have answered within about an election timeout.
+
+        A stricter limit would turn each short stall of a node into ordinary heartbeats for all its namespaces, and that
+        load could cause the next stall.
+        """
+        late_rounds = self._raft.config.election_ticks // IDLE_PACE
+        return leadership.rounds.have_answered(members.values(), leadership.rounds.number - late_rounds)
+
+    def hear_reply(self, sender: str, reply: BriefReply, monotonic_ns: int, wall_ns: int, now_ns: int) -> None:
+        """Count a reply to a brief heartbeat. ``monotonic_ns`` and ``wall_ns`` are the sender's clocks."""
+        raft, leadership, member = self._raft, self._leadership, self._members.get(sender)
+        if leadership is None or member is None or not (raft.is_leader and self.pacer.is_quiescent):
+            return
+        if reply.cluster_id != raft.cluster_id or not reply.term == leadership.term == raft.term:
+            return
+        if reply.boot != leadership.rounds.boot_of(member):
+            # The member has refused, or another process answers for it. Ordinary heartbeats find out why.
+            self._not_before_ns = now_ns + AFTER_REFUSAL_NS
+            self._resume()
+            return
+        raft.peer_at_work(sender)
+        says = MemberSays(reply.round, monotonic_ns, wall_ns, reply.boot, self._last_index, False)
+        leadership.heard_clocks(member, says, now_ns)
+        self._health.heard_follower(member, says, now_ns)
+
+    # On a follower.
+
+    def hear_heartbeat(self, sender: str, heartbeat: BriefHeartbeat, now_ns: int) -> int:
+        """Accept a brief heartbeat and return this process's boot id, or return ``REFUSED``."""
+        raft = self._raft
+        leader = raft.leader
+        if leader is None or leader.peer_id != sender or raft.is_leader:
+            return REFUSED
+        if (heartbeat.cluster_id, heartbeat.term) != (raft.cluster_id, raft.term):
+            return REFUSED
+        # Even a refused heartbeat shows that the leader is alive, and what time it is.
+        raft.peer_at_work(sender)
+        self._cluster_clock.saw(heartbeat.now_ns)
+        self._health.heard_leader(heartbeat.last_index, now_ns)
+        if heartbeat.last_index != raft.last_index or not raft.is_quiet or self._has_work():
+            return REFUSED
+        raft.tick_quietly(1)  # a follower also ticks at each ordinary heartbeat
+        self.pacer.heard_brief_heartbeat(now_ns)
+        self.coalescer.keep_time_for(self)
+        return self._boot
+
+    def _wait_for_leader(self, now_ns: int) -> None:
+        """Advance the election timer, because the leader's heartbeat is late."""
+        self._raft.tick_quietly(self.pacer.ticks_due(now_ns, may_idle=lambda: False))
+        if self._raft.is_quiet and not self._has_work():
+            self.pacer.is_quiescent = True
+        else:
+            self._resume()
+
+    def peer_closed(self, now_ns: int) -> None:
+        """Return to ordinary heartbeats for a while, because the peer may come back with another release."""
+        self._not_before_ns = now_ns + AFTER_REFUSAL_NS
+        if self.pacer.is_quiescent:
+            self._resume()
+
+    def _resume(self) -> None:
+        self.pacer.is_quiescent = False
+        self._wake()

@@ -1,0 +1,141 @@
+"""Answers the keepalives of idle sessions that hold nothing, without log entries (SAFETY 48, docs/internals/idle.md).
+
+If nothing has happened in the cluster between two keepalives of a session, and the end of that session would change
+nothing, its replica renews it with ``Rest`` instead of ``KeepAlive``. The session then *rests*: the cluster keeps it for
+``REST_NS`` longer, and this replica takes over the job of timing it. The replica answers the keepalives itself, and
+proposes ``EndRest`` if they stop. If the replica falls silent, the leader does that (``Leadership.lapsed_rests``).
+
+The client is not involved, so this works for clients of every release. ``command_service`` receives the keepalives and
+sends the answers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from tauraft.errors import TauraftError
+from tauraft.limits import REST_NS, SECOND_NS
+from tauraft.machine import levels
+from tauraft.protocol.system import EndRest, KeepAlive, Rest
+from tauraft.records import dataclass
+from tauraft.replica import Replica, confirm_read
+
+RETRY_NS: Final = SECOND_NS  # the time after which an ``EndRest`` that has had no effect is proposed again
+
+
+@dataclass(slots=True)
+class _Quiet:
+    """A series of keepalives of one session that arrived on one link, at one revision."""
+
+    link: int
+    revision: int
+    heard_ns: int
+    holds_nothing: bool | None = None  # None until the second keepalive
+    rest_serial: int = 0  # the keepalive that asked for a rest, or 0 if a later one went to the log
+    rest_until_ns: int = 0  # when that rest must be renewed
+
+
+class Rests:
+    """Decides which keepalives of one replica need a log entry. It ends lapsed rests only while ``run`` is running."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica, self._machine, self._clock = replica, replica.machine, replica.clock_ns
+        self._quiet: dict[int, _Quiet] = {}
+        self._refused: dict[int, int] = {}  # the link on which a command of the session was refused
+        self._due_ns = math.inf
+        self._has_news = trio.Event()
+
+    def answers_here(self, session_id: int, serial: int, link: int, *, is_busy: bool) -> bool:
+        """Record a keepalive, and return whether it may be answered at once. Otherwise pass it to ``commands``.
+
+        ``link`` identifies the client's connection. ``is_busy`` says whether any client here waits for a command to be
+        applied.
+        """
+        machine, now_ns = self._machine, self._clock()
+        session, quiet = machine.sessions.get(session_id), self._quiet.get(session_id)
+        if session is None or machine.level < levels.RESTS_SESSIONS:
+            return False
+        if _lapse_ns(now_ns, session.ttl_ns) < self._due_ns:
+            self._has_news.set()
+        # The first keepalive on a link is never answered here, because the client resends its commands after it.
+        is_quiet = not is_busy and self._refused.get(session_id) != link
+        if quiet is None or not is_quiet or (quiet.link, quiet.revision) != (link, machine.revision):
+            self._quiet[session_id] = _Quiet(link, machine.revision, now_ns)
+            return False
+        quiet.heard_ns = now_ns
+        if (
+            session.rest == (self._replica.peer_id, quiet.rest_serial)
+            and session.is_resting(machine.now_ns)
+            and now_ns < quiet.rest_until_ns
+            and self._replica.is_up_to_date
+        ):
+            return True
+        if quiet.holds_nothing is None:
+            quiet.holds_nothing = machine.holds_nothing(session)
+        if quiet.holds_nothing:
+            quiet.rest_serial, quiet.rest_until_ns = serial, now_ns + REST_NS // 2
+        return False
+
+    def command_refused(self, session_id: int, link: int) -> None:
+        """Never let the session rest on this link, because a copy of the command from another link may still run."""
+        self._refused[session_id] = link
+
+    def session_ended(self, session_id: int) -> None:
+        self._refused.pop(session_id, None)
+
+    def commands(self, keepalives: Mapping[int, int]) -> list[KeepAlive | Rest]:
+        """Return the commands that renew the sessions in ``keepalives``, which maps their ids to serial numbers."""
+        renewed, resting = list[tuple[int, int]](), list[tuple[int, int, int]]()
+        for session_id, serial in sorted(keepalives.items()):
+            quiet = self._quiet.get(session_id)
+            if quiet is not None and quiet.holds_nothing and quiet.rest_serial == serial:
+                resting.append((session_id, serial, quiet.revision))
+            else:
+                renewed.append((session_id, serial))
+        commands: list[KeepAlive | Rest] = [KeepAlive(tuple(renewed))] if renewed else []
+        if resting:
+            commands.append(Rest(self._replica.peer_id, tuple(resting)))
+        return commands
+
+    async def run(self) -> None:
+        await confirm_read(self._replica)  # sessions may still rest here from before a restart
+        while True:
+            self._has_news = trio.Event()
+            self._due_ns = self._end_lapsed()
+            with trio.move_on_after(max(0.0, (self._due_ns - self._clock()) / SECOND_NS) + 1e-6):
+                await self._has_news.wait()
+
+    def _end_lapsed(self) -> float:
+        """End the rests of the sessions whose keepalives no longer arrive here. Return the time of the next check."""
+        machine, now_ns = self._machine, self._clock()
+        lapsed, due_ns = [], math.inf
+        silent_ns = {}
+        for session_id, quiet in list(self._quiet.items()):
+            session = machine.sessions.get(session_id)
+            if session is not None and now_ns < (lapse_ns := _lapse_ns(quiet.heard_ns, session.ttl_ns)):
+                due_ns = min(due_ns, lapse_ns)
+            elif session is not None and session.is_resting(machine.now_ns) and self._is_here(session.rest):
+                silent_ns[session_id] = now_ns - quiet.heard_ns
+            else:
+                del self._quiet[session_id]
+        for session, peer_id, serial in machine.sessions.resting(machine.now_ns):
+            if peer_id == self._replica.peer_id and (session.id in silent_ns or session.id not in self._quiet):
+                lapsed.append((session.id, serial, silent_ns.get(session.id, 0)))
+        if not lapsed:
+            return due_ns
+        with suppress(TauraftError):  # there is no leader, or the queue is full
+            self._replica.propose_system(EndRest(tuple(lapsed)))
+        return min(due_ns, now_ns + RETRY_NS)
+
+    def _is_here(self, rest: tuple[str, int] | None) -> bool:
+        return rest is not None and rest[0] == self._replica.peer_id
+
+
+def _lapse_ns(heard_ns: int, ttl_ns: int) -> int:
+    """Return the time at which a session's next keepalive is overdue. A client sends it after half the ttl at most."""
+    return heard_ns + ttl_ns * 3 // 4

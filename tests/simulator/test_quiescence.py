@@ -1,0 +1,330 @@
+"""Idle namespaces share their heartbeats and write nothing, and failures during idleness are noticed as soon as ever."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+import pytest
+import trio
+
+from tauraft.commands import Put
+from tauraft.replica import HealthState, Replica, wire
+from tauraft.replica.coalescer import BriefHeartbeat, Coalescer
+from tauraft.simulator.world import TIMING, SimulatedClient, SimulatedNode, World, run_world
+from tauraft.transport.memory import MemoryChannel
+from tauraft_primitives.kv.messages import Get
+
+BEAT_S = 2 * TIMING.heartbeat_s
+SETTLE_S = 9.0  # two keepalives, and some heartbeats after them
+
+
+def replica_of(node: SimulatedNode) -> Replica:
+    assert node.replica is not None
+    return node.replica
+
+
+def replicas(world: World) -> Iterator[Replica]:
+    for node in world.nodes:
+        if node.is_up:
+            yield from (replica_of(node), *node.other_replicas)
+
+
+def are_quiescent(world: World) -> bool:
+    return all(replica._pacer.is_quiescent for replica in replicas(world))
+
+
+async def become_idle(world: World, others: int = 1) -> SimulatedNode:
+    """Start the nodes, wait until all their namespaces are quiescent, and return the main namespace's leader."""
+    world.other_namespaces = others
+    world.start_all()
+    await world.wait_for_leader()
+    await world.wait_until(lambda: are_quiescent(world))
+    await trio.sleep(1 + world.random.random())
+    return await world.wait_for_leader()
+
+
+async def connect(world: World, home: SimulatedNode) -> SimulatedClient:
+    client = await world.client(home=home).__aenter__()
+    await client.opened()
+    return client
+
+
+def followers_of(world: World, leader: SimulatedNode) -> list[SimulatedNode]:
+    return [node for node in world.nodes if node is not leader]
+
+
+def isolate(world: World, node: SimulatedNode) -> None:
+    world.network.partition([node.peer_id], [other.peer_id for other in followers_of(world, node)])
+
+
+async def seconds_until(world: World, condition: Callable[[], bool]) -> float:
+    began_s = trio.current_time()
+    await world.wait_until(condition)
+    return trio.current_time() - began_s
+
+
+def count_calls(monkeypatch: pytest.MonkeyPatch, counts: Counter[str], owner: type, name: str) -> None:
+    original = getattr(owner, name)
+
+    def counting(*arguments: Any, **options: Any) -> Any:
+        counts[name] += 1
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, counting)
+
+
+def test_idle_namespaces_cost_one_wake_up_and_one_frame_for_each_peer_and_no_sync(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    counts: Counter[str] = Counter()
+    for owner, name in ((MemoryChannel, "send"), (Replica, "_tick_upkeep"), (Coalescer, "_beat")):
+        count_calls(monkeypatch, counts, owner, name)
+    namespaces, seconds = 8, 10.0
+
+    async def story(world: World) -> None:
+        await become_idle(world, namespaces - 1)
+        clients = [await connect(world, node) for node in world.nodes]
+        await clients[0].submit(Put("key", b"value"))
+        await trio.sleep(SETTLE_S)
+        counts.clear()
+        for node in world.nodes:
+            node.disk.slow_syncs(lambda: counts.update(["sync"]))
+        await trio.sleep(seconds)
+
+        beats = 1.02 * seconds / BEAT_S
+        assert counts["sync"] == counts["_tick_upkeep"] == 0
+        # Each node sends a frame to each peer, and answers each peer's frame.
+        assert 0 < counts["send"] <= 3 * 4 * beats
+        # A node wakes at each beat, and once more for each peer if its heartbeat is due before the next.
+        assert counts["_beat"] <= 3 * 3 * beats
+        assert not any(client.is_past_deadline for client in clients)
+        for replica in replicas(world):
+            assert {one.state for one in replica.health.members().values()} == {HealthState.HEALTHY}
+
+    run_world(1, story)
+
+
+def test_a_node_with_one_namespace_keeps_its_ordinary_heartbeats() -> None:
+    async def story(world: World) -> None:
+        world.start_all()
+        await trio.sleep(SETTLE_S)
+        assert not any(replica._pacer.is_quiescent for replica in replicas(world))
+
+    run_world(2, story)
+
+
+async def kill(world: World, node: SimulatedNode) -> None:
+    await node.kill()
+
+
+async def cut_off(world: World, node: SimulatedNode) -> None:
+    isolate(world, node)
+
+
+async def pause(world: World, node: SimulatedNode) -> None:
+    node.pause()
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    ("fail", "within_s"), [(kill, 0.05), (cut_off, 2 * TIMING.election_s), (pause, 2 * TIMING.election_s)]
+)
+def test_the_followers_give_up_a_failed_leader_within_the_election_timeout(
+    seed: int, fail: Callable[[World, SimulatedNode], Awaitable[None]], within_s: float
+) -> None:
+    async def story(world: World) -> None:
+        leader = await become_idle(world)
+        survivors = [replica_of(node) for node in followers_of(world, leader)]
+        old = replica_of(leader).me
+        await fail(world, leader)
+        assert await seconds_until(world, lambda: all(one.raft.leader != old for one in survivors)) <= within_s
+        await world.wait_until(lambda: any(one.is_leader for one in survivors), 4 * TIMING.election_s)
+
+    run_world(seed, story)
+
+
+def test_a_leader_that_is_cut_off_steps_down_within_two_election_timeouts() -> None:
+    async def story(world: World) -> None:
+        leader = await become_idle(world)
+        isolate(world, leader)
+        assert await seconds_until(world, lambda: not replica_of(leader).is_leader) <= 2 * TIMING.election_s + BEAT_S
+
+    run_world(3, story)
+
+
+def test_a_silent_follower_is_reported_and_the_namespaces_are_quiescent_again_after_it_returns() -> None:
+    async def story(world: World) -> None:
+        leader = await become_idle(world)
+        replica, away = replica_of(leader), followers_of(world, leader)[0]
+        term, member = replica.raft.term, replica_of(away).me
+        away.pause()
+        noticed_s = await seconds_until(
+            world, lambda: replica.health.members()[member].state is HealthState.UNREACHABLE
+        )
+        assert noticed_s <= replica.health.limits.silent_ns / 1e9 + 2 * BEAT_S
+        away.resume()
+        await world.wait_until(lambda: are_quiescent(world), 10)
+        assert replica.is_leader
+        assert replica.raft.term == term
+
+    run_world(4, story)
+
+
+def test_one_namespace_that_stops_answering_loses_its_leader_although_its_node_lives() -> None:
+    async def story(world: World) -> None:
+        leader = await become_idle(world)
+        term = replica_of(leader).raft.term
+        others = [one.raft.term for node in world.nodes for one in node.other_replicas]
+        replica_of(leader).raft.never_lead()
+        await world.wait_until(lambda: world.leader is not None, 4 * TIMING.election_s)
+        assert replica_of(await world.wait_for_leader()).raft.term > term
+        assert others == [one.raft.term for node in world.nodes for one in node.other_replicas]
+
+    run_world(5, story)
+
+
+@pytest.mark.parametrize("is_old_at_start", [True, False])
+def test_a_member_that_drops_the_new_frames_gets_ordinary_heartbeats_and_starts_no_election(
+    monkeypatch: pytest.MonkeyPatch, is_old_at_start: bool
+) -> None:
+    old: list[SimulatedNode] = []
+    take_frame = Coalescer.take_frame
+
+    def take_unless_old(coalescer: Coalescer, *arguments: Any) -> None:
+        if not any(node.clock is coalescer._clock for node in old):
+            take_frame(coalescer, *arguments)
+
+    monkeypatch.setattr(Coalescer, "take_frame", take_unless_old)
+
+    async def story(world: World) -> None:
+        if is_old_at_start:
+            world.other_namespaces = 1
+            world.start_all()
+            leader = await world.wait_for_leader()
+            old.append(followers_of(world, leader)[0])
+        else:
+            leader = await become_idle(world)
+            old.append(followers_of(world, leader)[0])
+            await old[0].kill()
+            old[0].start()
+        await world.wait_until(lambda: old[0].is_up and all(one.raft.leader is not None for one in replicas(world)), 1)
+        changes = [one.leader_changes for one in replicas(world)]
+        await trio.sleep(SETTLE_S)
+        assert changes == [one.leader_changes for one in replicas(world)]
+        assert not replica_of(leader)._pacer.is_quiescent
+
+    run_world(6, story)
+
+
+def test_a_short_stall_of_a_node_brings_no_ordinary_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    counts: Counter[str] = Counter()
+    count_calls(monkeypatch, counts, Replica, "_tick_upkeep")
+
+    async def story(world: World) -> None:
+        await become_idle(world)
+        counts.clear()
+        for node in world.nodes:
+            node.pause()
+            await trio.sleep(TIMING.election_s / 2)
+            node.resume()
+            await trio.sleep(1)
+        assert not counts
+
+    run_world(12, story)
+
+
+def test_a_replica_that_drops_all_frames_causes_no_election_in_other_namespaces(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def story(world: World) -> None:
+        leader = await become_idle(world, 5)
+        others = [one for node in world.nodes for one in node.other_replicas]
+        assert any(one.is_leader for one in leader.other_replicas)
+        changes = [one.leader_changes for one in others]
+        monkeypatch.setattr(replica_of(followers_of(world, leader)[0]), "_take_frame", lambda *arguments: None)
+        await trio.sleep(4 * TIMING.election_s)
+        assert changes == [one.leader_changes for one in others]
+
+    run_world(13, story)
+
+
+@pytest.mark.parametrize("is_at_leader", [True, False])
+def test_the_first_calls_after_idleness_need_only_their_round_trips(is_at_leader: bool) -> None:
+    async def story(world: World) -> None:
+        leader = await become_idle(world)
+        client = await connect(world, leader if is_at_leader else followers_of(world, leader)[0])
+        for call in (lambda: client.query(Get("key")), lambda: client.submit(Put("key", b"value"))):
+            await trio.sleep(SETTLE_S)
+            assert are_quiescent(world)
+            with trio.fail_after(0.015):
+                await call()
+
+    run_world(7, story)
+
+
+@pytest.mark.parametrize("is_leader_killed", [False, True])
+def test_a_ttl_ends_on_time_after_idleness(is_leader_killed: bool) -> None:
+    ttl_s = 15.0
+
+    async def story(world: World) -> None:
+        leader = await become_idle(world)
+        follower = followers_of(world, leader)[0]
+        client = await connect(world, follower)
+        await client.submit(Put("key", b"value", ttl=ttl_s))
+        written_s = trio.current_time()
+        await trio.sleep(ttl_s - 3)
+        assert are_quiescent(world)
+        if is_leader_killed:
+            await leader.kill()
+        await world.wait_until(lambda: replica_of(follower).answer(Get("key")) is None)
+        # The clocks drift by up to 1 %, and a new leader continues from the last heartbeat.
+        assert ttl_s * 0.98 <= trio.current_time() - written_s <= ttl_s * 1.02 + BEAT_S * is_leader_killed
+
+    run_world(8, story)
+
+
+def test_a_quiescent_leader_that_was_paused_does_not_count_the_pause() -> None:
+    async def story(world: World) -> None:
+        leader = await become_idle(world)
+        before_ns = replica_of(leader).now_of_reads_ns(0)
+        for node in world.nodes:
+            node.pause()
+        await trio.sleep(60)
+        for node in world.nodes:
+            node.resume()
+        await trio.sleep(1)
+        now_ns = replica_of(await world.wait_for_leader()).now_of_reads_ns(0)
+        assert (now_ns - before_ns) / 1e9 <= 1.1 + TIMING.election_s
+
+    run_world(9, story)
+
+
+def test_a_brief_heartbeat_counts_only_from_the_leader_of_this_cluster_and_term() -> None:
+    async def story(world: World) -> None:
+        leader = await become_idle(world)
+        follower, other = followers_of(world, leader)
+        replica = replica_of(follower)
+        hear, now_ns = replica._quiescence.hear_heartbeat, follower.clock.monotonic_ns()
+        good = BriefHeartbeat(world.namespace, replica.cluster_id, replica.raft.term, 1, replica.raft.last_index, 0)
+        assert hear(leader.peer_id, good, now_ns) >= 0
+        assert hear(other.peer_id, good, now_ns) < 0
+        for wrong in ({"term": good.term - 1}, {"cluster_id": b"other"}, {"last_index": good.last_index + 1}):
+            assert hear(leader.peer_id, good._replace(**wrong), now_ns) < 0
+
+    run_world(10, story)
+
+
+def test_malformed_coalesced_frames_are_dropped(caplog: pytest.LogCaptureFixture) -> None:
+    frames = [wire.pack(wire.HEARTBEATS, value) for value in (7, [7], [["name", b"", 1, 1, 1, "now"]])]
+    frames += [wire.pack(wire.REPLIES, value) for value in ([], [1, 1, [[]]])]
+
+    async def story(world: World) -> None:
+        leader = await become_idle(world)
+        replica_of(leader).frames_received(followers_of(world, leader)[0].peer_id, frames)
+        await trio.sleep(1)
+        assert are_quiescent(world)
+
+    run_world(11, story)
+    assert caplog.text.count("dropped a malformed frame") == len(frames)
