@@ -49,6 +49,7 @@ class Preset:
     bootstrap_timeout_s: float
 
 
+SWITCH_INTERVAL_S: Final = 0.0005  # see ``engine.switch_interval``
 PRESETS: Mapping[str, Preset] = {
     "local": Preset(0.15, 1.0, 2.0),
     "regional": Preset(0.15, 1.5, 10.0),
@@ -88,6 +89,7 @@ class ClusterOptions:
     sql_memory_bytes: int = SQL_MEMORY_BYTES
     on_close: Literal["stay", "leave"] = "stay"
     label: str | None = None
+    switch_interval: float | None = SWITCH_INTERVAL_S
 
     @property
     def timing(self) -> Preset:
@@ -122,6 +124,7 @@ class NodeOptions:
     join_token: Key | None = None
     insecure: bool = False
     plugins: tuple[object, ...] = ()
+    switch_interval: float | None = SWITCH_INTERVAL_S
 
     def __repr__(self) -> str:
         return f"NodeOptions(data_dir={self.data_dir!r}, listen={self.listen!r}, peers={self.peers!r})"
@@ -141,6 +144,7 @@ class ClientOptions:
     stale: bool = False
     timeout: float = 10.0
     label: str | None = None
+    switch_interval: float | None = SWITCH_INTERVAL_S
 
     def __repr__(self) -> str:
         return f"ClientOptions(namespace={self.namespace!r}, addresses={self.addresses!r})"
@@ -572,9 +576,10 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "sql_memory_bytes": _whole(MIN_SQL_MEMORY_BYTES, 1 << 50),
     "on_close": _choice("stay", "leave"),
     "label": _optional(_label),
+    "switch_interval": _optional(_number(0.00001, 1)),
 }
 # For these options, an empty environment variable means "none" instead of "use the default".
 _MAY_BE_EMPTY: Final = frozenset(
     {"data_dir", "listen", "peers", "addresses", "discovery", "expect", "max_level", "bootstrap_timeout"}
-    | {"encryption_key", "key_file", "allow", "join_token", "snapshot_dir", "label"}
+    | {"encryption_key", "key_file", "allow", "join_token", "snapshot_dir", "label", "switch_interval"}
 )

@@ -14,11 +14,10 @@ the resource rejects the old token.
 from __future__ import annotations
 
 import threading
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from tauraft.errors import InvalidArgument, StaleToken
-from tauraft.records import dataclass
 
 __all__ = ["DUCKDB", "MYSQL", "POSTGRES", "SQLITE", "FencedResource", "FencingSQL"]
 

@@ -25,7 +25,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar, overload
 
@@ -39,7 +39,6 @@ from tauraft.fsm.checks import check_name
 from tauraft.fsm.payloads import decode_answer as decode_part, encode_message as encode_part
 from tauraft.fsm.uncollected import never_collect
 from tauraft.limits import MAX_DURATION_S
-from tauraft.records import dataclass
 from tauraft.typed import clean as clean_text, seconds as parse_seconds
 from tauraft.types import Consistency, Owner
 

@@ -21,11 +21,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
-from tauraft.records import dataclass
 from tauraft.types import Finding as Finding, Sample as Sample
 
 if TYPE_CHECKING:

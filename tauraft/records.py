@@ -5,9 +5,12 @@ would be a third of its startup time. But two classes with the same number of fi
 the field names. This module therefore compiles each method once per field count, and gives every class a copy of the
 code with its own names. ``__eq__`` and ``__hash__`` are created on first use.
 
-The fast path covers nearly all classes in tauraft: those with ``frozen=True, slots=True``, no ``field(...)`` defaults,
-and no custom versions of the generated methods. Other classes are passed to the standard library. The result is the
-same either way: ``dataclasses.fields``, ``replace``, ``pickle`` and ``match`` work. Plugins do not need this module.
+It is only for internal classes. Public ones use the standard decorator, because tools such as ``pprint`` and
+``typing.get_type_hints`` rely on details of the methods that it generates.
+
+The fast path covers the classes with ``frozen=True, slots=True``, no ``field(...)`` defaults,
+and no custom versions of the generated methods. Other classes are passed to the standard library.
+``dataclasses.fields``, ``replace``, ``pickle`` and ``match`` work either way. Plugins do not need this module.
 """
 
 from __future__ import annotations
@@ -51,6 +54,7 @@ _MADE_HERE = {
     "__setstate__",
     "__slots__",
     "__match_args__",
+    "__annotate_func__",  # since Python 3.14, unless the module has ``from __future__ import annotations``
 }
 _GLOBALS = {"__builtins__": __builtins__, "assign": object.__setattr__}
 

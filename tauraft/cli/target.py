@@ -6,14 +6,13 @@ import json
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
-from dataclasses import fields
+from dataclasses import dataclass, fields
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeAlias, TypeVar, overload
 
 import click
 
 from tauraft.cli.output import AS_JSON, to_json, warnings_hidden
-from tauraft.records import dataclass
 from tauraft.typed import clean, seconds
 
 if TYPE_CHECKING:

@@ -29,6 +29,10 @@ if TYPE_CHECKING:
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h of glibc
 
+# The garbage collector's first threshold. With Python's default, it would take a seventh of a busy replica's time. Only
+# this command may change it, because an application's own cyclic garbage would be freed that much later.
+COLLECT_AFTER = 10_000
+
 
 @click.command()
 @click.argument("namespace_argument", metavar="NAMESPACE", required=False)
@@ -66,7 +70,6 @@ def up(
     with ended_by_signals():
         import tauraft
         from tauraft.config import is_set_outside
-        from tauraft.engine.engine import COLLECT_AFTER
 
         options |= {"data_dir": target.data_dir, "key_file": target.key_file, "plugins": loaded(plugins)}
         # Options that were not given are read from the environment and tauraft.toml.

@@ -16,6 +16,7 @@ them when they are cut off (``leader_contact.py``).
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from tauraft import errors
@@ -25,7 +26,6 @@ from tauraft.fsm import TableName
 from tauraft.fsm.codec import CodecError, compile_codec
 from tauraft.limits import MAX_KEY_BYTES
 from tauraft.protocol import Credit, Events, Link, Unwatch, Watch, Watching, WatchStart, decode_records
-from tauraft.records import dataclass
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Literal, TypeAlias
 from uuid import UUID
-
-from tauraft.records import dataclass
 
 Tone: TypeAlias = Literal["plain", "good", "warning", "bad"]
 

@@ -6,7 +6,7 @@ import inspect
 import json
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
@@ -18,7 +18,6 @@ from tauraft.console.blocks import Block
 from tauraft.console.numbers import Numbers
 from tauraft.errors import InvalidArgument, Refused
 from tauraft.fsm import Command
-from tauraft.records import dataclass
 from tauraft.types import Owner, Rows, TableInfo
 
 R = TypeVar("R")

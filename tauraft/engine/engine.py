@@ -5,13 +5,7 @@ The engine starts with the first cluster object and stops when the last one is c
 handles everything that arrived together, and wakes the callers that it completed when it ends.
 
 A C call that holds the GIL also stalls this thread, so the engine measures how late it runs (``lag_s``) and the status
-reports that. While an engine runs, it changes two interpreter settings:
-
-- The switch interval is at most ``SWITCH_INTERVAL_S``. With the default of 5 ms, a busy caller delays every heartbeat
-  by that much.
-- The garbage collector's first threshold is at least ``COLLECT_AFTER``. With the default of 700, a busy replica
-  triggers a full collection every 10,000 commands. Each holds the GIL for 0.1 s, which adds up to a seventh of the
-  replica's time.
+reports that.
 
 A forked child has no engine thread. The inherited engine rejects calls (``post`` raises ``ForkedProcess``), and a new
 cluster object starts a new engine. The modules that opened sockets and locks close them in the child.
@@ -28,7 +22,6 @@ whatever is still open.
 from __future__ import annotations
 
 import atexit
-import gc
 import os
 import sys
 import threading
@@ -54,8 +47,6 @@ from tauraft.logs import get_logger, handled_apart
 logger = get_logger("tauraft.engine")
 FORKED: Final = "this object was started before a fork: call its start() in the child, or make a new one there"
 
-SWITCH_INTERVAL_S: Final = 0.0005
-COLLECT_AFTER: Final = 10_000
 MAX_WAITING_POSTS: Final = 200_000
 LINGER_S: Final = 0.0003
 FOLLOWS_S: Final = 0.0005  # A caller that needs no answer posts again either within this time or much later.
@@ -420,14 +411,6 @@ class Engine:
             self._run_loop()
 
     def _run_loop(self) -> None:
-        before = sys.getswitchinterval()
-        if before > SWITCH_INTERVAL_S:
-            sys.setswitchinterval(SWITCH_INTERVAL_S)
-        thresholds = gc.get_threshold()
-        ours = thresholds
-        if 0 < thresholds[0] < COLLECT_AFTER:  # 0 means that the collector is disabled
-            ours = (COLLECT_AFTER, *thresholds[1:])
-        gc.set_threshold(*ours)
         try:
             trio.run(self._run, clock=self._loop_clock)
         except BaseException as error:
@@ -437,9 +420,6 @@ class Engine:
             self._is_over = True  # set first, so that a thread that posts from now on fails its own post
             self._refuse_all()
             self._ready.set()
-            sys.setswitchinterval(before)
-            if gc.get_threshold() == ours:
-                gc.set_threshold(*thresholds)
 
     async def _run(self) -> None:
         self._token = trio.lowlevel.current_trio_token()

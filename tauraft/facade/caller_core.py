@@ -28,7 +28,7 @@ from tauraft.client.connector import Connector, Dialer
 from tauraft.client.session import Session
 from tauraft.client.waiters import NEVER, Request, Submission
 from tauraft.client.watch import WINDOW_BYTES, Subscription, WatchRequest
-from tauraft.engine import engine
+from tauraft.engine import engine, switch_interval
 from tauraft.engine.bridge import (
     Bodies,
     Completions,
@@ -105,8 +105,16 @@ class CallerCore(OfThisProcess):
     """The lifecycle and session of one cluster object. Any thread but the engine's may call the public methods."""
 
     def __init__(
-        self, open_host: OpenHost, *, timeout: float, session_ttl: float, label: str | None, only_reads: bool = False
+        self,
+        open_host: OpenHost,
+        *,
+        timeout: float,
+        session_ttl: float,
+        label: str | None,
+        only_reads: bool = False,
+        switch_interval_s: float | None = None,
     ) -> None:
+        self._switch_interval_s = switch_interval_s
         self.timeout = timeout
         self.session_ttl = session_ttl
         self.only_reads = only_reads
@@ -658,6 +666,8 @@ class CallerCore(OfThisProcess):
             raise errors.Shutdown("this object was started already")
         self.phase, self._is_start_due = _STARTING, True
         self._engine = engine.acquire(self) if self.own_engine is None else self.own_engine
+        if self._switch_interval_s is not None:
+            switch_interval.lower(self, self._switch_interval_s)
         self.has_stopped = SignalState(self._engine.completions)
         self.life = Life(self._engine.completions)
         self._standing = RaftStanding(False, SignalState(self._engine.completions))
@@ -669,6 +679,7 @@ class CallerCore(OfThisProcess):
         engine_ = self._engine
         if engine_ is not None and not engine_.is_poisoned and not self._is_released:
             self._is_released = True
+            switch_interval.restore(self)
             if engine_ is not self.own_engine:
                 engine.release(self, engine_)
 

@@ -285,6 +285,8 @@ class AsyncCluster(AsyncAdministration):
     - ``on_session(session)`` is called, on a thread of its own, when a new session has replaced a lost one.
     - ``signals=True`` makes SIGTERM leave the ``async with`` block, which releases all holds at once, and end the
       program.
+    - ``switch_interval`` is the value to which ``sys.setswitchinterval`` is lowered until ``close``, 0.0005 by default,
+      so that busy threads do not delay calls. None leaves it alone.
 
     Options of its node:
 
@@ -347,6 +349,7 @@ class AsyncCluster(AsyncAdministration):
         sql_memory_bytes: int = UNSET,
         on_close: Literal["stay", "leave"] = UNSET,
         label: str | None = UNSET,
+        switch_interval: float | None = UNSET,
         on_session: Callable[[AsyncSession], object] | None = None,
         signals: bool = False,
         _open_host: OpenHost | None = None,
@@ -357,6 +360,7 @@ class AsyncCluster(AsyncAdministration):
             timeout=self.options.timeout,
             session_ttl=self.options.session_ttl,
             label=self.options.label,
+            switch_interval_s=self.options.switch_interval,
         )
         super().__init__(self.options.namespace, caller, on_session, signals)
 
@@ -488,6 +492,7 @@ class AsyncNode:
         key_file: Path | None = UNSET,
         insecure: bool = UNSET,
         plugins: Sequence[object] = UNSET,
+        switch_interval: float | None = UNSET,
     ) -> None:
         self.options = config.node_options(_given(locals()))
         self._clusters: list[AsyncCluster] = []
@@ -572,8 +577,8 @@ class AsyncClient(AsyncAdministration):
     With ``stale=True``, the client is read-only and has no session. Each node then answers from its own state, even
     when the cluster has lost its majority.
 
-    ``encryption_key``, ``key_file``, ``insecure``, ``session_ttl``, ``timeout``, ``label``, ``on_session`` and
-    ``signals`` are as for ``AsyncCluster``.
+    ``encryption_key``, ``key_file``, ``insecure``, ``session_ttl``, ``timeout``, ``label``, ``switch_interval``,
+    ``on_session`` and ``signals`` are as for ``AsyncCluster``.
     """
 
     def __init__(
@@ -589,6 +594,7 @@ class AsyncClient(AsyncAdministration):
         stale: bool = UNSET,
         timeout: float = UNSET,
         label: str | None = UNSET,
+        switch_interval: float | None = UNSET,
         on_session: Callable[[AsyncSession], object] | None = None,
         signals: bool = False,
         _open_host: OpenHost | None = None,
@@ -599,6 +605,7 @@ class AsyncClient(AsyncAdministration):
             timeout=self.options.timeout,
             session_ttl=self.options.session_ttl,
             label=self.options.label,
+            switch_interval_s=self.options.switch_interval,
             only_reads=self.options.stale,
         )
         super().__init__(self.options.namespace, caller, on_session, signals)

@@ -32,6 +32,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Self, TypeVar, overload
 
@@ -39,11 +40,10 @@ from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm.attributes import check_assignment, own_tables, use_table
 from tauraft.fsm.codec import codec_of, message_schema
 from tauraft.fsm.frozen import FrozenMap
-from tauraft.fsm.hints import hint_of, parameters_of
+from tauraft.fsm.hints import hint_of, own_annotations, parameters_of
 from tauraft.fsm.resolve import has_order, register_type, schema_of
 from tauraft.fsm.schema import MUTABLE, NONE, SINCE_LEVEL_3, Schema, walk
 from tauraft.fsm.tables import Table
-from tauraft.records import dataclass
 from tauraft.types import Sample
 
 __all__ = [
@@ -544,7 +544,7 @@ def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
 
 
 def _tables_of(cls: type[FSM]) -> dict[str, tuple[Any, Any]]:
-    own = cls.__dict__.get("__annotations__", {})
+    own = own_annotations(cls)
     inherited = [
         name for ancestor in reversed(cls.__mro__[1:]) for name in _annotated(ancestor) if name not in cls.drops
     ]
@@ -600,7 +600,7 @@ def _table_schemas(where: str, key_hint: Any, row_hint: Any) -> tuple[Schema, Sc
 
 
 def _annotated(ancestor: type) -> Iterable[str]:
-    return () if ancestor in (FSM, object) else vars(ancestor).get("__annotations__", ())
+    return () if ancestor in (FSM, object) else own_annotations(ancestor)
 
 
 def _handlers_of(

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from itertools import islice
@@ -14,7 +15,6 @@ from typing import Annotated, Any, Final, TypeAlias, TypeVar
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context
 from tauraft.fsm.checks import check_count
-from tauraft.records import dataclass
 from tauraft.types import Owner
 
 __all__ = ["MAX_PRIORITY", "Grant", "IssuesTokens", "Priority", "QueuePosition", "WouldWait", "portion"]

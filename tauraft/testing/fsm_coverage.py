@@ -10,6 +10,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from types import CodeType, FrameType
@@ -18,7 +19,6 @@ from typing import Any, Final
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Message, Query, Ticket
 from tauraft.fsm.payloads import encode_answer
-from tauraft.records import dataclass
 
 MAX_REASON_CHARS: Final = 120
 _UPGRADE: Final = "upgrade"

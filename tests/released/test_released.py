@@ -202,7 +202,7 @@ def test_snapshots_in_a_directory_of_their_own_are_read_there(processes: Process
     elsewhere = processes.directory / "elsewhere" / peer_id / "raft-kept"
     elsewhere.mkdir(parents=True)
     snapshot.rename(elsewhere / snapshot.name)
-    assert "give --snapshot-dir" in tauraft(processes, 0, "migrate", "--dry-run")
+    assert "pass --snapshot-dir" in tauraft(processes, 0, "migrate", "--dry-run")
     again = tauraft(processes, 0, "migrate", "--dry-run", "--snapshot-dir", str(processes.directory / "elsewhere"))
     assert again == found
 

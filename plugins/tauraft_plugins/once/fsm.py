@@ -15,7 +15,6 @@ from typing import ClassVar, Literal
 from tauraft.errors import NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, WouldWait, portion
-from tauraft.limits import SECOND_NS
 from tauraft.records import dataclass
 from tauraft.types import Owner, instant
 from tauraft_primitives.once.messages import (
@@ -93,7 +92,7 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         done = replace(run, state="done", finished_ns=context.wall_ns, result=command.result)
         self.runs[command.name] = done
         if command.ttl is not None:
-            context.schedule(command.name, context.now_ns + int(command.ttl * SECOND_NS), ForgetOnce(command.name))
+            context.schedule(command.name, context.now_ns + int(command.ttl * 1e9), ForgetOnce(command.name))
         for key, waiter in list(self.waiters.under(command.name)):
             del self.waiters[key]
             context.answer(waiter.ticket, Begun(0, command.result))

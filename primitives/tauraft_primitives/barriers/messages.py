@@ -10,6 +10,7 @@ Several messages share these fields:
 
 from __future__ import annotations
 
+import dataclasses
 from functools import partial
 from typing import Annotated, Final, Literal, TypeAlias
 
@@ -37,7 +38,7 @@ LossPolicy: TypeAlias = Annotated[OnLoss, check_on_loss]
 # ---- gates ----
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class BarrierInfo:
     """The state of a double or cyclic barrier.
 
@@ -52,7 +53,7 @@ class BarrierInfo:
     broken: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class GateInfo:
     """Whether a gate is open, and who is waiting at it."""
 
@@ -61,7 +62,7 @@ class GateInfo:
     waiters: tuple[Owner, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class LatchInfo:
     """The state of a latch. ``left`` is the remaining count, which is 0 once the latch is open."""
 

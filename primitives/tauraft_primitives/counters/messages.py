@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from functools import partial
 from typing import Annotated, Final, TypeAlias
 
@@ -18,7 +19,7 @@ MOST: Final = (1 << 63) - 1
 Number: TypeAlias = Annotated[int, partial(check_count, most=MOST, least=LEAST)]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Add(Checked, Command[int], fsm=COUNTERS):
     """Add ``n`` to a counter, and return the new value. Refused with ``overflow`` if it exceeds 64 bits."""
 

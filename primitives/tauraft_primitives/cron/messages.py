@@ -13,6 +13,7 @@ Times are microseconds since 1970 on the cluster's wall clock.
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import field
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -53,7 +54,7 @@ Job: TypeAlias = Annotated[str, check_name, "name"]
 Page: TypeAlias = Annotated[int, partial(check_count, most=MAX_PAGE)]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class TickRow:
     """The record of one scheduled run of a job, and its outcome.
 
@@ -75,7 +76,7 @@ class TickRow:
     until: datetime | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class JobInfo:
     """The state of a cron job.
 

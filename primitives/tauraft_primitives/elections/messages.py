@@ -6,6 +6,7 @@ token.
 
 from __future__ import annotations
 
+import dataclasses
 from datetime import datetime
 from typing import Final
 
@@ -20,7 +21,7 @@ MAX_LISTED: Final = 1_000
 MAX_LISTED_BYTES: Final = 1 << 20  # the total size of the values in one page, unless it has only one
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Leader:
     """The leader of an election, with its fencing ``token`` and the time at which it was elected (``since``)."""
 
@@ -30,7 +31,7 @@ class Leader:
     since: datetime
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class ElectionInfo:
     """The state of an election. ``candidates`` are in the order in which they will be elected."""
 

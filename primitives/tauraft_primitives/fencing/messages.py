@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
 from tauraft.fsm import Command
 from tauraft.fsm.checks import Checked, Id
-from tauraft.records import dataclass
 
 FENCING: Final = "tauraft.fencing"
 

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from datetime import datetime
 from functools import partial
 from typing import Annotated, Final, TypeAlias
@@ -23,7 +24,7 @@ MAX_LISTED_BYTES: Final = 1 << 20  # the total size of the metadata in one page
 Metadata: TypeAlias = Annotated[bytes, partial(check_value, most=MAX_METADATA_BYTES)]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class GroupMember:
     """A member of a group. ``token`` is the fencing token of its membership."""
 
@@ -34,7 +35,7 @@ class GroupMember:
     token: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class GroupInfo:
     """A group and its ``members``, sorted by id."""
 

@@ -7,9 +7,9 @@ is measured from the time of the event.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TypeAlias
 
-from tauraft.records import dataclass
 from tauraft.types import Revision
 from tauraft_primitives.kv.messages import Entry
 

@@ -6,6 +6,7 @@ The state machine checks them again, in case a client encodes messages itself.
 
 from __future__ import annotations
 
+import dataclasses
 from functools import partial
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
@@ -26,7 +27,7 @@ NANOSECONDS: Final = 1_000_000_000
 LeaseTtl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_LEASE_TTL_S)]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Entry:
     """A key with its value and metadata.
 
@@ -43,7 +44,7 @@ class Entry:
     expires_in: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PutResult:
     """The result of ``put(return_previous=True)``."""
 
@@ -51,7 +52,7 @@ class PutResult:
     previous: Entry | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Compare:
     """A condition for ``kv.transaction``, such as ``Compare("k", "value", "==", b"x")``.
 
@@ -75,7 +76,7 @@ class Compare:
             raise InvalidArgument(f"{self.field} is not compared by {self.op!r}", option="op")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class TransactionResult:
     """The result of ``kv.transaction``.
 
@@ -88,7 +89,7 @@ class TransactionResult:
     results: tuple[Any, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class LeaseInfo:
     """The state of a lease. ``session`` is the session that owns it, and ``keys`` counts its attached keys."""
 
@@ -118,7 +119,7 @@ class Row:
 KEYS: Final = TableName(KV, "kv", str, Row)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Put(Checked, Command[int], fsm=KV):
     """Store a value, and return the revision of the write. ``ttl`` is in seconds."""
 
@@ -162,7 +163,7 @@ class CompareAndSet(Checked, Command[int | None], fsm=KV):
     new: Value
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Delete(Checked, Command[int], fsm=KV):
     """Delete a key, and return the number of keys deleted, which is 0 or 1."""
 
@@ -324,7 +325,7 @@ class LeaseEnds(Command[None], fsm=KV, by_timer=True):
     token: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Get(Checked, Query[Entry | None], fsm=KV):
     """Return a key's entry, or None if it does not exist.
 

@@ -9,6 +9,7 @@ before it learned the token.
 
 from __future__ import annotations
 
+import dataclasses
 from datetime import datetime
 from functools import partial
 from typing import Annotated, Final, TypeAlias
@@ -26,7 +27,7 @@ MAX_REASON_BYTES: Final = 4_096
 MIN_TTL_S: Final = 0.5
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class LockBreak:
     """A record of an operator taking a lock away from its ``holder``: who did it, when and why."""
 
@@ -37,7 +38,7 @@ class LockBreak:
     token: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class LockInfo:
     """The state of a lock.
 

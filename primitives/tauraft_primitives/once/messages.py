@@ -6,6 +6,7 @@ caller is interrupted.
 
 from __future__ import annotations
 
+import dataclasses
 from datetime import datetime
 from typing import Final, Literal
 
@@ -17,7 +18,7 @@ from tauraft.types import NOBODY, Owner
 ONCE: Final = "tauraft.once"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class OnceInfo:
     """The state of a piece of work that runs only once.
 

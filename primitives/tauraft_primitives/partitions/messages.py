@@ -6,6 +6,7 @@ effect can be undone if the caller is interrupted.
 
 from __future__ import annotations
 
+import dataclasses
 from functools import partial
 from typing import Annotated, Final
 
@@ -18,7 +19,7 @@ PARTITIONS: Final = "tauraft.partitions"
 MAX_PARTITIONS: Final = 4_096
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PartitionInfo:
     """The state of one partition.
 
@@ -32,7 +33,7 @@ class PartitionInfo:
     next: Owner | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PartitionsInfo:
     """A group's partitions and the ``workers`` that share them, in the order in which they joined."""
 

@@ -6,6 +6,7 @@ has ended, acknowledging or ending it raises ``StaleClaim``.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from dataclasses import field
 from functools import partial
@@ -56,7 +57,7 @@ Count: TypeAlias = Annotated[int, partial(check_count, most=MAX_PRIORITY)]
 Visibility: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_VISIBILITY_S)]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Enqueued:
     """The result of ``queue.put``.
 
@@ -84,7 +85,7 @@ class Item:
     history: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class QueueStats:
     """The number of items in each state in a queue.
 
@@ -163,7 +164,7 @@ class TakeItems(Checked, Command[tuple[Claimed, ...]], fsm=QUEUES, takes_work=Tr
                 check_name(group, "groups")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Ack(Command[None], fsm=QUEUES):
     """Acknowledge a claimed item, which removes it from the queue.
 

@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Final
 
 from tauraft.errors import InvalidArgument
@@ -33,7 +34,7 @@ def check_bucket(rate: float, burst: int) -> None:
         )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RateInfo:
     """The state of a rate limit.
 

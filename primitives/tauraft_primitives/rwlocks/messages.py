@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Annotated, Final, Literal, TypeAlias
 
 from tauraft.fsm import Command, Query
@@ -17,7 +18,7 @@ RWLOCKS: Final = "tauraft.rwlocks"
 Mode: TypeAlias = Literal["read", "write"]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RwLockInfo:
     """The state of a read-write lock. ``waiters`` has both readers and writers, in the order of the queue."""
 

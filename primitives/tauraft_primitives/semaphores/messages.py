@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from functools import partial
 from typing import Annotated, Final, TypeAlias
 
@@ -21,7 +22,7 @@ MAX_PERMITS: Final = 1_000_000
 Permits: TypeAlias = Annotated[int, partial(check_count, most=MAX_PERMITS)]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class SemaphoreInfo:
     """The state of a semaphore. ``available`` is negative if it was resized to fewer permits than are held."""
 

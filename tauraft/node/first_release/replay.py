@@ -1,14 +1,23 @@
-"""Runs with the code of the first release, in a process of its own: brings a state to the end of its log, and writes it out.
+"""Applies the log of the first release with that release's own code, and writes out the resulting state.
 
-In:  JSON as the argument. ``log``: a copy of the log, since opening it writes to it; ``snapshots``: a directory, only read; ``founders``: the
-     first members; ``plugins``: as MODULE or MODULE:NAME, beside those that are installed; ``target``: the file to write.
-Out: msgpack values in that file: first what the state is, or ``why`` there is none, then its rows in lists.
+This file runs as a script in a child process. Its argument is a JSON object with these keys:
 
-``tauraft`` is the released one here, so its modules are imported by name: this release has others.
+- ``log``: a copy of the log, because opening a log writes to it.
+- ``snapshots``: the snapshot directory, which is only read.
+- ``founders``: the cluster's first members.
+- ``plugins``: plugins that are not installed, as MODULE or MODULE:NAME.
+- ``target``: the file to write.
+
+The file receives a sequence of msgpack values. The first describes the state, or has the key ``why`` if the state could
+not be loaded. Each of the others is a list of rows.
+
+In this process, ``tauraft`` is the first release. Its modules are imported by name, because the type checker would
+compare ordinary imports with the current release.
 """
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import sys
@@ -29,6 +38,7 @@ ROWS_A_SLICE: Final = 1_000
 def main() -> None:
     threading.Thread(target=end_with_parent, daemon=True).start()
     asked = json.loads(sys.argv[1])
+    support_lazy_annotations()
     pack, errors = import_module("msgpack").packb, import_module("tauraft.errors")
     storage_error = import_module("tauraft.storage.log_store").StorageError
     failed: list[str] = []  # plugins that this code cannot use; they matter only if the cluster ran them
@@ -49,13 +59,38 @@ def main() -> None:
 
 
 def end_with_parent() -> None:
-    """The parent keeps standard input open. If it is killed, its next attempt removes the folder that this process writes to."""
+    """Exit when the parent process dies, which closes standard input.
+
+    The next attempt to migrate removes the folder that this process writes to, so it must not keep running.
+    """
     os.read(0, 1)
     os._exit(1)
 
 
+def support_lazy_annotations() -> None:
+    """Let the first release find the tables of a state machine on Python 3.14 and later.
+
+    That release reads annotations from the class's ``__dict__``. Since Python 3.14, they are only there if the module
+    has ``from __future__ import annotations``. Other classes would silently have no tables.
+    """
+    fsm: Any = import_module("tauraft.fsm")
+    released = fsm._tables_of
+
+    def tables_of(cls: type) -> Any:
+        if "__annotations__" not in vars(cls):
+            cls = type(
+                cls.__name__, (), {"__annotations__": inspect.get_annotations(cls), "__module__": cls.__module__}
+            )
+        return released(cls)
+
+    fsm._tables_of = tables_of
+
+
 def registry_of(given: Sequence[str], failed: list[str]) -> Any:
-    """The state machines of the released code, those that others have installed, and those of ``given``."""
+    """Return a registry of the first release's state machines, the installed third-party ones, and those in ``given``.
+
+    A message is added to ``failed`` for each plugin that cannot be loaded.
+    """
     plugins: dict[str, Callable[[], Any]] = {name: partial(resolve_name, name) for name in given}
     for name in BUNDLED:
         plugins[name] = partial(import_module, f"tauraft_plugins.{name}")
@@ -63,7 +98,7 @@ def registry_of(given: Sequence[str], failed: list[str]) -> Any:
         if point.dist is None or point.dist.name != "tauraft":
             plugins[point.dist.name if point.dist is not None else point.value] = point.load
     registry = import_module("tauraft.plugin_manager").Registry()
-    # What a state machine does is told by its name and version. Digests have the names of modules, too, which may have changed.
+    # Compare only names and versions. That release's digests include module names, which may have changed since.
     type(registry).can_run = lambda self, name, version, digest: (name, version) in self._fsms
     for name, load in plugins.items():
         try:
@@ -72,14 +107,17 @@ def registry_of(given: Sequence[str], failed: list[str]) -> Any:
                 registry.add(fsm)
         except Exception as error:
             failed.append(
-                f"{name} does not run with the first release ({type(error).__name__}: {error}): install the version of it that the "
-                "cluster ran, migrate, and update it then"
+                f"{name} does not run with the first release ({type(error).__name__}: {error}): "
+                "install the version that the cluster ran, migrate, and then upgrade it"
             )
     return registry
 
 
 def replay(log: str, snapshots: str, founders: Iterable[Sequence[Any]], registry: Any) -> tuple[Any, dict[str, Any]]:
-    """The state after the last entry of the log, and facts about it. As a leader would, it keeps entries that were not committed yet."""
+    """Apply the whole log, and return the machine and a description of its state.
+
+    Entries that were not committed yet are applied too, as a new leader would apply them.
+    """
     messages = import_module("tauraft.core.messages")
     store = open_store(log)
     recovered = store.open()
@@ -90,7 +128,7 @@ def replay(log: str, snapshots: str, founders: Iterable[Sequence[Any]], registry
     if index < recovered.first_index - 1:
         raise import_module("tauraft.storage.log_store").StorageError(
             f"its log starts at entry {recovered.first_index}, and {snapshots} has no intact snapshot that reaches it (if the cluster ran "
-            "with snapshot_dir, give --snapshot-dir)"
+            "with snapshot_dir, pass --snapshot-dir)"
         )
     # If the log differs from the snapshot, it is older: the snapshot came from the leader.
     if index <= recovered.last_index and store.term(index) == machine.applied_term:
@@ -142,7 +180,10 @@ def apply(machine: Any, entry: Any) -> None:
 
 
 def end_sessions(machine: Any) -> None:
-    """Their processes have ended. All waits end first, the latest before the others, so that none of them is given what a session had."""
+    """End all sessions, because their processes have exited.
+
+    All waits are withdrawn first, the latest one first, so that no waiter is granted what another session releases.
+    """
     system, batch = import_module("tauraft.system.messages"), import_module("tauraft.node.batch")
     waits = [(wait.revision, session.id, at) for session in machine.sessions for at, wait in session.tickets.items()]
     commands = [system.Withdraw(session, sequence, 0, True) for _, session, sequence in sorted(waits, reverse=True)]

@@ -1,0 +1,62 @@
+"""Lowers the interpreter's switch interval while cluster objects run, and restores the application's value afterwards.
+
+A thread that wants the GIL waits this long for a busy one. With Python's default of 5 ms, a put beside a busy thread
+takes 6 to 44 ms instead of 1 to 4, because the engine needs the GIL several times for each call.
+
+The setting belongs to the application. It is never raised above the application's value, a value that the application
+sets meanwhile is left alone, and a forked child begins with the application's value.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+
+from tauraft import forks
+
+_guard = threading.RLock()  # reentrant, because a signal handler may close a cluster at any line
+_wanted: dict[int, float] = {}  # by the id of the cluster object's caller
+_theirs = 0.0  # the application's value
+_ours: float | None = None  # what this module has set last, while it wants anything
+
+
+def lower(user: object, seconds: float) -> None:
+    """Keep the switch interval at or below ``seconds`` until ``restore(user)``."""
+    global _theirs
+    with _guard:
+        if sys.getswitchinterval() != _ours:
+            _theirs = sys.getswitchinterval()
+        _wanted[id(user)] = seconds
+        _set()
+
+
+def restore(user: object) -> None:
+    """Undo ``lower`` for this user. It does nothing if ``lower`` was not called."""
+    with _guard:
+        if _wanted.pop(id(user), None) is not None:
+            _raise_again()
+
+
+def _raise_again() -> None:
+    global _ours
+    if sys.getswitchinterval() == _ours:
+        _set()
+    if not _wanted:
+        _ours = None
+
+
+def _set() -> None:
+    global _ours
+    # Python rounds down to whole microseconds, so setting the value that it reported could lose one.
+    sys.setswitchinterval(min([_theirs, *_wanted.values()]) + 1e-7)
+    _ours = sys.getswitchinterval()
+
+
+def _after_fork_in_child() -> None:
+    global _guard
+    _guard = threading.RLock()
+    _wanted.clear()
+    _raise_again()
+
+
+forks.in_child(_after_fork_in_child)
