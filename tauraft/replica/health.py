@@ -76,7 +76,10 @@ APPLIES_SLOWLY: Final = MemberHealth(
 FALLEN_BEHIND: Final = MemberHealth(HealthState.SLOW, "does not keep up with the writes", is_progressing=True)
 STUCK: Final = MemberHealth(HealthState.SLOW, "answers heartbeats but stores no entries")
 CANNOT_COMMIT: Final = MemberHealth(
-    HealthState.SLOW, "is waiting for a majority to store its entries", counts_for_quorum=True, is_progressing=True
+    HealthState.SLOW,
+    "is waiting for a majority to store the newest entries",
+    counts_for_quorum=True,
+    is_progressing=True,
 )
 CATCHING_UP: Final = MemberHealth(HealthState.CATCHING_UP, "is catching up", is_progressing=True)
 RECEIVES_SNAPSHOT: Final = MemberHealth(HealthState.CATCHING_UP, "is receiving a snapshot", is_progressing=True)

@@ -47,6 +47,7 @@ class HealthMonitor:
         self._state_since_ns = now_ns
         self._is_disk_full = self._is_disk_slow = False
         self._cluster: ClusterHealth | None = None  # while this replica leads
+        self._settled_at: Index | None = None  # the last index, if all was quiet and applied at the last assessment
 
         # The state of a follower.
         self._heard_ns: int | None = None  # the last heartbeat, or the last update as the leader
@@ -114,17 +115,22 @@ class HealthMonitor:
         """Make the followers of this leader report, even if no commands arrive."""
         if self._cluster is not None:
             self._cluster.ask_for_reports()
+            self._settled_at = None
 
     def _refresh(self) -> int:
         now_ns = self._replica.clock.monotonic_ns()
-        self.update(now_ns)
+        self._assess(now_ns)
         return now_ns
 
     def _own(self, now_ns: int) -> MemberHealth:
         own = self._measured(now_ns)
-        if self._cluster is not None or own.state in (HealthState.DISK_FULL, HealthState.MISSING_PLUGIN):
+        if self._cluster is not None or own.state is HealthState.DISK_FULL:
             return own
         doubt = self._doubt(now_ns)
+        seen = None if self._view is None else self._view.members.get(self._replica.me)
+        if own.state is HealthState.MISSING_PLUGIN:
+            is_counted = doubt is health.ONLY_CONNECTED or (not doubt and seen is not None and seen.counts_for_quorum)
+            return replace(own, counts_for_quorum=is_counted and self._applied.phase is Phase.KEEPING_UP)
         if doubt is health.ONLY_CONNECTED:
             return own
         if doubt is health.NO_LEADER or doubt is health.STALE:
@@ -132,7 +138,6 @@ class HealthMonitor:
         if own.is_ready and self._is_confirmed:
             return own
         # Only the leader knows how much has not arrived here yet.
-        seen = None if self._view is None else self._view.members.get(self._replica.me)
         if seen is None or seen.is_ready:
             return replace(health.CATCHING_UP, sync_ns=own.sync_ns) if own.is_ready else own
         seen = self._aged(seen, now_ns)
@@ -200,16 +205,22 @@ class HealthMonitor:
         if self._heard_ns is None or now_ns - self._heard_ns > self.limits.silent_ns:
             self._applied.restart(last_index, now_ns)
             self._is_confirmed, self._must_report, self.is_due = False, True, True
+            if self._is_leader_old():
+                self._unanswered_ns.clear()  # ask again, because it may be our release with ``max_level`` set
+        if last_index != self._settled_at:
+            self._settled_at = None
         self._heard_ns = now_ns
 
     def heartbeats_sent(self, now_ns: int) -> None:
         if self._cluster is not None:
+            self._heard_ns = now_ns
             for follower in self._cluster.followers.values():
-                follower.heartbeat_sent(now_ns)
+                if follower.heartbeat_sent(now_ns):
+                    self._settled_at = None
 
     def heard_follower(self, member: Member, says: MemberSays, now_ns: int) -> None:
         if self._cluster is not None and member in self._cluster.followers:
-            self._cluster.followers[member].answered(says, now_ns)
+            self.is_due |= self._cluster.followers[member].answered(says, now_ns)
 
     def peer_at_work(self, peer_id: str) -> None:
         """Record that a part of a large message was transferred to or from ``peer_id``."""
@@ -264,14 +275,24 @@ class HealthMonitor:
             self._channel.send(member.peer_id, frame)
 
     def can_write(self) -> None:
-        self._is_disk_full, self._heard_ns = False, None
+        self._is_disk_full, self._heard_ns, self.is_due = False, None, True
 
     # Assessing and reporting.
 
     def update(self, now_ns: int) -> None:
         """Assess the evidence, and send what is due. The replica calls this after a tick, and when ``is_due``."""
+        # An idle replica skips the assessment, which would reach the same result at every tick.
+        if self.is_due or self._settled_at != self._raft.log.last_index or self._replica.applying.is_renewing:
+            self._assess(now_ns)
+            newest = self._timeline.newest
+            if self._applied.position == newest and self.is_quiet:
+                followers = () if self._cluster is None else self._cluster.followers.values()
+                if all(follower.stored.position == newest for follower in followers):
+                    self._settled_at = newest
+
+    def _assess(self, now_ns: int) -> None:
         raft = self._raft
-        self.is_due = False
+        self.is_due, self._settled_at = False, None
         if raft.is_leader:
             if self._cluster is None or self._cluster.term != raft.term:
                 self.heard_leader(raft.log.last_index, now_ns)
@@ -316,7 +337,7 @@ class HealthMonitor:
                 return health.NOT_CATCHING_UP if applied.is_stalled(now_ns) else health.CATCHING_UP
             if self._raft.log.commit > applied.position:
                 return health.APPLIES_SLOWLY
-            if self._raft.is_leader:
+            if self._raft.log.stable > applied.position:
                 return health.CANNOT_COMMIT
             return health.STUCK if applied.is_stalled(now_ns) else health.FALLEN_BEHIND
         slow_ns = replica.disk_speed.last_slow_ns

@@ -46,16 +46,20 @@ class FollowerHealth:
 
     # Evidence.
 
-    def heartbeat_sent(self, now_ns: int) -> None:
+    def heartbeat_sent(self, now_ns: int) -> bool:
+        """Record a heartbeat, and return whether an earlier one is still unanswered."""
         if not self._unanswered:
             self._unanswered_since_ns = now_ns
         self._unanswered += 1
+        return self._unanswered > 1
 
-    def answered(self, says: MemberSays, now_ns: int) -> None:
-        before, self._says, self._unanswered = self._says, says, 0
-        if before is None or before.boot != says.boot or self._is_away:
+    def answered(self, says: MemberSays, now_ns: int) -> bool:
+        """Record the reply to a heartbeat, and return whether the member has started or returned since the last one."""
+        has_returned = self._says is None or self._says.boot != says.boot or self._is_away
+        if has_returned:
             self.stored.restart(self._timeline.newest, now_ns)
-        self._is_away, self.heard_ns = False, now_ns
+        self._says, self._unanswered, self._is_away, self.heard_ns = says, 0, False, now_ns
+        return has_returned
 
     def is_at_work(self, now_ns: int) -> None:
         """Record that a part of a large message was transferred, behind which heartbeats may be queued."""
@@ -114,7 +118,7 @@ class FollowerHealth:
             return health.CATCHING_UP
         if has_report:
             # The leader has seen the entries stored, so a member that finds itself behind is behind in applying them.
-            is_behind = reported.state is HealthState.SLOW and not reported.is_ready
+            is_behind = reported.state is HealthState.SLOW and not reported.counts_for_quorum
             return health.APPLIES_SLOWLY if is_behind else reported
         if self.lacks_plugin:
             return health.MISSING_PLUGIN

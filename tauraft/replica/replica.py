@@ -546,6 +546,7 @@ class Replica:
         """Handle the end of a peer's stream. Any of its frames that are still in the inbox are processed first."""
         self._closed.append(peer_id)
         self._quiescence.peer_closed(self.clock.monotonic_ns())
+        self.health.is_due = True
         self._turn_now()
 
     def peer_at_work(self, peer_id: str) -> None:
