@@ -105,14 +105,16 @@ ONLY_CONNECTED: Final = MemberHealth(
 def spare_voters(membership: Membership, health: Mapping[Member, MemberHealth]) -> int:
     """Return how many more voters can fail while writes still work. The result is negative if they do not work now.
 
-    A majority must store entries promptly, and one voter must be able to lead. A member that is not in ``health``
-    counts as failed.
+    A majority must store entries promptly, and one voter must be ready to lead. A voter that lacks a plugin helps to
+    commit, but it can block an election: it never leads, and refuses its vote to a candidate with a shorter log. It
+    therefore adds nothing to the reserve. A member that is not in ``health`` counts as failed.
     """
 
     def spare(voters: frozenset[Member]) -> int:
-        found = [health.get(voter, UNREACHABLE) for voter in voters]
-        return min(
-            sum(one.counts_for_quorum for one in found) - (len(voters) // 2 + 1), sum(one.is_ready for one in found) - 1
-        )
+        found, majority = [health.get(voter, UNREACHABLE) for voter in voters], len(voters) // 2 + 1
+        storing = [one for one in found if one.counts_for_quorum]
+        electing = [one for one in storing if one.state is not HealthState.MISSING_PLUGIN]
+        ready = [one for one in found if one.is_ready]
+        return min(len(storing) - majority, max(0, len(electing) - majority), len(ready) - 1)
 
     return min((spare(voters) for voters in (membership.voters, membership.outgoing) if voters), default=-1)

@@ -409,7 +409,9 @@ def test_status_and_members_name_the_leader(shell: Shell) -> None:
     members = shell.json("members")["members"]
     assert isinstance(members, list)
     assert [member["is_leader"] for member in members] == [True]
-    assert set(members[0]) == {"peer_id", "addresses", "role", "host", "label", "is_leader"}
+    of_health = {"health", "health_reason", "is_ready", "lag_bytes", "lag_s"}
+    assert set(members[0]) == {"peer_id", "addresses", "role", "host", "label", "is_leader"} | of_health
+    assert members[0]["health"] == "healthy" and status["failures_tolerated"] == 0
 
 
 def test_metrics_prints_what_prometheus_reads(shell: Shell) -> None:

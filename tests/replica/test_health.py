@@ -271,13 +271,16 @@ def test_an_older_member_with_a_full_disk_does_not_count() -> None:
     assert tolerated(cluster, "ab") == [0, 0]
 
 
-def test_members_without_a_plugin_count_but_one_voter_must_be_able_to_lead() -> None:
+def test_a_member_without_a_plugin_helps_to_commit_but_adds_no_failure_tolerance() -> None:
     cluster = started()
-    for letter, expected in (("c", 1), ("b", 0)):
-        cluster[letter].applying.stop(PluginMissing("it is not installed", package="acme"))
-        keep_writing(cluster, 4 * SECOND)
-        assert states(cluster, "a")[2] == "missing-plugin" and not is_ready(cluster, letter)
-        assert tolerated(cluster) == [expected] * 3
+    cluster["c"].applying.stop(PluginMissing("it is not installed", package="acme"))
+    keep_writing(cluster, 4 * SECOND)
+    for letter in "abc":
+        found = seen(cluster, letter, C)
+        assert (found.state, found.counts_for_quorum, found.is_ready) == ("missing-plugin", True, False)
+    assert tolerated(cluster) == [0, 0, 0]
+    without_b = {A: health.HEALTHY, C: found}
+    assert spare_voters(cluster["a"].raft.membership, without_b) == 0
 
 
 def test_a_member_with_a_slow_disk_is_slow_but_ready() -> None:
