@@ -247,7 +247,10 @@ class SessionLost(Unavailable):
 
 
 class Suspended(Unavailable):
-    """The member's disk is full, so it serves only stale reads. It resumes by itself when there is space."""
+    """The member cannot serve the request for now, and resumes by itself.
+
+    If its disk is full, it serves only stale reads. While it loads a large snapshot, it refuses those.
+    """
 
     outcome: Outcome = "not-applied"
 

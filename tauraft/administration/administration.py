@@ -196,6 +196,7 @@ class Administration:
             parameters, as_of = from_wire(arguments["parameters"]), as_of_from_wire(arguments.get("as_of"))
         except (ArithmeticError, LookupError, TypeError, ValueError) as error:
             raise InvalidCommand(f"the query's parameters cannot be read ({error!r:.100}); nothing was run") from error
+        self._replica.machine.must_have_rows()
         question = Question(arguments["query"], parameters, as_of)
         told = await self._replica.recorder.ask(question, seconds)
         return {
@@ -206,6 +207,7 @@ class Administration:
         }
 
     async def _tables(self, arguments: dict[str, Any]) -> Any:
+        self._replica.machine.must_have_rows()
         return described(self._replica.machine.tables, self._replica.recorder.shapes())
 
     async def _browse(self, arguments: dict[str, Any]) -> Any:
@@ -214,6 +216,7 @@ class Administration:
         """
         wanted = arguments["table"]
         machine = self._replica.machine
+        machine.must_have_rows()
         for name, shape in self._replica.recorder.shapes().items():
             if shape.view == wanted:
                 chunks, cursor = browse(

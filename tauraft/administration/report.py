@@ -80,6 +80,8 @@ def warnings(replica: Replica) -> list[str]:
     said = [unavailable_reason(replica)] if unavailable_reason(replica) else []
     if replica.suspension is not None and replica.suspension.reason not in said:
         said.append(replica.suspension.reason)
+    if (progress := replica.applying.progress) is not None and progress.is_slow:
+        said.append(f"this member is {progress.text}")
     if replica.trust.is_tail_suspect:
         said.append(
             "the last record of this replica's log is damaged and may have been acknowledged, so it does not vote "

@@ -99,13 +99,13 @@ def discard_output(stream: TextIO) -> None:
     os.close(nowhere)
 
 
-class _WarningPrinter(logging.Handler):
+class _LogPrinter(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if not logging.getLogger().handlers:  # Otherwise the command has set up logging itself.
             print_notice(f"tauraft: {record.getMessage()}")
 
 
-_printer: Final = _WarningPrinter(logging.WARNING)
+_printer: Final = _LogPrinter(logging.WARNING)
 
 
 @contextmanager
@@ -117,6 +117,20 @@ def warnings_shown() -> Iterator[None]:
         yield
     finally:
         logger.removeHandler(_printer)
+
+
+@contextmanager
+def progress_shown() -> Iterator[None]:
+    """Print the progress of long work, such as loading a snapshot, on stderr."""
+    logger, printer = logging.getLogger("tauraft.progress"), _LogPrinter()
+    level = logger.level
+    logger.setLevel(logging.INFO)
+    logger.addHandler(printer)
+    try:
+        yield
+    finally:
+        logger.removeHandler(printer)
+        logger.setLevel(level)
 
 
 @contextmanager

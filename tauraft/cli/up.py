@@ -135,9 +135,10 @@ def give_back_what_the_start_freed() -> None:
 
 
 def say_what_is_logged(as_json: bool) -> None:
-    """Print warnings and errors of the library to stderr."""
+    """Print the library's warnings and errors, and the progress of long work, to stderr."""
+    logging.getLogger("tauraft.progress").setLevel(logging.INFO)
     handler = logging.StreamHandler()
-    handler.setLevel(logging.WARNING)
+    handler.addFilter(lambda record: record.levelno >= logging.WARNING or record.name == "tauraft.progress")
     handler.setFormatter(
         _JsonLines() if as_json else logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     )

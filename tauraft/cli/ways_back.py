@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +12,7 @@ import click
 
 from tauraft.cli import Target, pass_target
 from tauraft.cli.files import on_this_host, written
+from tauraft.cli.output import progress_shown
 from tauraft.cli.plugins import loaded, plugin_option
 from tauraft.config import ClusterOptions
 from tauraft.errors import DataDirectoryError
@@ -335,6 +336,6 @@ def _on_stopped_node(
 
     given = {"plugins": loaded(plugins), **({} if target.data_dir is None else {"data_dir": target.data_dir})}
     options = cluster_options(namespace, given)
-    with stopped_node(options) as node:
+    with stopped_node(options) as node, nullcontext() if target.as_json else progress_shown():
         done: dict[str, Any] = trio.run(work, node, options)
         return done

@@ -137,6 +137,7 @@ class RaftLog:
         "commit",
         "given",
         "handed",
+        "is_applying_paused",
         "last_index",
         "last_term",
         "pending_snapshot",
@@ -157,6 +158,7 @@ class RaftLog:
         self.stable: Index = last
         self.applied: Index = applied
         self.handed: Index = applied
+        self.is_applying_paused = False
         self.commit: Index = max(commit, applied)
         self.pending_snapshot: SnapshotMeta | None = None
         self._is_snapshot_given = False
@@ -381,6 +383,7 @@ class RaftLog:
             and self.handed < self.stable
             and self.pending_snapshot is None
             and not self._cannot_read
+            and not self.is_applying_paused
         )
 
     def read_again(self) -> None:

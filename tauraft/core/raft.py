@@ -458,6 +458,10 @@ class Raft:
         if not isinstance(self._state, Follower):
             self.become_follower(self.term, None)
 
+    def pause_applying(self, is_paused: bool) -> None:
+        """Stop or resume the delivery of committed entries in ``Ready``. They wait in the log meanwhile."""
+        self.log.is_applying_paused = is_paused
+
     def forget_leader(self) -> None:
         """Treat the current leader as dead, so that this follower stops rejecting candidates on its account."""
         if isinstance(self._state, Follower):

@@ -46,7 +46,7 @@ def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
     if not field.has_default:
         return REQUIRED
     default = field.make_default()
-    if type(default) in _COMPARED_DIRECTLY and type(default) in _unconverted(field.schema) and not default:
+    if type(default) in _COMPARED_DIRECTLY and type(default) in unconverted_classes(field.schema) and not default:
         return default  # Most defaults are None, False, 0 or empty.
     try:
         with at_level(3 if field.schema.traits & SINCE_LEVEL_3 else level):
@@ -65,7 +65,7 @@ def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool)
     least = max((place for place, field in enumerate(schema.fields, 1) if not field.has_default), default=0)
     always = max((place for place, default in enumerate(defaults, 1) if default is REQUIRED), default=0)
     trailing = [(default, _comparer(default)) for default in reversed(defaults[always:])]
-    unpackers = [(place, _unconverted(codec.schema), codec.unpack) for place, codec in enumerate(codecs)]
+    unpackers = [(place, unconverted_classes(codec.schema), codec.unpack) for place, codec in enumerate(codecs)]
     converted = [(place, codec.pack_accepted) for place, codec in enumerate(codecs) if codec.pack_accepted is not None]
     read, create = _reader(schema), _creator(schema, restores)
 
@@ -110,7 +110,7 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
         (at, field.name, default, _comparer(default)) for at, (field, default) in places if default is not REQUIRED
     ]
     unpackers = [
-        (field.name, _unconverted(codec.schema), codec.unpack, *_default_maker(field, codec, default))
+        (field.name, unconverted_classes(codec.schema), codec.unpack, *_default_maker(field, codec, default))
         for field, codec, default in zip(schema.fields, codecs, defaults, strict=True)
     ]
 
@@ -154,7 +154,7 @@ def _packer(
     fields out for as long as they equal their defaults.
     """
     kind, read = schema.cls, _reader(schema)
-    packers = [(place, _unconverted(codec.schema), codec.pack) for place, codec in enumerate(codecs)]
+    packers = [(place, unconverted_classes(codec.schema), codec.pack) for place, codec in enumerate(codecs)]
 
     def pack(value: Any) -> list[Any]:
         if type(value) is not kind:
@@ -226,7 +226,7 @@ def _creator(schema: Record, restores: bool) -> Callable[..., Any]:
     return create_and_restore
 
 
-def _unconverted(schema: Schema) -> frozenset[type]:
+def unconverted_classes(schema: Schema) -> frozenset[type]:
     """Return the classes whose values are stored as they are in a field of this type."""
     members = schema.parts if isinstance(schema, Union) and schema.tags is None else (schema,)
     return frozenset([one.cls for one in members if isinstance(one, Scalar) and one.cls in _UNCONVERTED])

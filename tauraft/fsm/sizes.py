@@ -8,6 +8,7 @@ sizes, so changing a number here needs a new cluster level.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgpack
@@ -25,6 +26,12 @@ def row_size(key: bytes, row: bytes, is_flat: bool) -> int:
     """Return the size of an encoded row. ``is_flat`` only saves work, and False gives the same result for any row."""
     size = ROW_BYTES + len(key) + len(row)
     return size if is_flat else size + VALUE_BYTES * (_extra_values(key) + _extra_values(row))
+
+
+def rows_size(keys: Sequence[bytes], rows: Sequence[bytes], is_flat: bool) -> int:
+    """Return the sum of ``row_size`` over the rows of one table."""
+    size = ROW_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, rows))
+    return size if is_flat else size + VALUE_BYTES * sum(map(_extra_values, [*keys, *rows]))
 
 
 def is_flat(schema: Schema) -> bool:

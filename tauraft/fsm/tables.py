@@ -31,10 +31,10 @@ from weakref import WeakSet
 from sortedcontainers import SortedDict
 
 from tauraft.errors import TooLarge
-from tauraft.fsm.codec import CodecError, ValueCodec, codec_of, pack_bytes
+from tauraft.fsm.codec import ValueCodec, codec_of, pack_bytes
 from tauraft.fsm.packing import is_same
 from tauraft.fsm.resolve import schema_of
-from tauraft.fsm.schema import HAS_CUSTOM, MAY_ALTER
+from tauraft.fsm.schema import MAY_ALTER
 from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, is_flat, row_size
 from tauraft.fsm.uncollected import untrack, untrack_row
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
@@ -270,6 +270,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         self.shape += 1
         return before
 
+    def clear_unrecorded(self) -> Any:
+        """Empty the table, and return the old rows."""
+        return self.adopt(SortedDict(), 0, 0)
+
     def fold(self, max_rows: int, committed: Mapping[Any, Any] | None = None) -> int:
         """Update the digest and the size for up to ``max_rows`` changed rows, and return how many were hashed.
 
@@ -442,14 +446,6 @@ class TableSet:
         self.views.append(view)
         return view
 
-    def load(self, rows: Iterator[tuple[str, bytes, bytes]]) -> None:
-        """Replace all rows with the given encoded (table, key, row) tuples.
-
-        Raises ``CodecError`` if a row cannot be decoded, and ``KeyError`` for an unknown table.
-        """
-        tables = list(self)
-        self.adopt(tables, load_rows(tables, rows))
-
     def adopt(self, tables: Sequence[Table[Any, Any]], loaded: LoadedRows) -> list[Any]:
         """Replace the set of tables with ``tables``, fill them with the rows in ``loaded``, and return the old rows.
 
@@ -461,7 +457,7 @@ class TableSet:
         before = []
         for table in self._tables.values():
             if id(table) not in kept:
-                before.append(table.adopt(SortedDict(), 0, 0))
+                before.append(table.clear_unrecorded())
                 table._set = None
         self._tables = {table.name: table for table in tables}
         for table in tables:
@@ -474,7 +470,7 @@ class TableSet:
 
 @dataclass(frozen=True, slots=True)
 class LoadedRows:
-    """The result of ``load_rows``: each table's decoded rows (a SortedDict), digest and size, keyed by table name."""
+    """The result of ``RowLoader``: each table's decoded rows (a SortedDict), digest and size, keyed by table name."""
 
     rows: dict[str, Any]
     digests: dict[str, int]
@@ -483,46 +479,6 @@ class LoadedRows:
     @property
     def digest(self) -> int:
         return sum(self.digests.values()) % MODULUS
-
-
-def load_rows(tables: Iterable[Table[Any, Any]], rows: Iterable[tuple[str, bytes, bytes]]) -> LoadedRows:
-    """Decode rows for ``TableSet.adopt``. This only uses the tables' codecs, so it is safe in any thread.
-
-    The rows arrive in order and are inserted one at a time. Building a map of a million rows in one call would hold the
-    GIL for a tenth of a second.
-    """
-    found: dict[str, tuple[Any, Callable[[bytes], Any], Callable[[bytes], Any], bool]] = {
-        table.name: (SortedDict(), _decoder(table.key_codec), _decoder(table.row_codec), table.is_flat)
-        for table in tables
-    }
-    digests, sizes = dict.fromkeys(found, 0), dict.fromkeys(found, 0)
-    for name, key, row in rows:
-        loaded, decode_key, decode_row, flat = found[name]
-        decoded = decode_row(row)
-        if is_tracked(decoded):
-            untrack_row(decoded)
-        loaded[decode_key(key)] = decoded
-        digests[name] += row_hash(name, key, row)
-        sizes[name] += row_size(key, row, flat)
-    return LoadedRows(
-        {name: loaded for name, (loaded, *_) in found.items()},
-        {name: digest % MODULUS for name, digest in digests.items()},
-        sizes,
-    )
-
-
-def _decoder(codec: ValueCodec) -> Callable[[bytes], Any]:
-    """Return a function that decodes stored bytes, and raises ``CodecError`` if the plugin's code changes the value."""
-
-    def decode_unchanged(data: bytes) -> Any:
-        value = codec.decode(data)
-        if codec.encode_accepted(value) != data:
-            raise CodecError(
-                "the value changes when it is read, so its __post_init__ or its decode function was edited"
-            )
-        return value
-
-    return decode_unchanged if codec.schema.traits & (MAY_ALTER | HAS_CUSTOM) else codec.decode
 
 
 def _first_changes(journal: Sequence[Any]) -> Iterable[Sequence[Any]]:
@@ -553,6 +509,22 @@ def row_hash(table: str, key: bytes, row: bytes) -> int:
     hasher.update(b"%d:%d:%b%b" % (len(table), len(key), table.encode(), key))
     hasher.update(row)
     return int.from_bytes(hasher.digest())
+
+
+def rows_hash(table: str, keys: Sequence[bytes], rows: Sequence[bytes]) -> int:
+    """Return the sum of ``row_hash`` over the rows of one table, in two thirds of the time."""
+    begun = {}
+    for length in set(map(len, keys)):
+        hasher = _HASHER.copy()
+        hasher.update(b"%d:%d:%b" % (len(table), length, table.encode()))
+        begun[length] = hasher.copy
+    digests = []
+    for key, row in zip(keys, rows, strict=True):
+        hasher = begun[len(key)]()
+        hasher.update(key)
+        hasher.update(row)
+        digests.append(hasher.digest())
+    return sum(map(int.from_bytes, digests))
 
 
 class _Observer(Protocol):

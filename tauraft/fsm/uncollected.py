@@ -8,8 +8,11 @@ frees an untracked object as usual.
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Iterable
 from gc import get_referents, is_tracked
 from typing import Any, Final
+
+from tauraft.fsm.schema import Record, Scalar, Schema, Union
 
 # Call this only on containers that are tracked. Other objects may have no GC header to update.
 untrack: Final = ctypes.pythonapi.PyObject_GC_UnTrack
@@ -20,6 +23,17 @@ def never_collect(value: Any) -> None:
     """Hide a row or message from the garbage collector. The value must not be part of a reference cycle."""
     if is_tracked(value):
         untrack_row(value)
+
+
+def never_collect_all(rows: Iterable[Any], schema: Schema) -> None:
+    """Hide many rows of the type ``schema`` from the garbage collector, as ``never_collect`` does for one."""
+    hide = untrack if isinstance(schema, Record) and all(map(_is_scalar, schema.parts)) else untrack_row
+    for row in filter(is_tracked, rows):
+        hide(row)
+
+
+def _is_scalar(schema: Schema) -> bool:
+    return all(map(_is_scalar, schema.parts)) if isinstance(schema, Union) else isinstance(schema, Scalar)
 
 
 def untrack_row(row: Any) -> None:

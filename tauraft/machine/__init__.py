@@ -9,7 +9,7 @@ from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.divergence import Jury, Verdict, unpack_parts
 from tauraft.machine.floors import Floor, choose_floor
 from tauraft.machine.handler_monitor import Handler, HandlerMonitor, handler_that_raised
-from tauraft.machine.image import SESSIONS, PreparedState, read_header, read_image
+from tauraft.machine.image import SESSIONS, ImageReader, PreparedState, hash_rows, is_digest, read_header
 from tauraft.machine.plugin_errors import PluginErrors
 from tauraft.machine.quota import reserve_bytes
 from tauraft.machine.registry import Registry, decode_fields, encode_fields, load_plugins
@@ -25,7 +25,8 @@ __all__ = [
     "AT_ONCE", "AWAITED", "BETWEEN_WAITS_NS", "Batch", "BatchError", "ChangeLog", "Item", "Jury", "MAX_FIRED_PER_ENTRY", "Machine",
     "Outcome", "PluginErrors", "PreparedState", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
     "StoredState", "Trial", "TrialState", "Trials", "Verdict", "decode_batch", "decode_fields", "encode_batch", "encode_fields",
-    "judge", "load_plugins", "pack_item", "read_header", "read_image", "unpack_items", "unpack_parts", "weigh_value",
+    "judge", "load_plugins", "pack_item", "read_header", "unpack_items", "unpack_parts", "weigh_value",
     "Floor", "choose_floor",
     "Handler", "HandlerMonitor", "handler_that_raised", "MemoryRow", "reserve_bytes",
+    "ImageReader", "hash_rows", "is_digest",
 ]  # fmt: skip

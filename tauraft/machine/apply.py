@@ -118,6 +118,7 @@ class Machine(SessionRunner):
         self.watched_index = 0  # When this entry has been applied, ``on_watched_index`` is called.
         self.on_watched_index: Callable[[], object] = lambda: None
         self.applied_bytes = 0  # the total size of the applied entries, which estimates the size of their changes
+        self.changed_rows = 0  # by the applied entries, in total
         for message in MESSAGES:
             registry.add_message(message)
 
@@ -229,7 +230,9 @@ class Machine(SessionRunner):
             self._reshaped = []
         elif self._changes:
             change_log.record(self._changes)
-        if self.checkpoints.is_due(self.now_ns, sum(map(len, map(_changes_of, self._changes)))):
+        changed_rows = sum(map(len, map(_changes_of, self._changes)))
+        self.changed_rows += changed_rows
+        if self.checkpoints.is_due(self.now_ns, changed_rows):
             self.checkpoints.add(entry.index, self.digests())
         if entry.index == self.watched_index:
             self.on_watched_index()
@@ -710,13 +713,30 @@ class Machine(SessionRunner):
         """Replace the whole state with a snapshot. On ``PluginMissing`` or ``SnapshotCorrupt``, nothing has changed."""
         self.adopt(read_image(self, meta, extra, rows))
 
+    def discard_rows(self) -> list[Any]:
+        """Drop the plugins, their rows and the timers, to make room for a snapshot that ``adopt`` installs later.
+
+        Until then, no entry may be applied, and queries are refused. The small system tables stay, because they say
+        where the other members are. Return the old rows, which the caller should free in a worker thread.
+        """
+        dropped = [table for table in self.tables if table.owner != SYSTEM or table.name in TIMER_TABLES]
+        before = [table.clear_unrecorded() for table in dropped]
+        self.tables.consist_of(self.system.tables())
+        self._fsms = {}
+        self._handlers.clear()
+        self.is_discarded = True
+        self.generation += 1
+        self.checkpoints.restart(self.now_ns)
+        self.change_log.restart(self.revision, self.now_ns)
+        return before
+
     def adopt(self, state: PreparedState) -> list[Any]:
         """Install a snapshot that ``read_image`` has prepared, by swapping in its tables without copying rows.
 
         Return the old rows, which the caller should free in a worker thread.
         """
         before = self.tables.adopt([*self.system.tables(), *state.tables], state.loaded)
-        self._fsms = state.fsms
+        self._fsms, self.is_discarded = state.fsms, False
         self._handlers.clear()
         self.sessions.replace(state.sessions)
         self.revision, self.now_ns, self.wall_ns = state.revision, state.now_ns, state.wall_ns

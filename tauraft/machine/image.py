@@ -1,13 +1,16 @@
 """Converts the whole state of a namespace to the rows of a snapshot, and back.
 
 A ``MachineView`` is a copy-on-write view of the state at one log index, so the machine can keep applying entries while
-the snapshot is written. ``read_image`` validates a snapshot and returns a ``PreparedState``, which ``Machine.adopt``
+the snapshot is written. An ``ImageReader`` validates a snapshot and returns a ``PreparedState``, which ``Machine.adopt``
 installs in one step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
@@ -15,7 +18,9 @@ import msgpack
 from tauraft.core import SnapshotMeta
 from tauraft.errors import PluginMissing
 from tauraft.fsm import FSM, Table
-from tauraft.fsm.tables import MODULUS, LoadedRows, load_rows, row_hash
+from tauraft.fsm.loading import RowLoader, batches
+from tauraft.fsm.tables import MODULUS, LoadedRows, rows_hash
+from tauraft.limits import SNAPSHOT_WRITE_BYTES
 from tauraft.machine.sessions import Session
 from tauraft.machine.unknown import Unknown
 from tauraft.names import SYSTEM
@@ -86,7 +91,7 @@ class MachineView:
              machine.user_commands, digest, active]
         )  # fmt: skip
         self.digest = digest
-        self._codecs = {
+        self._encoders = {
             table.name: (table.key_codec.encode_accepted, table.row_codec.encode_accepted) for table in machine.tables
         }
         self._tables = machine.tables.freeze()
@@ -101,89 +106,130 @@ class MachineView:
         for rows in self._sessions.slices(max_rows):
             yield [(SESSIONS, session_id.to_bytes(8, "big"), blob) for session_id, blob in rows]
 
-    def encode(self, part: Iterable[tuple[str, Any, Any]]) -> list[tuple[str, bytes, bytes]]:
-        """Encode rows. Any thread may do that, because rows are immutable."""
-        return [
-            (name, key, row) if name == SESSIONS else (name, self._codecs[name][0](key), self._codecs[name][1](row))
-            for name, key, row in part
-        ]
+    def encode(self, part: Iterable[tuple[str, Any, Any]]) -> Iterator[list[tuple[str, bytes, bytes]]]:
+        """Yield the rows encoded, in batches of about ``SNAPSHOT_WRITE_BYTES`` at most.
+
+        Any thread may call this, because rows are immutable.
+        """
+        encoded, size = [], 0
+        for name, rows in groupby(part, itemgetter(0)):
+            encode_key, encode_row = (bytes, bytes) if name == SESSIONS else self._encoders[name]
+            for _, key, row in rows:
+                encoded.append((name, key_data := encode_key(key), row_data := encode_row(row)))
+                size += len(key_data) + len(row_data)
+                if size > SNAPSHOT_WRITE_BYTES:
+                    yield encoded
+                    encoded, size = [], 0
+        if encoded:
+            yield encoded
 
     def slices(self, max_rows: int) -> Iterator[list[tuple[str, bytes, bytes]]]:
         """Yield the state as batches of encoded rows, by applying ``encode`` to each batch from ``parts``."""
-        return map(self.encode, self.parts(max_rows))
+        for part in self.parts(max_rows):
+            yield from self.encode(part)
 
     def close(self) -> None:
         self._tables.close()
         self._sessions.close()
 
 
+def hash_rows(rows: Iterable[tuple[str, bytes, bytes]]) -> int:
+    """Return what these rows of a snapshot contribute to its digest."""
+    return sum(rows_hash(name, keys, values) for name, keys, values in batches(rows) if name != SESSIONS)
+
+
+def is_digest(total: int, digest: bytes) -> bool:
+    """Return whether ``total``, the sum of the hashes of all rows, is the ``digest`` in a snapshot's header."""
+    return total % MODULUS == int.from_bytes(digest, "big")
+
+
+class ImageReader:
+    """Decodes and validates a snapshot for ``Machine.adopt``. Call ``add`` with all rows in order, and then ``finish``.
+
+    Any thread may use it, as ``machine`` is not changed. Each step raises ``PluginMissing`` if this process cannot run
+    one of the snapshot's plugins, and ``SnapshotCorrupt`` if the snapshot is damaged.
+    """
+
+    def __init__(self, machine: Machine, meta: SnapshotMeta, extra: bytes) -> None:
+        self._system, self._meta, self._header = machine.system, meta, read_header(extra)
+        self._registry = registry = machine.registry
+        self._fsms: dict[str, FSM] = {}
+        for name, version, plugin_digest, package in self._header.active:
+            if name == SYSTEM or name in registry.left_out:
+                registry.must_run(name, version, plugin_digest, package)
+            elif registry.keeps_unknown and not registry.can_run(name, version, plugin_digest):
+                self._fsms[name] = Unknown(name, version)
+            else:
+                registry.must_run(name, version, plugin_digest, package)
+                self._fsms[name] = registry.make(name, version)
+        tables = [*self._system.tables(), *self._plugins_tables()]
+        self._known = {table.name for table in tables}
+        self._loader = RowLoader(tables)
+        self._sessions: list[Session] = []
+        self._hashes_left_out = 0
+        self._undecoded: list[tuple[Unknown, str, Sequence[bytes], Sequence[bytes]]] = []
+
+    def add(self, rows: Iterable[tuple[str, bytes, bytes]]) -> None:
+        for table, keys, values in batches(rows):
+            owner = table.rpartition("/")[0]
+            fsm = self._fsms.get(owner)
+            with self._naming_failure(table, fsm):
+                if table == SESSIONS:
+                    self._sessions += map(Session.decode, values)
+                elif owner in self._registry.left_out:
+                    self._hashes_left_out += rows_hash(table, keys, values)
+                elif isinstance(fsm, Unknown):
+                    self._undecoded.append((fsm, table, keys, values))
+                elif table not in self._known:
+                    raise SnapshotCorrupt(f"the snapshot has rows of an unknown table, {table}")
+                else:
+                    if table == self._system.schemas.name:
+                        self._check_schemas(keys, values)
+                    self._loader.add(table, keys, values)
+
+    def finish(self) -> PreparedState:
+        header, loaded = self._header, self._loader.finish()
+        for owner, table, keys, values in self._undecoded:
+            for key, row in zip(keys, values, strict=True):
+                owner.add(loaded, table, key, row)
+        if not is_digest(loaded.digest + self._hashes_left_out, header.digest):
+            raise SnapshotCorrupt("the rows of the snapshot do not match its digest")
+        return PreparedState(
+            self._meta, self._fsms, self._plugins_tables(), loaded, self._sessions,
+            header.revision, header.now_ns, header.wall_ns, header.order, header.user_commands,
+        )  # fmt: skip
+
+    def _plugins_tables(self) -> list[Table[Any, Any]]:
+        return [table for fsm in self._fsms.values() for table in fsm.tables()]
+
+    def _check_schemas(self, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
+        """Check the plugins' stored schemas. The system's tables come first, so no row of a plugin is decoded yet."""
+        schemas = self._system.schemas
+        for key, row in zip(keys, rows, strict=True):
+            name = schemas.key_codec.decode(key)
+            if name in self._fsms and not isinstance(self._fsms[name], Unknown):
+                self._registry.must_match(name, schemas.row_codec.decode(row))
+
+    @contextmanager
+    def _naming_failure(self, table: str, fsm: FSM | None) -> Iterator[None]:
+        try:
+            yield
+        except (SnapshotCorrupt, PluginMissing, MemoryError):
+            raise
+        except BaseException as error:  # decoding runs plugin code, and an edited row class may reject old rows
+            if fsm is None:
+                raise SnapshotCorrupt(f"a row of a system table in the snapshot cannot be decoded: {error}") from error
+            raise PluginMissing(
+                f"a stored row of {table} is refused by its class in this process ({type(error).__name__}: {error}); "
+                f"put the class back as it was, make the change a version {fsm.version + 1}, and start again",
+                package=self._registry.package_of(fsm.fsm_name, fsm.version),
+            ) from error
+
+
 def read_image(
     machine: Machine, meta: SnapshotMeta, extra: bytes, rows: Iterable[tuple[str, bytes, bytes]]
 ) -> PreparedState:
-    """Decode and validate a snapshot for ``Machine.adopt``. Any thread may call this, as ``machine`` is not changed.
-
-    Raises ``PluginMissing`` if this process cannot run one of the snapshot's plugins, and ``SnapshotCorrupt`` if the
-    snapshot is damaged.
-    """
-    revision, now_ns, wall_ns, order, user_commands, digest, active = read_header(extra)
-    left_out = machine.registry.left_out
-    fsms: dict[str, FSM] = {}
-    for name, version, plugin_digest, package in active:
-        if name == SYSTEM or name in left_out:
-            machine.registry.must_run(name, version, plugin_digest, package)
-        elif machine.registry.keeps_unknown and not machine.registry.can_run(name, version, plugin_digest):
-            fsms[name] = Unknown(name, version)
-        else:
-            machine.registry.must_run(name, version, plugin_digest, package)
-            fsms[name] = machine.registry.make(name, version)
-    tables = [table for fsm in fsms.values() for table in fsm.tables()]
-    sessions: list[Session] = []
-    owners = {table.name: table.owner for table in (*machine.system.tables(), *tables)}
-    last, hashes_left_out, schemas = "", 0, machine.system.schemas
-    undecoded: list[tuple[Unknown, str, bytes, bytes]] = []
-
-    def of_tables() -> Iterator[tuple[str, bytes, bytes]]:
-        nonlocal last, hashes_left_out
-        for table, key, row in rows:
-            if table == SESSIONS:
-                sessions.append(Session.decode(row))
-                continue
-            owner = table.rpartition("/")[0]
-            if owner in left_out:
-                hashes_left_out += row_hash(table, key, row)
-                continue
-            fsm = fsms.get(owner)
-            if isinstance(fsm, Unknown):
-                undecoded.append((fsm, table, key, row))
-                continue
-            if table not in owners:
-                raise SnapshotCorrupt(f"the snapshot has rows of an unknown table, {table}")
-            if table == schemas.name:
-                # The system's tables come first, so this is checked before any row of the plugin is decoded.
-                name, stored = schemas.key_codec.decode(key), schemas.row_codec.decode(row)
-                if name in fsms and not isinstance(fsms[name], Unknown):
-                    machine.registry.must_match(name, stored)
-            last = table
-            yield table, key, row
-
-    try:
-        loaded = load_rows([*machine.system.tables(), *tables], of_tables())
-    except (SnapshotCorrupt, PluginMissing, MemoryError):
-        raise
-    except BaseException as error:  # decoding runs plugin code, and an edited row class may reject old rows
-        if owners.get(last, SYSTEM) == SYSTEM:
-            raise SnapshotCorrupt(f"a row of a system table in the snapshot cannot be decoded: {error}") from error
-        fsm = fsms[owners[last]]
-        raise PluginMissing(
-            f"a stored row of {last} is refused by its class in this process ({type(error).__name__}: {error}); "
-            f"put the class back as it was, make the change a version {fsm.version + 1}, and start again",
-            package=machine.registry.package_of(fsm.fsm_name, fsm.version),
-        ) from error
-    for owner, table, key, row in undecoded:
-        owner.add(loaded, table, key, row)
-    if (loaded.digest + hashes_left_out) % MODULUS != int.from_bytes(digest, "big"):
-        raise SnapshotCorrupt("the rows of the snapshot do not match its digest")
-    tables = [table for fsm in fsms.values() for table in fsm.tables()]
-    return PreparedState(
-        meta, fsms, tables, loaded, sessions, revision, now_ns, wall_ns, order, user_commands
-    )  # fmt: skip
+    """Decode and validate a snapshot whose rows are all in memory. See ``ImageReader``."""
+    reader = ImageReader(machine, meta, extra)
+    reader.add(rows)
+    return reader.finish()

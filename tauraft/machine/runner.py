@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from tauraft import errors
-from tauraft.errors import InvalidCommand, PluginSuspended, Refused, TooLarge
+from tauraft.errors import InvalidCommand, PluginSuspended, Refused, Suspended, TooLarge
 from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
 from tauraft.fsm.codec import INT_MAX, compile_codec, names_of
 from tauraft.fsm.holds import IssuesTokens
@@ -64,6 +64,7 @@ class Runner:
         self.level = levels.OLDEST  # of the cluster
         # The number of plugin commands executed, excluding declarations. 0 means that nothing was written (SAFETY 9).
         self.user_commands = 0
+        self.is_discarded = False  # the rows were dropped to make room for those of a snapshot
         self._fsms: dict[str, FSM] = {}
         self._context = CommandContext(self)
         self._effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
@@ -93,6 +94,7 @@ class Runner:
         fsm = self._fsms.get(query.fsm)
         handler = None if fsm is None else fsm.query_handler(type(query))
         if fsm is None or handler is None:
+            self.must_have_rows()
             raise InvalidCommand(f"nobody answers {query.fsm}/{query.tag} on this cluster")
         suspended = self._why_suspended(query.fsm)
         if suspended is not None:
@@ -103,6 +105,14 @@ class Runner:
             raise
         except BaseException as error:  # SystemExit, for example, would stop the whole engine
             raise RuntimeError(f"the handler left with {type(error).__name__}") from error
+
+    def must_have_rows(self) -> None:
+        """Raise ``Suspended`` if the rows have been discarded, and those of a snapshot are not loaded yet."""
+        if self.is_discarded:
+            raise Suspended(
+                "this member is loading a snapshot, and nothing was read; try again, or ask another member",
+                retry_after=1.0,
+            )
 
     def _reading(self, fsm: str, now_ns: int) -> AnswerContext:
         now_ns = max(now_ns, self.now_ns)

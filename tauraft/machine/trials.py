@@ -107,7 +107,7 @@ class Trials:
 
     async def _try(self, copy: _Copy) -> tuple[bytes, str]:
         trial = self._machine.system.trials.get(copy.name)
-        if trial is None or trial.number != copy.number:
+        if trial is None or trial.number != copy.number or copy.generation != self._machine.generation:
             copy.close()  # it had ended before this replica caught up with it
             return b"", ""
         gathered: list[tuple[str, Any, Any]] = []
@@ -119,7 +119,7 @@ class Trials:
                     await self.run_in_worker(lambda batch=batch: copy.add(batch))  # type: ignore[misc]
                 else:
                     await trio.lowlevel.checkpoint()
-                if copy.is_closed:
+                if copy.is_closed or copy.generation != self._machine.generation:  # its rows are being freed
                     return b"", ""
         finally:
             copy.close()

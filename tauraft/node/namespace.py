@@ -127,6 +127,7 @@ class Namespace:
         self.changed = trio.Event()  # set and replaced whenever the route to the replica changes
         self.seen = Seen()
         self._waiting_for = ""
+        self._loading: SnapshotMover | None = None  # set while the newest snapshot is loaded at the start
         self._scope = trio.CancelScope()
 
     # State, for a started cluster.
@@ -170,6 +171,8 @@ class Namespace:
         """The reason why clients are not served at the moment, or an empty string if they are."""
         if not self.node.is_holder:
             return self.node.why_holder_is_away()
+        if self._loading is not None and (progress := self._loading.progress) is not None and progress.is_slow:
+            return f"waiting: {progress.text}"
         if self.replica is None:
             return f"waiting: {self._waiting_for}" if self._waiting_for else ""
         if self.fatal_error is not None:
@@ -344,7 +347,7 @@ class Namespace:
         options, node, genesis = self.options, self.node, formed.genesis
         timing = options.timing
         snapshots = SnapshotStore(paths.snapshots, files=files, secret=node.snapshot_secret)
-        mover = SnapshotMover(snapshots, node.clock, node.run_apart)
+        mover = SnapshotMover(snapshots, node.clock, node.run_apart, options.namespace)
         parts = ReplicaConfig(
             options.namespace,
             node.clock,
@@ -376,7 +379,11 @@ class Namespace:
         marker = None if node.is_in_memory else CrashMarker(paths.path)
         if marker is not None:
             await self._report_last_death(marker)
-        await mover.read_ahead(Machine(node.registry))
+        self._loading = mover
+        try:
+            await mover.read_ahead(Machine(node.registry), is_logged=False)  # a start logs why it is waiting
+        finally:
+            self._loading = None
         log = open_log(node.hook_calls, options, files, paths, must_exist=True)
         replica = open_replica(record, log, mover, open_channel, parts)
         replica.machine.monitor = HandlerMonitor(options.namespace, node.clock.monotonic_ns)

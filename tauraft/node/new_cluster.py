@@ -43,7 +43,7 @@ from tauraft.node.host import NodeHost
 from tauraft.node.records import Records, incarnation_of, open_log
 from tauraft.protocol.system import Close
 from tauraft.records import dataclass
-from tauraft.replica import SnapshotMover, run_at_once
+from tauraft.replica import Progress, SnapshotMover, run_at_once
 from tauraft.storage import first_release
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.data_dir import NamespacePaths, encode_namespace, folders_set_aside
@@ -135,7 +135,7 @@ async def read_disk(
     log = open_log(node.hook_calls, options, _files, paths, must_exist=True)
     try:
         recovered = log.open()
-        mover = _mover(node, paths.snapshots)
+        mover = _mover(node, options, paths.snapshots)
         await mover.read_ahead(machine)
         meta = mover.restore_newest(machine, recovered.first_index - 1)
         if mover.missing is not None:
@@ -151,11 +151,13 @@ async def read_disk(
             )
         # If the log differs from the snapshot, it is older: the snapshot came from the leader.
         if index <= recovered.last_index and log.term(index) == term:
+            progress, first = Progress(node.clock.monotonic_ns, options.namespace, "applying the log", "entries"), index
             with replay.watching():
                 while index < recovered.last_index:
                     for entry in log.read(index + 1, recovered.last_index + 1, MAX_READ_BYTES):
                         not_run += _apply(machine, entry)
                         index = entry.index
+                        progress.advance(index - first, recovered.last_index - first)
     except PluginMissing as missing:
         raise PluginMissing(
             f"{missing}. Nothing was done: name the module that has the plugin with --plugin MODULE, or leave it out with --without NAME",
@@ -262,8 +264,9 @@ def read_archive(path: str) -> Machine:
 
 def _restore(backup: BackupFile, store: SnapshotStore, machine: Machine) -> None:
     """Load ``backup`` into ``machine``, using the empty ``store`` to hold its snapshot."""
-    backup.copy_into(store)
-    mover = SnapshotMover(store, SystemClock(), run_at_once)
+    clock, name = SystemClock(), str(backup.about.get("namespace", backup.path))
+    backup.copy_into(store, Progress(clock.monotonic_ns, name, "copying the backup", "bytes").advance)
+    mover = SnapshotMover(store, clock, run_at_once, name)
     mover.restore_newest(machine, 0)
     if mover.missing is not None:
         raise mover.missing
@@ -294,7 +297,8 @@ async def begin_cluster(
         if old.replay is not None:
             old.replay.check_all_matched()
         machine.membership = Membership(voters=frozenset({me}))
-        meta = await _mover(node, paths.snapshots).take(machine, lambda: True)
+        progress = Progress(node.clock.monotonic_ns, options.namespace, "writing the new cluster's state", "rows")
+        meta = await _mover(node, options, paths.snapshots).take(machine, lambda: True, progress)
         log = open_log(node.hook_calls, options, _files, paths, must_exist=False)
         log.open()
         log.reset_at(meta, HardState(machine.applied_term))
@@ -341,8 +345,8 @@ def _path(node: NodeHost, options: ClusterOptions) -> str:
     return os.path.join(node.data_dir, encode_namespace(options.namespace))
 
 
-def _mover(node: NodeHost, directory: str) -> SnapshotMover:
-    return SnapshotMover(_store(node, directory), node.clock, run_at_once)
+def _mover(node: NodeHost, options: ClusterOptions, directory: str) -> SnapshotMover:
+    return SnapshotMover(_store(node, directory), node.clock, run_at_once, options.namespace)
 
 
 def _store(node: NodeHost, directory: str) -> SnapshotStore:

@@ -7,6 +7,7 @@ from tauraft.replica.health import HealthState, MemberHealth, spare_voters
 from tauraft.replica.leaderless import name_of, unavailable_reason
 from tauraft.replica.opening import open_replica
 from tauraft.replica.pacer import Timing
+from tauraft.replica.progress import Progress
 from tauraft.replica.reads import confirm_read
 from tauraft.replica.replica import Replica
 from tauraft.replica.replica_config import ReplicaConfig
@@ -16,6 +17,6 @@ from tauraft.replica.snapshots import SnapshotMover, run_at_once
 from tauraft.replica.upkeep import Whereabouts
 
 __all__ = [
-    "Authority", "Clock", "Coalescer", "HealthState", "LeaderInfo", "MemberHealth", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
+    "Authority", "Clock", "Coalescer", "HealthState", "LeaderInfo", "MemberHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason",
 ]  # fmt: skip

@@ -7,6 +7,9 @@ needs a plugin that this process lacks, it stops applying for good, while the re
 It also replaces the whole state, either with a snapshot from the leader or, when a plugin's rows differ from the
 majority's, with the leader's state (docs/internals/releases.md). ``machine`` defines what entries mean, and
 ``snapshots`` transfers the snapshots.
+
+While a large snapshot is loaded, the machine has no rows (``is_loading``). The replica then stores entries and votes,
+but does not lead, and committed entries wait in the log.
 """
 
 from __future__ import annotations
@@ -22,12 +25,14 @@ from tauraft.machine import Machine, Outcome, SessionEvent, Verdict, unpack_part
 from tauraft.names import SYSTEM
 from tauraft.replica.clock import Clock, ClusterClock
 from tauraft.replica.disk_trust import MOVE_AWAY
+from tauraft.replica.progress import Progress
 from tauraft.replica.proposer import Proposer
 from tauraft.replica.snapshots import SnapshotMover
 from tauraft.replica.stored_log import StoredLog
 
 _log = get_logger("tauraft.node")
 MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
+LONG_BACKLOG: Final = 32  # progress is reported if more committed entries than this are waiting
 
 
 class AppliedListener(Protocol):
@@ -38,6 +43,8 @@ class AppliedListener(Protocol):
     def membership_applied(self, membership: Membership) -> None: ...
 
     def applying_stopped(self) -> None: ...
+
+    def wake(self) -> None: ...
 
 
 class Applying:
@@ -55,6 +62,7 @@ class Applying:
         self.missing_plugin: PluginMissing | None = None  # if set, nothing is applied any more
         self.is_renewing = False  # this replica's state differs from the majority's and is being replaced
         self.is_split = False  # the replicas' states differ, and no majority agrees
+        self.is_loading = False  # the state is a large snapshot on disk, whose rows are not in memory yet
         self.has_news = False  # whether anything but session renewals was applied since this was last reset
         self.news_ns = clock.monotonic_ns()  # when ``has_news`` last became True
         self._listener, self._raft, self._machine, self._log = listener, raft, machine, log
@@ -63,25 +71,26 @@ class Applying:
         self._committed: Index = machine.applied_index  # the last committed entry that the Raft core handed over
         self._waiting: list[tuple[Index, int, Callable[[], object]]] = []
         self._order = 0
+        self._replay: tuple[Progress, Index] | None = None  # a long backlog, and the index at which it began
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether this replica's rows differ from the majority's, or no majority agrees.
+        """Whether this replica's rows are missing, differ from the majority's, or no majority agrees.
 
         Replaying the log may repair that.
         """
-        return self.is_renewing or self.is_split
+        return self.is_renewing or self.is_split or self.is_loading
 
     def when_applied(self, index: Index, done: Callable[[], object]) -> None:
         """Call ``done`` once ``index`` is applied, or immediately if it already is."""
-        if self._machine.applied_index >= index:
+        if self._machine.applied_index >= index and not self.is_loading:
             done()
             return
         self._order += 1
         heappush(self._waiting, (index, self._order, done))
 
     def _answer_waiting(self) -> None:
-        while self._waiting and self._waiting[0][0] <= self._machine.applied_index:
+        while self._waiting and self._waiting[0][0] <= self._machine.applied_index and not self.is_loading:
             heappop(self._waiting)[2]()
 
     def apply(self, entries: Sequence[Entry]) -> None:
@@ -91,7 +100,7 @@ class Applying:
         for entry in entries:
             if self.missing_plugin is not None:
                 return
-            if self.is_renewing:
+            if self.is_renewing or self.is_loading:
                 if entry.kind is EntryKind.CONFIG:
                     self._listener.membership_applied(raft.apply_membership(decode_change(entry.data)))
                 raft.applied(entry.index)
@@ -124,6 +133,22 @@ class Applying:
             self._proposer.entries_applied()
         if self._waiting:
             self._answer_waiting()
+        if self._replay is not None or raft.log.commit - self._committed > LONG_BACKLOG:
+            self._note_replay()
+
+    def _note_replay(self) -> None:
+        if self._replay is None:
+            progress = Progress(self._clock.monotonic_ns, self._snapshots.namespace, "applying the log", "entries")
+            self._replay = progress, self._committed
+        progress, first = self._replay
+        progress.advance(self._committed - first, self._raft.commit - first)
+        if self._committed >= self._raft.commit:
+            self._replay = None
+
+    @property
+    def progress(self) -> Progress | None:
+        """Return the progress of the work that keeps this replica from being up to date, if there is any."""
+        return self._snapshots.progress or (self._replay[0] if self._replay and self.missing_plugin is None else None)
 
     def stop(self, missing: PluginMissing) -> None:
         """Stop applying, because the next entry needs a plugin that this process lacks.
@@ -132,12 +157,15 @@ class Applying:
         """
         self.missing_plugin = missing
         self._raft.never_lead()
+        self._raft.pause_applying(False)
+        self.is_loading = False
         _log.error("%s", missing)
         self._listener.applying_stopped()
 
     def install(self, meta: SnapshotMeta, hard_state: HardState | None) -> None:
         """Replace the state and the log with a snapshot that has already been fetched."""
-        if self.missing_plugin is None:
+        is_large = self.missing_plugin is None and self._snapshots.is_large(meta)
+        if self.missing_plugin is None and not is_large:
             try:
                 self._snapshots.restore(meta, self._machine)
             except PluginMissing as missing:
@@ -148,10 +176,27 @@ class Applying:
         self._listener.membership_applied(meta.membership)
         if self.missing_plugin is not None:
             return
-        self._committed = meta.index
+        self._committed, self._replay = meta.index, None
+        if is_large:
+            self._begin_loading(meta)
+            return
         self._has_renewed()
         self._cluster_clock.saw_in_log(self._machine.now_ns, self._machine.wall_ns)
         self._state_was_replaced(meta.index)
+
+    def _begin_loading(self, meta: SnapshotMeta) -> None:
+        self.is_loading, self.is_renewing = True, False
+        self._raft.never_lead()
+        self._raft.pause_applying(True)
+        self._snapshots.replace_state(meta, self._machine, self._loaded)
+
+    def _loaded(self, missing: PluginMissing | None) -> None:
+        if missing is None:
+            self._cluster_clock.saw_in_log(self._machine.now_ns, self._machine.wall_ns)
+            self._resume()
+        else:
+            self.stop(missing)
+        self._listener.wake()
 
     def _state_was_replaced(self, index: Index) -> None:
         self._listener.entry_applied(index, (), (SessionEvent("replaced", 0),))
@@ -200,10 +245,14 @@ class Applying:
             return False
         if meta.index > self._log.last_index():
             return True
-        self._snapshots.restore(meta, self._machine)
+        if self._snapshots.is_large(meta):
+            self._begin_loading(meta)
+        else:
+            self._snapshots.restore(meta, self._machine)
         # Otherwise this replica, once it leads, would send others its own older snapshot with the rows that differed.
         self._log.snapshot = meta
-        self._resume()
+        if not self.is_loading:
+            self._resume()
         return False
 
     def stop_renewing(self) -> None:
@@ -221,6 +270,8 @@ class Applying:
         """Apply the entries that were committed while the state was being replaced."""
         self._has_renewed()
         machine = self._machine
+        if machine.applied_index < self._committed:
+            machine.membership = self._raft.membership  # the core has applied all membership changes meanwhile
         try:
             while machine.applied_index < self._committed:
                 low = machine.applied_index + 1
@@ -232,8 +283,8 @@ class Applying:
         except PluginMissing as missing:
             self.stop(missing)
             return
-        machine.membership = self._raft.membership  # the core has applied all membership changes meanwhile
         self._state_was_replaced(machine.applied_index)
 
     def _has_renewed(self) -> None:
-        self.is_renewing, self._raft.may_lead = False, True
+        self.is_renewing, self.is_loading, self._raft.may_lead = False, False, True
+        self._raft.pause_applying(False)

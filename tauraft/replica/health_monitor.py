@@ -330,6 +330,8 @@ class HealthMonitor:
             return health.DISK_FULL
         if replica.applying.missing_plugin is not None:
             return health.MISSING_PLUGIN
+        if replica.applying.is_loading:
+            return health.RECEIVES_SNAPSHOT
         if applied.phase is not Phase.KEEPING_UP or replica.applying.is_renewing or replica.trust.is_tail_suspect:
             if replica.snapshots.is_receiving:
                 return health.RECEIVES_SNAPSHOT

@@ -88,10 +88,20 @@ class Fetch:
         self._asked: dict[int, int] = {}  # the request time of each outstanding offset, in request order
         self._window = FIRST_WINDOW
         self._silence_ns = ASK_AGAIN_NS
-        self._heard_ns, self._ask_again_ns = now_ns, now_ns + ASK_AGAIN_NS
+        self.heard_ns, self._ask_again_ns = now_ns, now_ns + ASK_AGAIN_NS
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the snapshot, or 0 until its manifest has arrived."""
+        return 0 if self._receiver is None else self._receiver.manifest.size_bytes
+
+    @property
+    def received_bytes(self) -> int:
+        missing = () if self._receiver is None else self._receiver.missing()
+        return self.size_bytes - sum(end - start for start, end in missing)
 
     def is_stalled(self, now_ns: int) -> bool:
-        return now_ns - self._heard_ns > STALLED_NS
+        return now_ns - self.heard_ns > STALLED_NS
 
     def requests(self, now_ns: int) -> list[bytes]:
         """Return the request frames to send now, for missing chunks that have not been requested yet.
@@ -117,7 +127,7 @@ class Fetch:
         Raise ``WireError`` or ``SnapshotCorrupt`` for an invalid manifest, and ``StorageFull`` if there is no space.
         """
         # A duplicate chunk also counts as progress, because on a slow connection new chunks are queued behind it.
-        self._heard_ns, self._ask_again_ns = now_ns, now_ns + self._silence_ns
+        self.heard_ns, self._ask_again_ns = now_ns, now_ns + self._silence_ns
         if offset in self._asked:
             self._fit_window(offset, now_ns)
         if self._receiver is None and offset < 0:

@@ -9,28 +9,34 @@ snapshot appears atomically (``storage.snapshot_store``), and only then may the 
 
 *Installing*: a worker thread reads the rows into new tables and checks their digest. Only then is the core notified,
 and the state machine switches to the new tables in one step. The old rows are also freed in a worker thread.
+
+A *large* snapshot might not fit into memory beside the old state, so the order is different. Its digest is checked
+without keeping any row, and the core is notified. The snapshot on disk is then the replica's state. The old rows are
+freed, and only then are the new ones loaded (``replace_state``). Meanwhile ``applying`` holds everything back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any, Final
 
 import trio
 
 from tauraft.core import InstallSnapshot, Member, SnapshotMeta
 from tauraft.errors import PluginMissing
-from tauraft.fsm.tables import DIGEST_BITS, row_hash
-from tauraft.limits import SNAPSHOT_WRITE_BYTES
 from tauraft.logs import get_logger
-from tauraft.machine import SESSIONS, Machine, PreparedState, read_image
+from tauraft.machine import SESSIONS, Machine, PreparedState, hash_rows, is_digest
 from tauraft.records import dataclass
 from tauraft.replica import wire
 from tauraft.replica.clock import Clock
 from tauraft.replica.durations import Durations
+from tauraft.replica.progress import Progress
+from tauraft.replica.snapshot_rows import check_digest, is_large, load_steps
 from tauraft.replica.snapshot_transfer import STALLED_NS, Fetch, Offers
 from tauraft.storage.log_store import StorageFull
-from tauraft.storage.parquet import Row, TableWriter, read_tables
+from tauraft.storage.parquet import TableWriter
 from tauraft.storage.snapshot_store import (
     Manifest,
     SnapshotCorrupt,
@@ -43,8 +49,10 @@ from tauraft.storage.snapshot_store import (
 ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
 ROWS_A_WRITE: Final = 2_000
 ROWS_A_FOLD: Final = 400  # about 1 ms of hashing
+OPEN_AGAIN_S: Final = 1.0
 KEPT: Final = 3
 ROWS_FILE: Final = "rows.parquet"  # a snapshot's only file apart from its manifest
+_ABANDONED: Final = "the snapshot was abandoned, because a snapshot from the leader replaced the state in the meantime"
 
 RunInWorker = Callable[[Callable[[], Any]], Coroutine[Any, Any, Any]]
 _log = get_logger("tauraft.node")
@@ -61,7 +69,10 @@ class _Wanted:
 
 @dataclass(frozen=True, slots=True)
 class _Ready:
-    """A snapshot that has been loaded into tables, or the error about the missing plugin that prevented loading it."""
+    """A snapshot that has been loaded into tables, or the error about the missing plugin that prevented loading it.
+
+    A large snapshot has neither, because it has only been checked so far.
+    """
 
     meta: SnapshotMeta
     prepared: PreparedState | None
@@ -79,20 +90,6 @@ def _begin_rows(writer: SnapshotWriter) -> TableWriter:
     return TableWriter(writer.write)
 
 
-class _Written:
-    """A running digest of the rows written to a snapshot."""
-
-    def __init__(self) -> None:
-        self._sum = 0
-
-    def add(self, rows: Sequence[Row]) -> None:
-        self._sum += sum(row_hash(name, key, row) for name, key, row in rows if name != SESSIONS)
-
-    @property
-    def digest(self) -> int:
-        return self._sum % (1 << DIGEST_BITS)
-
-
 class SnapshotMover:
     """Takes, fetches and restores the snapshots of one replica. The module docstring describes the steps.
 
@@ -104,7 +101,10 @@ class SnapshotMover:
         store: SnapshotStore,
         clock: Clock,
         run_in_worker: RunInWorker,
+        namespace: str | None = None,
     ) -> None:
+        """Progress is logged under the name ``namespace``, unless that is None."""
+        self.namespace = namespace
         self._store = store
         self._clock = clock
         self.run_in_worker = run_in_worker
@@ -113,6 +113,10 @@ class SnapshotMover:
         self.missing: PluginMissing | None = None  # the plugin missing for the snapshot that ``restore_newest`` found
         self._ready_ns = 0
         self._arriving: InstallSnapshot | None = None  # fully received and being loaded
+        self._working: list[Progress] = []
+        self._download: Progress | None = None  # of ``_fetch``
+        self._replacing = trio.Lock()
+        self.full_ns: int | None = None  # when a download last failed for lack of space
         # Starts a task while the replica is running. If it is None, all work is done synchronously.
         self.spawn: Callable[[Callable[[], Coroutine[Any, Any, Any]]], object] | None = None
         self.offers = Offers(store)
@@ -122,14 +126,29 @@ class SnapshotMover:
         self.send: Callable[[str, bytes, bool], bool] = lambda peer_id, frame, bulk: False
         self.on_failed: Callable[[Member], object] = lambda member: None
 
+    @property
+    def progress(self) -> Progress | None:
+        """Return the progress of the snapshot that is being downloaded, checked or loaded, if there is one."""
+        return next(iter(self._working), None if self._fetch is None else self._download)
+
+    @contextmanager
+    def _work(self, what: str, *, is_logged: bool = True) -> Iterator[Progress]:
+        progress = Progress(self._clock.monotonic_ns, self.namespace if is_logged else None, what, "rows")
+        self._working.append(progress)
+        try:
+            yield progress
+        finally:
+            self._working.remove(progress)
+
     # Restoring.
 
-    async def read_ahead(self, machine: Machine) -> None:
+    async def read_ahead(self, machine: Machine, *, is_logged: bool = True) -> None:
         """Load the newest snapshot in a worker thread at startup, so that ``restore_newest`` does not block."""
         self._store.open()
-        reader = await self.run_in_worker(lambda: self._store.newest(0))
-        if reader is not None:
-            self._ready = await self.run_in_worker(lambda: self._read(reader, machine))
+        with self._work("loading a snapshot", is_logged=is_logged) as progress:
+            reader = await self.run_in_worker(lambda: self._store.newest(0))
+            if reader is not None:
+                self._ready = await self._read_in_steps(reader, machine, progress, lambda: True)
 
     def restore_newest(self, machine: Machine, at_least: int) -> SnapshotMeta | None:
         """Restore the newest snapshot with an index of at least ``at_least`` into a new state machine.
@@ -149,6 +168,15 @@ class SnapshotMover:
             machine.adopt(ready.state())
         return ready.meta
 
+    def is_large(self, meta: SnapshotMeta) -> bool:
+        """Return whether a fetched snapshot must be installed with ``replace_state`` instead of ``restore``."""
+        if self.spawn is None:
+            return False
+        if self._ready is not None and self._ready.meta.id == meta.id:
+            return self._ready.prepared is None and self._ready.missing is None
+        with closing(self._store.find(meta.id)) as reader:
+            return is_large(reader)
+
     def restore(self, meta: SnapshotMeta, machine: Machine) -> None:
         """Restore a previously fetched snapshot into ``machine``.
 
@@ -161,23 +189,74 @@ class SnapshotMover:
         if self.spawn is not None:
             self.spawn(lambda: self.run_in_worker(lambda: _take_apart(before)))
 
-    def _read(self, reader: SnapshotReader, machine: Machine) -> _Ready:
-        """Load a snapshot's rows into new tables.
+    def replace_state(
+        self, meta: SnapshotMeta, machine: Machine, done: Callable[[PluginMissing | None], object]
+    ) -> None:
+        """Discard the rows of ``machine`` now, and load the fetched snapshot into it in the background.
 
-        This may run in any thread, and takes ten seconds per million rows.
+        ``done`` is then called, with the error if a plugin is missing. It is not called if another snapshot replaces
+        the state first. Any other failure stops the replica, whose next start loads the snapshot again.
+        """
+        self._ready = None
+        before = machine.discard_rows()
+        generation = machine.generation
+
+        async def load() -> None:
+            async with self._replacing:  # an earlier load that was superseded frees its rows first
+                with self._work("loading a snapshot") as progress:
+                    await self.run_in_worker(partial(_take_apart, before))
+                    reader = await self._open_patiently(meta)
+                    ready = await self._read_in_steps(
+                        reader, machine, progress, lambda: machine.generation == generation
+                    )
+            if ready is not None and machine.generation == generation:
+                if ready.missing is None:
+                    machine.adopt(ready.state())
+                done(ready.missing)
+
+        assert self.spawn is not None
+        self.spawn(load)
+
+    async def _open_patiently(self, meta: SnapshotMeta) -> SnapshotReader:
+        """Open a snapshot, and wait if the process has run out of file descriptors."""
+        while True:
+            try:
+                return self._store.find(meta.id)
+            except StorageFull as full:
+                _log.warning("could not open a snapshot, and will retry: %s", full)
+                await trio.sleep(OPEN_AGAIN_S)
+
+    def _read(self, reader: SnapshotReader, machine: Machine) -> _Ready:
+        """Load a snapshot's rows into new tables, and close ``reader``. This may run in any thread."""
+        self.state_bytes = reader.manifest.size_bytes
+        with closing(reader), self._work("loading a snapshot") as progress:
+            try:
+                *_, prepared = load_steps(reader, machine, progress)
+            except PluginMissing as missing:
+                return _Ready(reader.meta, None, missing)
+        return _Ready(reader.meta, prepared, None)
+
+    async def _read_in_steps(
+        self, reader: SnapshotReader, machine: Machine, progress: Progress, still: Callable[[], bool]
+    ) -> _Ready | None:
+        """Do what ``_read`` does in many short calls to a worker thread, so that it can be cancelled in between.
+
+        Return None as soon as ``still()`` returns False.
         """
         self.state_bytes = reader.manifest.size_bytes
-        try:
-            rows = (row for chunk in read_tables(reader.read, reader.manifest.size_bytes) for row in chunk)
-            return _Ready(reader.meta, read_image(machine, reader.meta, reader.manifest.extra, rows), None)
-        except PluginMissing as missing:
-            return _Ready(reader.meta, None, missing)
-        finally:
-            reader.close()
+        with closing(reader):
+            steps = load_steps(reader, machine, progress)
+            try:
+                while still():
+                    if (prepared := await self.run_in_worker(partial(next, steps))) is not None:
+                        return _Ready(reader.meta, prepared, None)
+            except PluginMissing as missing:
+                return _Ready(reader.meta, None, missing)
+        return None
 
     # Taking.
 
-    async def take(self, machine: Machine, still: Callable[[], bool]) -> SnapshotMeta:
+    async def take(self, machine: Machine, still: Callable[[], bool], progress: Progress | None = None) -> SnapshotMeta:
         """Take a snapshot of the current state, without blocking writes, and return its metadata.
 
         Raise ``SnapshotNotFound`` if ``still()`` returns False along the way, which means that the state was replaced.
@@ -186,27 +265,24 @@ class SnapshotMover:
         """
         began_ns = self._clock.monotonic_ns()
         await self._fold_digest(machine)
+        if machine.is_discarded:
+            raise SnapshotNotFound(_ABANDONED)
         view = machine.freeze()
         writer = self._store.begin(SnapshotMeta(view.index, view.term, view.membership))
-        written = _Written()
+        row_count, written, hashes = sum(map(len, machine.tables)) + len(machine.sessions), 0, 0
 
         def add(rows: list[tuple[str, Any, Any]]) -> None:
-            encoded: list[Row] = []
-            size = 0
-            for row in rows:
-                encoded += view.encode((row,))
-                size += len(encoded[-1][2])
-                if size > SNAPSHOT_WRITE_BYTES:
-                    write(encoded)
-                    encoded, size = [], 0
-            write(encoded)
-
-        def write(encoded: list[Row]) -> None:
-            written.add(encoded)
-            file.add(encoded)
+            nonlocal written, hashes
+            for encoded in view.encode(rows):
+                file.add(encoded)
+                written, hashes = written + len(encoded), hashes + hash_rows(encoded)
+                if progress is not None:
+                    progress.advance(written, row_count)
 
         try:
             file = await self.run_in_worker(lambda: _begin_rows(writer))
+            if not still():
+                raise SnapshotNotFound(_ABANDONED)
             gathered: list[tuple[str, Any, Any]] = []
             since_pause = 0  # counts rows across tables, because most tables are small
             for rows in view.parts(ROWS_A_SLICE):
@@ -222,14 +298,11 @@ class SnapshotMover:
                     continue
                 since_pause = 0
                 if not still():
-                    raise SnapshotNotFound(
-                        "the snapshot was abandoned, because a snapshot from the leader replaced the state in the "
-                        "meantime"
-                    )
+                    raise SnapshotNotFound(_ABANDONED)
 
             def finish() -> Manifest:
                 add(gathered)
-                if written.digest.to_bytes(16, "big") != view.digest:
+                if not is_digest(hashes, view.digest):
                     raise SnapshotCorrupt(
                         "the rows written to the snapshot do not match the state's digest; the snapshot was "
                         "discarded and the log was kept"
@@ -276,7 +349,19 @@ class SnapshotMover:
     @property
     def is_receiving(self) -> bool:
         """Return whether a snapshot from the leader is being downloaded or loaded."""
-        return self._fetch is not None or self._arriving is not None
+        return self._fetch is not None or self._arriving is not None or self._replacing.locked()
+
+    @property
+    def missing_bytes(self) -> int:
+        """Return how many bytes of a snapshot are still to be downloaded."""
+        return 0 if self._fetch is None else self._fetch[1].size_bytes - self._fetch[1].received_bytes
+
+    @property
+    def advanced_ns(self) -> int | None:
+        """Return when the snapshot that is being received last made progress, or None if there is no such snapshot."""
+        if self._arriving is not None or self._replacing.locked():
+            return self._clock.monotonic_ns()
+        return None if self._fetch is None else self._fetch[1].heard_ns
 
     def fetch(self, message: InstallSnapshot, arrived: Callable[[InstallSnapshot], object], machine: Machine) -> None:
         """Download the snapshot that ``message`` offers, load it for ``machine``, and then call ``arrived``."""
@@ -295,6 +380,7 @@ class SnapshotMover:
             self._store.find(message.meta.id).close()
         except SnapshotNotFound:
             self._fetch = wanted, Fetch(self._store, message.meta.id, self._clock.monotonic_ns())
+            self._download = Progress(self._clock.monotonic_ns, self.namespace, "downloading a snapshot", "bytes")
             self._ask(*self._fetch)
         else:
             self._arrive(wanted, None)
@@ -312,7 +398,12 @@ class SnapshotMover:
                 if fetch is not None:
                     fetch.commit()
                     self._reap()
-                return self._read(self._store.find(wanted.message.meta.id), wanted.machine)
+                with closing(self._store.find(wanted.message.meta.id)) as reader:
+                    if self.spawn is None or not is_large(reader):
+                        return self._read(reader, wanted.machine)
+                    with self._work("checking a snapshot") as progress:
+                        check_digest(reader, progress)
+                    return _Ready(reader.meta, None, None)
             except (SnapshotCorrupt, SnapshotNotFound, StorageFull) as error:
                 return error
 
@@ -327,7 +418,7 @@ class SnapshotMover:
     def _arrived(self, wanted: _Wanted, fetch: Fetch | None, outcome: _Ready | Exception) -> None:
         message, self._arriving = self._arriving or wanted.message, None
         if isinstance(outcome, Exception):
-            _log.warning("discarded a snapshot from peer %s: %s", message.sender.peer_id, outcome)
+            self._discarded(message.sender.peer_id, outcome)
             if fetch is not None:
                 fetch.cancel()
             return
@@ -336,7 +427,7 @@ class SnapshotMover:
 
     @property
     def needs_ticks(self) -> bool:
-        return self._ready is not None or self._fetch is not None or len(self.offers) > 0
+        return self._ready is not None or self.is_receiving or len(self.offers) > 0
 
     def tick(self) -> None:
         """Request missing chunks again, and abandon downloads and offers that have been idle for ``STALLED_NS``."""
@@ -358,6 +449,11 @@ class SnapshotMover:
             self.offers.add(member, meta.id, self._clock.monotonic_ns())
         except SnapshotNotFound:
             self.on_failed(member)  # the snapshot has been deleted, so a newer one will be offered
+
+    def _discarded(self, peer_id: str, error: Exception) -> None:
+        _log.warning("discarded a snapshot from peer %s: %s", peer_id, error)
+        if isinstance(error, StorageFull):
+            self.full_ns = self._clock.monotonic_ns()
 
     def _drop_fetch(self) -> None:
         if self._fetch is not None:
@@ -390,9 +486,11 @@ class SnapshotMover:
         try:
             is_whole = fetch.receive(offset, data, self._clock.monotonic_ns())
         except (SnapshotCorrupt, StorageFull) as error:
-            _log.warning("discarded a snapshot from peer %s: %s", peer_id, error)
+            self._discarded(peer_id, error)
             self._drop_fetch()
             return
+        if self._download is not None and fetch.size_bytes:
+            self._download.advance(fetch.received_bytes, fetch.size_bytes)
         if is_whole:
             self._arrive(wanted, fetch)
         else:

@@ -286,6 +286,7 @@ class WatchService:
                     # The new state may have different rows at the same revision, if this replica had diverged and was
                     # repaired from the majority.
                     watcher.position -= 1
+                self._queue(watcher)  # it may have stopped because its table was gone while a snapshot was loaded
             return
         if start == self._next_frame or not (self._exact or self._ranges):
             return

@@ -331,6 +331,7 @@ class Recorder:
             made: AnyDatabase = await self._run(lambda: self._open_database(directory))
             database = made
             gathered: list[tuple[str, Any, Any]] = []
+            self._must_be_at(generation)
             for rows in view.rows(ROWS_A_SLICE):
                 gathered += [row for row in rows if row[0] in batch.shapes]
                 if len(gathered) >= ROWS_A_LOAD:
@@ -338,10 +339,7 @@ class Recorder:
                     await self._run(lambda load=load: _load_rows(made, load, batch))  # type: ignore[misc]
                 else:
                     await trio.lowlevel.checkpoint()
-                if self._machine.generation != generation:
-                    raise Unavailable(
-                        "the replica's state was replaced while it was being loaded for SQL; retry the query"
-                    )
+                self._must_be_at(generation)
             await self._run(lambda: _load_rows(made, gathered, batch))
             await self._run(lambda: self._finish(made, batch))
             self._database, database = made, None
@@ -349,6 +347,10 @@ class Recorder:
             view.close()
             if database is not None:
                 database.close()
+
+    def _must_be_at(self, generation: int) -> None:
+        if self._machine.generation != generation or self._machine.is_discarded:
+            raise Unavailable("the replica's state was replaced while it was being loaded for SQL; retry the query")
 
     def close(self) -> None:
         self._machine.on_changes.remove(self.record)

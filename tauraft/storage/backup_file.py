@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import os
 import tarfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -102,9 +102,10 @@ class BackupFile:
             )
         self.about: dict[str, Any] = about
 
-    def copy_into(self, store: SnapshotStore) -> SnapshotMeta:
+    def copy_into(self, store: SnapshotStore, on_progress: Callable[[int, int], object] | None = None) -> SnapshotMeta:
         """Copy the backup's snapshot into ``store``. The snapshot is verified and durable when this method returns.
 
+        ``on_progress`` is called with the number of bytes that are copied so far, and their total.
         Raise ``InvalidArgument`` if the backup is damaged or incomplete, and ``StorageFull`` if there is no space.
         """
         with self._opened() as tar:
@@ -112,10 +113,16 @@ class BackupFile:
             try:
                 manifest = decode_manifest(self._read(tar, _MANIFEST, MAX_MANIFEST_BYTES))
                 receiver = store.receive(manifest.encoded)
+
+                def write(offset: int, piece: bytes) -> None:
+                    receiver.write(offset, piece)
+                    if on_progress is not None:
+                        on_progress(offset + len(piece), manifest.size_bytes)
+
                 try:
                     place = 0
                     for file in manifest.files:
-                        place = self._copy(tar, file.name, file.size_bytes, receiver.write, place)
+                        place = self._copy(tar, file.name, file.size_bytes, write, place)
                     return receiver.commit().meta
                 finally:
                     receiver.cancel()

@@ -18,7 +18,9 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from enum import Enum
+from operator import itemgetter
 from struct import Struct, error as StructError, pack
 from typing import Any, Final, TypeAlias
 
@@ -143,7 +145,7 @@ class ParquetWriter:
 
 
 class TableWriter:
-    """Writes the rows of a snapshot as Parquet, for ``read_tables``.
+    """Writes the rows of a snapshot as Parquet, for ``TableReader``.
 
     Call ``add`` any number of times, then ``finish``.
     """
@@ -151,15 +153,16 @@ class TableWriter:
     def __init__(self, write: Callable[[bytes], object]) -> None:
         columns = [Column("table", Kind.TEXT), Column("key", Kind.BYTES), Column("value", Kind.BYTES)]
         self._file = ParquetWriter(write, columns)
-        self._gathered: list[tuple[bytes, bytes, bytes]] = []
+        self._gathered: list[Row] = []
         self._bytes = 0
 
     def add(self, rows: Iterable[Row]) -> None:
         """Append rows to the file, preserving their order."""
-        for table, key, value in rows:
-            self._gathered.append((table.encode(), key, value))
-            self._bytes += len(key) + len(value)
-            if self._bytes >= ROW_GROUP_BYTES or len(self._gathered) == ROW_GROUP_ROWS:
+        gathered = self._gathered
+        for row in rows:
+            gathered.append(row)
+            self._bytes += len(row[1]) + len(row[2])
+            if self._bytes >= ROW_GROUP_BYTES or len(gathered) == ROW_GROUP_ROWS:
                 self._end_group()
 
     def finish(self) -> None:
@@ -168,7 +171,9 @@ class TableWriter:
         self._file.finish()
 
     def _end_group(self) -> None:
-        self._file.add_group(list(zip(*self._gathered, strict=True)))
+        names, keys, values = (list(map(itemgetter(column), self._gathered)) for column in range(3))
+        encoded = {name: name.encode() for name in set(names)}
+        self._file.add_group([list(map(encoded.__getitem__, names)), keys, values])
         self._gathered.clear()
         self._bytes = 0
 
@@ -217,22 +222,39 @@ def _struct(*fields: tuple[int, int, bytes]) -> bytes:
     return b"".join(encoded) + b"\0"
 
 
-def read_tables(read: Callable[[int, int], bytes], size: int) -> Iterator[list[Row]]:
-    """Yield the rows of a file written by ``TableWriter``, in order, one row group at a time.
+class TableReader:
+    """Reads a file that ``TableWriter`` wrote. Each method raises ``SnapshotCorrupt`` if the file cannot be parsed.
 
-    ``read(offset, length)`` must return bytes of the file, and ``size`` is the file's total size. Raise
-    ``SnapshotCorrupt`` if the file cannot be parsed.
+    ``read(offset, length)`` must return bytes of the file, and ``size`` is the file's total size. ``row_count`` and
+    ``uncompressed_bytes`` come from the file's footer, so they are known before any row is read.
     """
-    try:
-        end = read(max(0, size - 8), 8)
-        if end[4:] != _MAGIC:
-            raise ValueError(f"expected the file to end with the Parquet marker {_MAGIC!r}, got {end[4:]!r}")
-        length = int.from_bytes(end[:4], "little")
-        footer, _ = _read_struct(read(size - 8 - length, length), 0)
-        for group in footer[4]:
-            names, keys, values = [_read_column(read, column[3], group[3]) for column in group[1]]
+
+    def __init__(self, read: Callable[[int, int], bytes], size: int) -> None:
+        self._read = read
+        with _parsing():
+            end = read(max(0, size - 8), 8)
+            if end[4:] != _MAGIC:
+                raise ValueError(f"expected the file to end with the Parquet marker {_MAGIC!r}, got {end[4:]!r}")
+            length = int.from_bytes(end[:4], "little")
+            footer, _ = _read_struct(read(size - 8 - length, length), 0)
+            self._groups: list[dict[int, Any]] = footer[4]
+            self.group_count = len(self._groups)
+            self.row_count: int = sum(group[3] for group in self._groups)
+            self.uncompressed_bytes: int = sum(group[2] for group in self._groups)
+
+    def group(self, number: int) -> list[Row]:
+        """Return the rows of one row group, in order."""
+        with _parsing():
+            group = self._groups[number]
+            names, keys, values = [_read_column(self._read, column[3], group[3]) for column in group[1]]
             known = {name: name.decode() for name in set(names)}
-            yield [(known[name], key, value) for name, key, value in zip(names, keys, values, strict=True)]
+            return list(zip(map(known.__getitem__, names), keys, values, strict=True))
+
+
+@contextmanager
+def _parsing() -> Iterator[None]:
+    try:
+        yield
     except (LookupError, TypeError, ValueError, StructError, zlib.error) as error:
         raise SnapshotCorrupt(f"the snapshot's rows cannot be read as Parquet: {error}") from error
 
@@ -244,6 +266,9 @@ def _read_column(read: Callable[[int, int], bytes], described: dict[int, Any], c
     page = chunk[start : start + head[3]]
     if described[4] == _GZIP:
         page = zlib.decompress(page, wbits=31, bufsize=head[2])
+    first = page[: 4 + _length_at(page)[0]]
+    if count > 1 and len(first) * count == len(page) and first * count == page:  # as in the column of table names
+        return [first[4:]] * count
     values, at, length_at = [], 0, _length_at
     for _ in range(count):
         start = at + 4

@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
+from tauraft.fsm.loading import load_rows
 from tauraft.fsm.sizes import row_size
-from tauraft.fsm.tables import Growth, Table, TableSet, load_rows
+from tauraft.fsm.tables import Growth, Table, TableSet
 from tests.fsm.test_tables import make, write
 
 

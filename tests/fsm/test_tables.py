@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from tauraft.errors import TooLarge
-from tauraft.fsm.tables import ABSENT, Table, TableSet, load_rows
+from tauraft.fsm.loading import load_rows
+from tauraft.fsm.tables import ABSENT, Table, TableSet
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 
 
@@ -231,7 +232,8 @@ def test_loading_the_rows_of_a_view_gives_the_same_digest() -> None:
     rows = all_rows(view, 7)
     view.close()
     fresh, copy = make()
-    fresh.load((name, table.key_codec.encode(key), table.row_codec.encode(row)) for name, key, row in rows)
+    encoded = [(name, table.key_codec.encode(key), table.row_codec.encode(row)) for name, key, row in rows]
+    fresh.adopt([copy], load_rows([copy], encoded))
     assert dict(copy) == dict(table)
     assert fresh.digest() == tables.digest()
     assert copy.digest == table.digest, "and of each table"

@@ -10,7 +10,7 @@ import duckdb
 import pytest
 
 from tauraft.limits import MIB
-from tauraft.storage.parquet import ROW_GROUP_BYTES, Row, TableWriter, read_tables
+from tauraft.storage.parquet import ROW_GROUP_BYTES, Row, TableReader, TableWriter
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 
 ROWS = [
@@ -32,7 +32,8 @@ def write(path: Path) -> None:
 
 def read(path: Path) -> Iterator[list[Row]]:
     content = path.read_bytes()
-    return read_tables(lambda offset, size: content[max(0, offset) : offset + size], len(content))
+    file = TableReader(lambda offset, size: content[max(0, offset) : offset + size], len(content))
+    return map(file.group, range(file.group_count))
 
 
 def test_rows_come_back_as_they_went(tmp_path: Path) -> None:

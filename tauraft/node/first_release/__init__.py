@@ -27,7 +27,7 @@ import msgpack
 from tauraft.core import Member, Membership, SnapshotMeta
 from tauraft.errors import DataDirectoryError, PluginMissing
 from tauraft.fsm import Table
-from tauraft.fsm.tables import load_rows
+from tauraft.fsm.loading import load_rows
 from tauraft.machine import Machine, PreparedState, Registry, read_header
 from tauraft.node import directory_swap
 from tauraft.storage.data_dir import HALTED_FILE

@@ -1,0 +1,72 @@
+"""Builds the contents of tables from encoded rows, for ``TableSet.adopt``.
+
+Loading only uses the tables' codecs and does not change the tables, so it is safe in any thread. Every row is decoded
+here, so a row that its class refuses stops the load and can never surface in a handler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby, islice
+from operator import itemgetter
+from typing import Any, Final
+
+from sortedcontainers import SortedDict
+
+from tauraft.fsm.batch_codec import batch_decoder
+from tauraft.fsm.sizes import rows_size
+from tauraft.fsm.tables import MODULUS, LoadedRows, Table, rows_hash
+from tauraft.fsm.uncollected import never_collect_all
+
+# A batch holds the GIL for well under a millisecond at a time. It also allocates fewer containers than the garbage
+# collector's default threshold, so most of them are freed before a collection would visit them.
+BATCH_ROWS: Final = 256
+
+
+def batches(rows: Iterable[tuple[str, bytes, bytes]]) -> Iterator[tuple[str, Sequence[bytes], Sequence[bytes]]]:
+    """Group consecutive (table, key, row) tuples into batches of the form (table, keys, rows)."""
+    for name, of_table in groupby(rows, itemgetter(0)):
+        while batch := list(islice(of_table, BATCH_ROWS)):
+            yield name, list(map(itemgetter(1), batch)), list(map(itemgetter(2), batch))
+
+
+class RowLoader:
+    """Collects the rows of ``tables``. Call ``add`` for each batch, and then ``finish``."""
+
+    def __init__(self, tables: Iterable[Table[Any, Any]]) -> None:
+        self._tables = {table.name: table for table in tables}
+        self._decoders: dict[str, Any] = {}  # only for tables that have rows, which most do not
+        self._rows: dict[str, Any] = {name: {} for name in self._tables}
+        self._digests, self._sizes = dict.fromkeys(self._tables, 0), dict.fromkeys(self._tables, 0)
+
+    def add(self, name: str, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
+        """Decode a batch. Raises ``CodecError``, or any exception of a plugin's code, if a row cannot be decoded."""
+        table = self._tables[name]
+        if name not in self._decoders:
+            self._decoders[name] = (
+                batch_decoder(table.key_codec.schema),
+                batch_decoder(table.row_codec.schema, freezes=True),
+            )
+        decode_keys, decode_rows = self._decoders[name]
+        decoded = decode_rows(rows)
+        never_collect_all(decoded, table.row_codec.schema)
+        self._rows[name].update(zip(decode_keys(keys), decoded, strict=True))
+        self._digests[name] = (self._digests[name] + rows_hash(name, keys, rows)) % MODULUS
+        self._sizes[name] += rows_size(keys, rows, table.is_flat)
+
+    def finish(self) -> LoadedRows:
+        """Sort the keys of each table, and return the result.
+
+        Keys that arrive in order take about 50 ms per million. Inserting each into a sorted map would take 2 s.
+        """
+        for name, rows in self._rows.items():
+            self._rows[name] = SortedDict(rows)
+        return LoadedRows(self._rows, self._digests, self._sizes)
+
+
+def load_rows(tables: Iterable[Table[Any, Any]], rows: Iterable[tuple[str, bytes, bytes]]) -> LoadedRows:
+    """Decode (table, key, row) tuples. Raises the errors of ``RowLoader.add``, and ``KeyError`` for an unknown table."""
+    loader = RowLoader(tables)
+    for batch in batches(rows):
+        loader.add(*batch)
+    return loader.finish()
