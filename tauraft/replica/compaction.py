@@ -1,7 +1,8 @@
 """Decides when a replica takes a snapshot, and compacts the log afterwards.
 
 At startup, a replica loads its newest snapshot and replays the log after it. A snapshot is therefore due when that
-replay would take long. The estimate counts commands and bytes, because one entry may hold hundreds of commands.
+replay would take long. The estimate counts commands, changed rows and bytes, because one entry may hold hundreds of
+commands, and one command may change thousands of rows.
 
 ``snapshots`` writes the snapshot, and ``retention`` decides how much of the log to keep for followers. A replica that
 cannot take snapshots itself asks its leader for the newest one (``ask_leader``, ``offer_newest``).
@@ -28,6 +29,11 @@ from tauraft.transport.transport import Channel
 
 FULL_PAUSE_S: Final = 10.0
 COMMAND_BYTES: Final = 8 << 10  # this many bytes take as long to apply as one command
+CHANGES_A_COMMAND: Final = 2  # this many changed rows take as long to apply as one command
+# Writing or loading this many rows of a snapshot takes as long as applying one command. With a snapshot at that rate,
+# the replay at a start takes no longer than the load.
+ROWS_A_COMMAND: Final = 10
+QUICK_REPLAY: Final = 50_000  # this many commands take two seconds, so each row of a smaller state counts as a command
 SMALL_SNAPSHOT_COST: Final = 10_000
 FEW_COMMANDS: Final = 5_000
 LAST_PART: Final = 10  # on shutdown, the snapshot threshold is divided by this number
@@ -43,21 +49,33 @@ class _Applied:
     index: Index
     revision: int
     size_bytes: int
+    changed_rows: int
     snapshot_cost: int  # of writing and reading a snapshot of the state, as a number of commands
 
     @classmethod
     def by(cls, machine: Machine) -> _Applied:
-        # Writing and reading one row, or ``COMMAND_BYTES`` of rows, takes about as long as applying one command.
-        cost = sum(map(len, machine.tables)) + machine.tables.size_bytes() // COMMAND_BYTES
-        return cls(machine.generation, machine.applied_index, machine.revision, machine.applied_bytes, cost)
+        rows = sum(map(len, machine.tables))
+        cost = max(min(rows, QUICK_REPLAY), rows // ROWS_A_COMMAND) + machine.tables.size_bytes() // COMMAND_BYTES
+        return cls(
+            machine.generation,
+            machine.applied_index,
+            machine.revision,
+            machine.applied_bytes,
+            machine.changed_rows,
+            cost,
+        )
 
     def commands_since(self, machine: Machine) -> int:
         """Estimate the work that ``machine`` has applied since these counters were recorded, as a number of commands.
 
-        Each entry counts as one extra command, because an entry may contain none.
+        Each entry counts as one extra command, because an entry may contain none. Commands that change many rows
+        count by their rows.
         """
         entries = machine.applied_index - self.index
-        return entries + machine.revision - self.revision + (machine.applied_bytes - self.size_bytes) // COMMAND_BYTES
+        commands = max(
+            machine.revision - self.revision, (machine.changed_rows - self.changed_rows) // CHANGES_A_COMMAND
+        )
+        return entries + commands + (machine.applied_bytes - self.size_bytes) // COMMAND_BYTES
 
 
 class Compaction:

@@ -10,7 +10,7 @@ import trio
 from tauraft.core.messages import SnapshotMeta
 from tauraft.replica.snapshots import SnapshotMover
 from tauraft.simulator.world import SimulatedNode, World, run_world
-from tauraft_primitives.kv.messages import Put
+from tauraft_primitives.kv.messages import Put, Write, WriteBatch
 
 
 async def put(world: World, count: int, size_bytes: int = 1, at_once: int = 50) -> None:
@@ -144,3 +144,36 @@ def test_small_commands_do_not_rewrite_a_few_large_rows_again_and_again(monkeypa
         assert node.replica.compaction._log.snapshot.index > index
 
     run_world(6, story, replicas=1)
+
+
+def test_commands_that_change_many_rows_make_a_snapshot_due_by_their_rows() -> None:
+    async def story(world: World) -> None:
+        world.snapshot_commands = 400
+        world.start_all()
+        node = await world.wait_for_leader()
+        async with world.client(ttl_s=600, has_choice=True) as client:
+            await client.opened()
+            for _ in range(25):
+                await client.submit(WriteBatch(tuple(Write(f"key-{number}", b"") for number in range(100))))
+        await trio.sleep(1)
+        assert await applied_again(node) <= 10
+
+    run_world(7, story, replicas=1)
+
+
+def test_the_replay_of_a_large_state_is_kept_to_a_tenth_of_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tauraft.replica.compaction.QUICK_REPLAY", 10)
+    monkeypatch.setattr("tauraft.replica.compaction.SMALL_SNAPSHOT_COST", 0)
+
+    async def story(world: World) -> None:
+        world.snapshot_commands = 20
+        world.start_all()
+        node = await world.wait_for_leader()
+        async with world.client(ttl_s=600, has_choice=True) as client:
+            await client.opened()
+            await client.submit(WriteBatch(tuple(Write(f"row-{number}", b"") for number in range(1_000))))
+        await put(world, 600)
+        await trio.sleep(1)
+        assert await applied_again(node) <= 200
+
+    run_world(7, story, replicas=1)
