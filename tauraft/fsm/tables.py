@@ -20,13 +20,11 @@ Nothing here is thread-safe. Use it only on the engine's event loop.
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from gc import is_tracked
 from hashlib import blake2b
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, overload
-from weakref import WeakSet
 
 from sortedcontainers import SortedDict
 
@@ -322,9 +320,6 @@ class TableSet:
         # This is never below ``size_bytes()``, even with the changes of open scopes. Each write raises it, and the
         # quota lowers it again when it has to know the exact size (``tauraft.machine.quota``).
         self.size_bound = 0
-        _all_sets.add(self)
-        if _untrack_maps not in gc.callbacks:
-            gc.callbacks.append(_untrack_maps)
 
     @property
     def in_scope(self) -> bool:
@@ -487,21 +482,6 @@ def _first_changes(journal: Sequence[Any]) -> Iterable[Sequence[Any]]:
     for place in range(0, len(journal), 3):
         found.setdefault((journal[place].name, journal[place + 1]), journal[place : place + 3])
     return found.values()
-
-
-_all_sets: Final[WeakSet[TableSet]] = WeakSet()
-
-
-def _untrack_maps(phase: str, info: Mapping[str, int]) -> None:
-    """Untrack the tables' dicts before a full garbage collection, so that the collector does not visit every row.
-
-    This runs before each full collection, because Python tracks a dict again when a row is added.
-    """
-    if phase == "start" and info["generation"] == 2:
-        for tables in list(_all_sets):
-            for table in list(tables._tables.values()):
-                if is_tracked(table.rows):
-                    untrack(table.rows)
 
 
 def row_hash(table: str, key: bytes, row: bytes) -> int:

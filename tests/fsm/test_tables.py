@@ -262,7 +262,7 @@ class Outer:
     several: tuple[Inner, ...]
 
 
-def test_the_garbage_collector_looks_at_nothing_that_a_table_has_or_remembers() -> None:
+def test_the_garbage_collector_looks_at_no_row_and_no_change() -> None:
     tables, table = TableSet(), Table[int, Outer]("acme", "rows", int, Outer)
     tables.add(table)
     tables.writer = "acme"
@@ -275,17 +275,12 @@ def test_the_garbage_collector_looks_at_nothing_that_a_table_has_or_remembers() 
     for row in (*table.values(), *loaded.values()):
         assert not any(map(gc.is_tracked, (row, row.inner, row.several, *row.several)))
     assert not any(map(gc.is_tracked, changes))
-    seen: list[bool] = []
 
-    def look(phase: str, info: object) -> None:
-        seen.append(gc.is_tracked(table.rows))
 
-    gc.callbacks.append(look)
-    try:
-        gc.collect()
-    finally:
-        gc.callbacks.remove(look)
-    assert seen[0] is False
+def test_tables_add_no_callback_to_the_garbage_collector() -> None:
+    """Python discards an exception in such a callback, and so a Ctrl-C of the application that arrives during it."""
+    make()
+    assert not [callback for callback in gc.callbacks if callback.__module__.startswith("tauraft")]
 
 
 def test_a_row_that_the_collector_does_not_see_is_freed_with_its_last_reference() -> None:
