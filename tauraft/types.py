@@ -230,11 +230,17 @@ class Finding:
 
     ``is_urgent`` is true if the cluster is not working properly or soon will not be. ``advice`` says what to do, unless
     ``text`` already does.
+
+    ``action`` is the advice in a form for programs: "start", "wait", "free-space", "transfer-leadership" or
+    "remove-member", which applies only if the member's host is gone for good. It is empty for any other advice, and
+    later releases may add values. ``peer_id`` is the member that the action concerns, if there is one.
     """
 
     is_urgent: bool
     text: str
     advice: str
+    action: str = ""
+    peer_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,15 @@ from tauraft.administration import quota, report
 from tauraft.administration.surroundings import Surroundings
 from tauraft.core import Member
 from tauraft.errors import TauraftError
+from tauraft.logs import get_logger
 from tauraft.protocol import MalformedFrame
-from tauraft.replica import LeaderInfo, Replica, name_of
+from tauraft.replica import HealthState, LeaderInfo, Replica, name_of
 from tauraft.transport.transport import TransportError
 
 TIMEOUT_S: Final = 5.0
+BRIEF_S: Final = 1.0  # every member catches up for a moment after an election, which is not worth a finding
+
+_log: Final = get_logger("tauraft.node")
 
 Facts: TypeAlias = dict[str, Any]
 
@@ -33,11 +37,12 @@ class Examination:
         others = sorted(replica.raft.membership.all_members() - {replica.me})
         addresses = [address for member in others for address in replica.addresses_of(member.peer_id)]
         leader = replica.raft.leader
+        of_health = report.of_health(replica)  # doctor words these itself, from one view of all members
         return {
             "cluster_id": replica.cluster_id.hex(),
             "leader": None if leader is None else leader.peer_id,
             "connected": [member.peer_id for member in others if replica.is_connected(member.peer_id)],
-            "warnings": [text for text in report.warnings(replica) if text not in report.unreachable(replica)],
+            "warnings": [text for text in report.warnings(replica) if text not in of_health],
             "quota": quota.facts(replica),
             "slow_handlers": [
                 {"plugin": plugin, "handler": handler, "calls": calls.count, "longest_s": calls.longest_ns / 1e9}
@@ -50,12 +55,31 @@ class Examination:
 
     async def examine_all(self, arguments: Facts) -> list[Facts]:
         """Return the facts about every member. For one that did not answer, ``error`` says why."""
-        told: list[Facts] = []
+        replica = self._replica
+        told = {member: self._known_of(member) for member in sorted(replica.raft.membership.all_members())}
         async with trio.open_nursery() as tasks:
-            for member in sorted(self._replica.raft.membership.all_members()):
-                told.append(self._known_of(member))
-                tasks.start_soon(self._ask_one, member, told[-1])
-        return told
+            for member, facts in told.items():
+                tasks.start_soon(self._ask_one, member, facts)
+        # The model is read last, because by now it has noticed a member that had just failed.
+        healths = replica.health.members()
+        leader = replica.raft.leader
+        is_from_leader = leader in healths and healths[leader].state not in (
+            HealthState.UNKNOWN,
+            HealthState.UNREACHABLE,
+        )
+        for member in told.keys() & healths.keys():
+            health = healths[member]
+            is_brief = health.state is HealthState.CATCHING_UP and max(health.since_s, health.lag_s) < BRIEF_S
+            told[member]["health"] = {
+                "state": HealthState.UNKNOWN.value if is_brief else health.state.value,
+                "description": health.describe(),
+                "counts_for_quorum": health.counts_for_quorum,
+                "is_ready": health.is_ready,
+                "is_progressing": health.is_progressing,
+                "since_s": health.since_s,
+                "is_from_leader": is_from_leader,
+            }
+        return list(told.values())
 
     def _known_of(self, member: Member) -> Facts:
         replica = self._replica
@@ -82,8 +106,12 @@ class Examination:
                     told |= answer
                 else:  # it was restored or recovered, so its facts are about another cluster
                     told["error"] = f"it runs in another cluster of this name now, {answer['cluster_id']}"
+                    told["is_elsewhere"] = True
         except (trio.TooSlowError, TimeoutError):
             told["error"] = f"no answer within {TIMEOUT_S:g} s"
         except (TauraftError, TransportError, MalformedFrame) as error:
             told["error"] = str(error)
+        except Exception as error:  # the other members' facts are still worth having
+            _log.exception("the examination of %s failed", told["name"])
+            told["error"] = f"the check failed with {type(error).__name__}"
         told["answered_ns"] = self._clock.wall_ns()

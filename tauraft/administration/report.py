@@ -17,6 +17,7 @@ from tauraft.names import SYSTEM
 from tauraft.replica import HealthState, MemberHealth, Replica, name_of, unavailable_reason
 
 WARN_AFTER_S: Final = 3.0  # every member catches up for a moment after a start or an election
+RESTART_SAFELY: Final = "restart one member at a time, each when `tauraft can-stop` agrees"
 
 
 def status(replica: Replica) -> dict[str, Any]:
@@ -110,7 +111,7 @@ def warnings(replica: Replica) -> list[str]:
     said += replica.refusals.texts(with_age=True)
     said += replica.rivals.texts()
     said += [
-        f"{name} is suspended: {row.suspended}; install a new version or run `tauraft resume-plugin`; other plugins are not affected"
+        f"{name} is suspended: {row.suspended}; install a new version, or remove the cause and run `tauraft resume-plugin`; other plugins are not affected"
         for name, row in replica.machine.system.manifest.items()
         if row.suspended
     ]
@@ -212,7 +213,7 @@ def _lacks(replica: Replica, member: Member) -> list[str]:
     votes = "" if member in replica.raft.membership.learners else "votes, "
     return [
         f"{name_of(replica, member)} lacks {name} version {active.version}: it {votes}applies nothing and cannot lead; install "
-        f"{active.package} there and start it again"
+        f"{active.package} there, and restart it when `tauraft can-stop` agrees"
         for name, active in replica.machine.system.manifest.items()
         if (name, active.version) not in has
     ]
@@ -239,7 +240,7 @@ def _pending_upgrades(replica: Replica) -> list[str]:
         stays = f"{name} version {version} is not active, and version {active.version} goes on"
         lacking = [name_of(replica, member) for member, digest in digests.items() if digest is None]
         if lacking:
-            said.append(f"{stays}: it is missing on {', '.join(lacking)}; install it there and restart")
+            said.append(f"{stays}: it is missing on {', '.join(lacking)}; install it there, and {RESTART_SAFELY}")
         elif len(set(digests.values())) > 1:
             said.append(f"{stays}: its tables or commands differ between the members; install the same package on all")
     return said
@@ -265,4 +266,4 @@ def _of_trial(replica: Replica, name: str, trial: Trial) -> str:
     else:
         missing = ", ".join(name_of(replica, voter) for voter in voters if voter not in results)
         return f"{name} version {trial.version} {stays}: its trial is waiting for the result from {missing or 'the leader'}"
-    return f"{name} version {trial.version} {stays}: {why}; fix it and restart a member to trigger a new trial"
+    return f"{name} version {trial.version} {stays}: {why}; fix it and {RESTART_SAFELY}, which triggers a new trial"

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from tauraft.cli import Output, pass_client, to_json
-from tauraft.errors import TauraftError
+from tauraft.errors import TauraftError, Unavailable
 from tauraft.plugin_finder import call_each, list_of
 from tauraft.types import Examination, Finding, MemberHealth
 
@@ -18,6 +21,7 @@ if TYPE_CHECKING:
     from tauraft import Client
 
 AGAIN_S: Final = 3.0
+PLUGIN_TIMEOUT_S: Final = 15.0  # longer than the default timeout of a call, whose error says more
 
 
 @click.command()
@@ -48,16 +52,31 @@ def _examined(client: Client) -> Examination:
     found = client.examine()
     if any(finding.is_urgent for finding in found.findings):
         time.sleep(AGAIN_S)
-        found = client.examine()
+        with suppress(Unavailable):  # the first result is better than none
+            found = client.examine()
     return found
 
 
 def _plugin_findings(client: Client) -> list[Finding]:
-    """Run the checks of all plugins. A plugin that cannot be loaded, or whose check fails, becomes a finding itself."""
+    """Run the checks of all plugins. A plugin that cannot be loaded, or whose check fails or hangs, becomes a finding."""
     findings: list[Finding] = []
 
     def check(tauraft_doctor: Callable[..., Any]) -> list[Finding]:
-        return list_of(Finding, tauraft_doctor(client=client))
+        result: Future[list[Finding]] = Future()
+
+        def run() -> None:
+            try:
+                result.set_result(list_of(Finding, tauraft_doctor(client=client)))
+            except BaseException as error:
+                result.set_exception(error)
+
+        # The thread is a daemon, so that a check that hangs cannot keep the command from ending.
+        thread = threading.Thread(target=run, name="tauraft doctor", daemon=True)
+        thread.start()
+        thread.join(PLUGIN_TIMEOUT_S)
+        if not result.done():
+            raise TimeoutError(f"its check did not finish within {PLUGIN_TIMEOUT_S:g} s")
+        return result.result()
 
     def report(error: TauraftError) -> None:
         advice = (

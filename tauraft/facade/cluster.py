@@ -240,7 +240,7 @@ class AsyncAdministration(AsyncPrimitives):
         This takes a few seconds if a member does not answer. A client made with ``stale=True`` gets an answer even
         while the cluster has no leader.
         """
-        return examination(await self._caller.call("examine_all", {}, None))
+        return examination(await self._caller.call("examine_all", {}, self._caller.timeout + LEADER_WAIT_S))
 
     async def backup(self) -> AsyncIterator[bytes]:
         """Yield a backup of the whole state, as the consecutive chunks of a tar file for ``tauraft restore``.

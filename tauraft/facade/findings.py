@@ -1,6 +1,8 @@
 """Turns the facts that members report into the findings of `tauraft doctor`: what is wrong, and what to do.
 
-These are pure functions. ``administration.examination`` and ``node.facts`` collect the facts.
+These are pure functions. ``administration.examination`` and ``node.facts`` collect the facts, and
+``quorum_findings`` judges the quorum. Advice must be safe to follow as it stands, so advice that needs a restart says how
+to keep the quorum.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from tauraft.addresses import plain
+from tauraft.facade.quorum_findings import FREE_SPACE, of_the_quorum
 from tauraft.facade.quota_findings import quota_findings
 from tauraft.types import Examination, Finding, MemberHealth
 
@@ -19,12 +22,13 @@ MAX_CLOCK_S: Final = 1.0
 SLOW_SYNC_MS: Final = 20.0
 LITTLE_SPACE_BYTES: Final = 1 << 30
 FEW_DESCRIPTORS: Final = 1_024
+ONE_AT_A_TIME: Final = "one member at a time, each when `tauraft can-stop` agrees"
 
 
 def examination(told: Sequence[Facts]) -> Examination:
     """Evaluate the facts about all members, including those that did not answer. Urgent findings come first."""
     findings = [
-        *_of_the_quorum(told),
+        *of_the_quorum(told),
         *_of_connections(told),
         *_of_nodes(told),
         *quota_findings(told),
@@ -59,33 +63,6 @@ def _clock_off_s(facts: Facts) -> float | None:
     return float((facts["wall_ns"] - min(max(facts["wall_ns"], earliest), latest)) / 1e9)
 
 
-def _of_the_quorum(told: Sequence[Facts]) -> Iterator[Finding]:
-    voters = [one for one in told if one["is_voter"]]
-    away = [one for one in voters if "error" in one]
-    spare = (len(voters) - 1) // 2 - len(away)
-    if all(one.get("leader") is None for one in told):
-        yield Finding(
-            True,
-            f"no member leads, so nothing can be written: {len(voters) - len(away)} of {len(voters)} voters answer",
-            "start the missing voters, or check why they cannot reach each other; if a majority is permanently "
-            "lost, `tauraft recover` starts a new cluster from a surviving member",
-        )
-    elif away and spare == 0:
-        yield Finding(
-            True,
-            f"the loss of one more voter stops the cluster: {len(voters) - len(away)} of {len(voters)} answer",
-            "start the missing voters, or replace them",
-        )
-    for one in told:
-        if "error" in one:
-            yield Finding(
-                True,
-                f"{one['name']} does not answer: {one['error']}",
-                "check that it is running and read its log; if it is permanently gone, run `tauraft remove-member "
-                f"{one['peer_id']}`",
-            )
-
-
 def _of_connections(told: Sequence[Facts]) -> Iterator[Finding]:
     answering = [one for one in told if "error" not in one]
     for one in answering:
@@ -103,16 +80,19 @@ def _of_connections(told: Sequence[Facts]) -> Iterator[Finding]:
                 yield Finding(
                     False,
                     f"{one['name']} cannot connect to {other['name']}, only the other way round",
-                    f"let it connect to {where}; if others see {other['name']} at another address, name that with announce=",
+                    f"let it connect to {where}; if {other['name']} has another address there, add that to `peers`",
                 )
 
 
 def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
     nodes = [one for one in told if "release" in one]
     releases = defaultdict[str, list[str]](list)
+    # The examining node's own clock may be the wrong one, so the reference is the offset that is closest to the others.
+    offsets = sorted((_clock_off_s(one) or 0 for one in nodes), key=abs)
+    usual_s = min(offsets, key=lambda offset: sum(abs(offset - other) for other in offsets), default=0)
     for one in nodes:
         releases[one["release"]].append(one["name"])
-        name, off_s = one["name"], _clock_off_s(one) or 0
+        name, off_s = one["name"], (_clock_off_s(one) or 0) - usual_s
         if abs(off_s) > MAX_CLOCK_S:
             way = "ahead of" if off_s > 0 else "behind"
             yield Finding(
@@ -130,24 +110,35 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
             yield Finding(
                 True,
                 f"the disk of {name} has {one['free_bytes'] >> 20} MiB left",
-                "free some space: a member with a full disk cannot write",
+                f"a member with a full disk cannot write: {FREE_SPACE}",
+                "free-space",
+                one["peer_id"],
+            )
+        if "disk_problem" in one:
+            yield Finding(
+                True,
+                f"the disk of {name} {one['disk_problem']}",
+                "leave the member running, and check that its disk is writable, has space and is not overloaded",
             )
         if one["descriptors"] < FEW_DESCRIPTORS:
             yield Finding(
                 False,
                 f"{name} may open only {one['descriptors']} files and connections",
-                f"raise `ulimit -n` to {FEW_DESCRIPTORS} or more",
+                f"raise `ulimit -n` to {FEW_DESCRIPTORS} or more, and restart {ONE_AT_A_TIME}",
             )
         if one["is_open"]:
             yield Finding(
                 True,
                 f"{name} has no key, so anyone who can reach it may write and join the cluster",
-                "give all nodes and clients the same encryption_key",
+                "give all nodes and clients the same encryption_key. Nodes with and without a key cannot connect, so "
+                "plan a short outage and restart them all together",
             )
     if len(releases) > 1:
         which = "; ".join(f"{release} on {', '.join(names)}" for release, names in sorted(releases.items()))
         yield Finding(
-            False, f"the members run different releases: {which}", "upgrade all members to the newest release"
+            False,
+            f"the members run different releases: {which}",
+            f"finish the upgrade or the rollback, {ONE_AT_A_TIME}",
         )
 
 
@@ -171,7 +162,7 @@ def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:
             False,
             f"the members got different results from {', '.join(diverged)}, and they run different Python versions: {which}",
             "the same code can give different results (`sum()` of floats changed in Python 3.12): run one Python version "
-            "on all members, then `tauraft resume-plugin NAME`",
+            f"on all members, restarting {ONE_AT_A_TIME}, and then run `tauraft resume-plugin NAME`",
         )
 
 

@@ -1,4 +1,8 @@
-"""Collects the facts about a node that `tauraft doctor` checks: its disk, clock, release and limits."""
+"""Collects the facts about a node that `tauraft doctor` checks: its disk, clock, release and limits.
+
+The probes run concurrently and within one deadline. A probe that fails or hangs is reported as a fact, because the
+node must still answer: otherwise a member with a bad disk would look like one that is gone.
+"""
 
 from __future__ import annotations
 
@@ -14,41 +18,70 @@ import trio
 
 import tauraft
 from tauraft.addresses import end_point, is_loopback
+from tauraft.engine.worker_threads import run_in_thread
+from tauraft.limits import SECOND_NS
 from tauraft.replica import Clock
 
 if TYPE_CHECKING:
     from tauraft.node.host import NodeHost
 
-WRITES: Final = 9
-CONNECT_S: Final = 2.0
+MAX_WRITES: Final = 9
+ENOUGH_NS: Final = SECOND_NS // 2  # after this long, the disk is given no further test writes
+PROBE_S: Final = 2.0
+MAX_DISK_PROBES: Final = 4  # bounds the threads that a hanging disk can hold
 
 
-async def facts_of(node: NodeHost, others: Sequence[str]) -> dict[str, Any]:
-    """Return the facts about ``node``.
+class NodeFacts:
+    """Probes one node on request."""
 
-    ``out_of_reach`` lists the addresses in ``others`` that accept no connection. ``sync_ms`` and ``free_bytes`` are
-    present only if the node has a disk.
-    """
-    facts: dict[str, Any] = {
-        "release": tauraft.__version__,
-        "python": platform.python_version(),
-        "wall_ns": node.clock.wall_ns(),
-        "descriptors": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-        "is_open": not node.keys and not all(map(is_loopback, node.addresses)),
-    }
-    if not node.is_in_memory:
-        facts["free_bytes"] = shutil.disk_usage(node.data_dir).free
-        facts["sync_ms"] = await node.run_apart(lambda: sync_ms(node.data_dir, node.clock))
-    out_of_reach: list[str] = []
-    async with trio.open_nursery() as nursery:
-        for address in others:
-            nursery.start_soon(_try_out, address, out_of_reach)
-    return {**facts, "out_of_reach": out_of_reach}
+    def __init__(self, node: NodeHost) -> None:
+        self._node = node
+        self._disk_probes = trio.CapacityLimiter(MAX_DISK_PROBES)
+
+    async def collect(self, others: Sequence[str]) -> dict[str, Any]:
+        """Return the facts about the node.
+
+        ``out_of_reach`` lists the addresses in ``others`` that accept no connection. ``sync_ms`` and ``free_bytes`` are
+        present if they could be measured. ``disk_problem`` says why the disk probe failed.
+        """
+        node = self._node
+        out_of_reach: list[str] = []
+        facts: dict[str, Any] = {
+            "release": tauraft.__version__,
+            "python": platform.python_version(),
+            "wall_ns": node.clock.wall_ns(),
+            "descriptors": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+            "is_open": not node.keys and not all(map(is_loopback, node.addresses)),
+            "out_of_reach": out_of_reach,
+        }
+        async with trio.open_nursery() as nursery:
+            for address in others:
+                nursery.start_soon(_try_out, address, out_of_reach)
+            if not node.is_in_memory:
+                facts |= await probe_disk(node.data_dir, node.clock, self._disk_probes)
+        return facts
+
+
+async def probe_disk(directory: str, clock: Clock, limiter: trio.CapacityLimiter) -> dict[str, Any]:
+    """Return the facts about the disk of ``directory`` that can be had within ``PROBE_S``."""
+    facts: dict[str, Any] = {}
+    try:
+        with trio.fail_after(PROBE_S):
+            usage = await run_in_thread(lambda: shutil.disk_usage(directory), abandon_on_cancel=True, limiter=limiter)
+            facts["free_bytes"] = usage.free
+            facts["sync_ms"] = await run_in_thread(
+                lambda: sync_ms(directory, clock), abandon_on_cancel=True, limiter=limiter
+            )
+    except trio.TooSlowError:
+        facts["disk_problem"] = f"did not complete a test write within {PROBE_S:g} s"
+    except OSError as error:
+        facts["disk_problem"] = f"refused a test write ({error.strerror or error})"
+    return facts
 
 
 async def _try_out(address: str, out_of_reach: list[str]) -> None:
     try:
-        with trio.fail_after(CONNECT_S):
+        with trio.fail_after(PROBE_S):
             await (await trio.open_tcp_stream(*end_point(address))).aclose()
     except (OSError, ValueError, trio.TooSlowError):
         out_of_reach.append(address)
@@ -56,11 +89,11 @@ async def _try_out(address: str, out_of_reach: list[str]) -> None:
 
 def sync_ms(directory: str, clock: Clock) -> float:
     """Measure the median time to write and sync a small block in a temporary file. Raises ``OSError``."""
-    taken = []
+    taken_ns: list[int] = []
     with tempfile.TemporaryFile(dir=directory) as file:
-        for _ in range(WRITES):
+        while len(taken_ns) < MAX_WRITES and sum(taken_ns) < ENOUGH_NS:
             began_ns = clock.monotonic_ns()
             os.pwrite(file.fileno(), bytes(4_096), 0)
             os.fsync(file.fileno())
-            taken.append((clock.monotonic_ns() - began_ns) / 1e6)
-    return sorted(taken)[WRITES // 2]
+            taken_ns.append(clock.monotonic_ns() - began_ns)
+    return sorted(taken_ns)[len(taken_ns) // 2] / 1e6

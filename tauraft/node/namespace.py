@@ -52,7 +52,7 @@ from tauraft.logs import get_logger
 from tauraft.machine import HandlerMonitor, Machine
 from tauraft.node import join_tokens
 from tauraft.node.cluster_detector import ClusterDetector
-from tauraft.node.facts import facts_of
+from tauraft.node.facts import NodeFacts
 from tauraft.node.fatal_entries import CrashMarker, naming_out_of_memory
 from tauraft.node.flawed_plugins import check_flaws
 from tauraft.node.hook_calls import samples
@@ -402,7 +402,7 @@ class Namespace:
                 key_names=lambda: node.key_names,
                 measurements=lambda: samples(node, options.namespace),
                 look_around=detector.look_around,
-                facts_of_node=partial(facts_of, node),
+                facts_of_node=NodeFacts(node).collect,
                 stopping_of_node=lambda: {
                     name: one.administration.stopping for name, one in node.namespaces.items() if one.administration
                 },

@@ -66,5 +66,6 @@ class Rivals:
     def _text(self, other: bytes) -> str:
         return (
             f"SplitBrain: two clusters of this name have data, this one ({self._own_id.hex()}) and {other.hex()}, and "
-            "both keep running. Run `tauraft heal --keep ID` to keep one of them and archive the other"
+            "both keep running. Run `tauraft heal --keep ID` to keep one of them and archive the other, whose "
+            "writes are not merged"
         )

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 
 import pytest
 
 from tauraft.cli import doctor
+from tauraft.errors import Unavailable
 from tauraft.types import Examination, Finding
 
 
@@ -24,3 +26,20 @@ def test_what_is_urgent_is_looked_at_twice(
     client: Any = Client()
     assert doctor._examined(client).findings[0].is_urgent == is_urgent
     assert not answers
+
+
+def test_a_plugin_check_that_hangs_becomes_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "PLUGIN_TIMEOUT_S", 0.01)
+    has_ended = threading.Event()
+
+    class Client:
+        def browse(self, *arguments: object, **options: object) -> None:
+            has_ended.wait()
+            raise Unavailable
+
+    client: Any = Client()
+    try:
+        findings = doctor._plugin_findings(client)
+    finally:
+        has_ended.set()
+    assert findings and all("did not finish" in finding.text for finding in findings)

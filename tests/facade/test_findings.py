@@ -66,3 +66,72 @@ def test_what_is_found(told: list[dict[str, Any]], said: str, is_urgent: bool) -
 def test_what_is_urgent_comes_first() -> None:
     told = [member("a", descriptors=256), member("b", free_bytes=0), member("c")]
     assert [one.is_urgent for one in examination(told).findings] == [True, False]
+
+
+def health(state: str, *, works: bool = False, **facts: Any) -> dict[str, Any]:
+    return {
+        "state": state, "description": f"is {state}", "counts_for_quorum": works, "is_ready": works,
+        "is_progressing": state != "unreachable", "since_s": 600.0, "is_from_leader": True,
+    } | facts  # fmt: skip
+
+
+def advice_about(third: dict[str, Any], **of_others: Any) -> tuple[str, str]:
+    """Return the action that is advised for the member c, and the text of all advice."""
+    findings = examination([member("a", **of_others), member("b", **of_others), third]).findings
+    (action,) = [one.action for one in findings if one.peer_id == "c"]
+    return action, " ".join(one.advice for one in findings)
+
+
+def test_removal_is_advised_only_for_a_member_that_has_been_gone_for_a_while() -> None:
+    assert advice_about(silent("c") | {"health": health("unreachable")}, connected=["a", "b"])[0] == "remove-member"
+    restarting = silent("c") | {"health": health("unreachable", since_s=5.0)}
+    assert advice_about(restarting, connected=["a", "b"])[0] == "start"
+
+
+@pytest.mark.parametrize(
+    ("third", "of_others", "action"),
+    [
+        ({"health": health("healthy", works=True)}, {}, "wait"),
+        ({"health": health("slow", works=True)}, {}, "wait"),
+        ({"health": health("slow")}, {}, "wait"),
+        ({"health": health("catching-up")}, {}, "wait"),
+        ({"health": health("disk-full")}, {}, "free-space"),
+        ({"health": health("missing-plugin", works=True)}, {}, ""),
+        pytest.param({}, {}, "start", id="connected, examined by an earlier release"),
+        pytest.param({"health": health("unreachable")}, {}, "start", id="connected but frozen"),
+        pytest.param({"health": health("unreachable")}, {"connected": ["a", "b"], "leader": None}, "start", id="no leader"),
+        pytest.param({"health": health("unreachable", is_from_leader=False)}, {"connected": ["a", "b"]}, "start", id="cut off"),
+        pytest.param({"health": health("unreachable"), "is_elsewhere": True}, {"connected": ["a", "b"]}, "", id="restored"),
+    ],
+)  # fmt: skip
+def test_removal_is_not_advised_for_a_silent_member_that_may_be_alive(
+    third: dict[str, Any], of_others: dict[str, Any], action: str
+) -> None:
+    advised, text = advice_about(silent("c") | third, **of_others)
+    assert advised == action and "remove-member" not in text
+
+
+def test_a_voter_that_answers_but_does_not_keep_up_does_not_count() -> None:
+    first, *_ = examination([member("a"), member("b"), member("c", health=health("disk-full"))]).findings
+    assert first.text == "the loss of one more voter stops the cluster: 2 of 3 keep up with the writes"
+
+
+def test_recovery_is_not_mentioned_while_a_majority_answers() -> None:
+    findings = examination([member("a", leader=None), member("b", leader=None), silent("c")]).findings
+    assert "no member leads" in findings[0].text and not any("recover" in one.advice for one in findings)
+
+
+@pytest.mark.parametrize(("others", "action"), [("healthy", "transfer-leadership"), ("slow", "wait")])
+def test_a_slow_leader_is_advised_to_hand_over_only_to_a_healthy_voter(others: str, action: str) -> None:
+    slow = member("c", leader="c", health=health("slow", works=True))
+    assert advice_about(slow, leader="c", health=health(others, works=True))[0] == action
+
+
+def test_the_wrong_clock_is_blamed_even_if_it_is_that_of_the_examining_node() -> None:
+    told = [member("a"), member("b", wall_ns=90 * S), member("c", wall_ns=90 * S)]
+    assert [one.text for one in examination(told).findings] == ["the clock of a is 10.0 s ahead of the others"]
+
+
+def test_a_failed_disk_probe_is_a_finding() -> None:
+    told = [member("a"), member("b"), member("c", disk_problem="refused a test write")]
+    assert [one.text for one in examination(told).findings] == ["the disk of c refused a test write"]

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import errno
+import os
+import threading
+from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 
 from tauraft.administration.administration import Administration
 from tauraft.administration.surroundings import Surroundings
+from tauraft.node import facts
 from tauraft.replica.served import LeaderInfo
-from tests.replica.cluster import Cluster
+from tests.replica.cluster import Cluster, ManualClock
 
 
 def test_a_member_that_runs_in_another_cluster_now_is_not_taken_for_one_that_is_cut_off() -> None:
@@ -24,3 +30,47 @@ def test_a_member_that_runs_in_another_cluster_now_is_not_taken_for_one_that_is_
     told = {one["peer_id"]: one for one in trio.run(examined.call, "examine_all", {})}
     assert "another cluster of this name now, c00bae" in told["c"]["error"] and "connected" not in told["c"]
     assert "error" not in told["b"] and "connected" in told["b"]
+
+
+def test_a_probe_that_raises_on_the_examining_member_does_not_hide_the_others() -> None:
+    cluster = Cluster("abc").start()
+    cluster.elect("a")
+
+    async def ask(member: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
+        return await Administration(cluster[member.peer_id]).call(method, arguments)
+
+    async def broken(addresses: object) -> dict[str, Any]:
+        raise RuntimeError
+
+    examined = Administration(cluster["a"], Surroundings(ask=ask, facts_of_node=broken))
+    errors = [one.get("error") for one in trio.run(examined.call, "examine_all", {})]
+    assert errors == ["the check failed with RuntimeError", None, None]
+
+
+def test_a_disk_that_refuses_writes_is_reported_with_its_free_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fsync(descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    found = trio.run(facts.probe_disk, str(tmp_path), ManualClock(), trio.CapacityLimiter(1))
+    assert found["disk_problem"] == "refused a test write (No space left on device)" and "free_bytes" in found
+
+
+def test_a_disk_that_hangs_does_not_hold_up_the_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    answered = threading.Event()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: answered.wait())
+    monkeypatch.setattr(facts, "PROBE_S", 0.05)
+    try:
+        found = trio.run(facts.probe_disk, str(tmp_path), ManualClock(), trio.CapacityLimiter(1))
+    finally:
+        answered.set()
+    assert found["disk_problem"].startswith("did not complete a test write")
+
+
+def test_a_slow_disk_gets_only_one_test_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = ManualClock()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: setattr(clock, "now_ns", clock.now_ns + 600_000_000))
+    began_ns = clock.now_ns
+    assert facts.sync_ms(str(tmp_path), clock) == (clock.now_ns - began_ns) / 1e6 == 600

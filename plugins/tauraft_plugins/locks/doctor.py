@@ -26,5 +26,6 @@ def check(client: Client) -> Iterator[Finding]:
             yield Finding(
                 False,
                 f"the lock {hold['key']!r} was broken, but {Owner(**hold['request']['owner'])} has not released it",
-                "nobody else can acquire it until that process releases it or loses its session; stop the process",
+                "nobody else can acquire it until that process releases it or loses its session; stop the process, "
+                "but if it runs a member, check `tauraft can-stop` first",
             )

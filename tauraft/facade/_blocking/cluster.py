@@ -241,7 +241,7 @@ class Administration(Primitives):
         This takes a few seconds if a member does not answer. A client made with ``stale=True`` gets an answer even
         while the cluster has no leader.
         """
-        return examination(self._caller.call("examine_all", {}, None))
+        return examination(self._caller.call("examine_all", {}, self._caller.timeout + LEADER_WAIT_S))
 
     def backup(self) -> Iterator[bytes]:
         """Yield a backup of the whole state, as the consecutive chunks of a tar file for ``tauraft restore``.

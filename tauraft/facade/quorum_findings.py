@@ -1,0 +1,128 @@
+"""Produces the findings of `tauraft doctor` about the quorum and the health of each member.
+
+Advice here can cost the cluster its quorum or split it, so it follows two rules. A member that does not answer the
+check is taken for gone only if the health model and all connections agree. And a node that finds no leader may be the
+one that is cut off, so it advises nothing that changes the membership.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+from tauraft.types import Finding
+
+Facts: TypeAlias = Mapping[str, Any]
+
+GONE_AFTER_S: Final = 60.0  # until then, a member that is down is most likely restarting
+FREE_SPACE: Final = "enlarge the disk or delete other files, but none in the data directory"
+
+
+def of_the_quorum(told: Sequence[Facts]) -> Iterator[Finding]:
+    """Report a missing leader or a quorum at risk, and then each member that is not healthy."""
+    voters = [one for one in told if one["is_voter"]]
+    has_leader = any(one.get("leader") is not None for one in told)
+    away = [one for one in voters if not _is_working(one)]
+    spare = (len(voters) - 1) // 2 - len(away)
+    if not has_leader:
+        yield _without_leader(voters)
+    elif away and spare <= 0:
+        verb = "answer" if away == [one for one in voters if "error" in one] else "keep up with the writes"
+        state = "the loss of one more voter stops the cluster" if spare == 0 else "writes are stalled"
+        yield Finding(
+            True,
+            f"{state}: {len(voters) - len(away)} of {len(voters)} {verb}",
+            f"do not stop or remove another voter before {', '.join(one['name'] for one in away)} has recovered or has "
+            "been replaced",
+            "wait",
+        )
+    for one in told:
+        if "error" in one and not _is_alive(one):
+            yield _of_silent(one, told, has_leader)
+        elif (finding := _of_running(one, told)) is not None:
+            yield finding
+
+
+def _without_leader(voters: Sequence[Facts]) -> Finding:
+    answering = sum("error" not in one for one in voters)
+    text = f"no member leads, so nothing can be written: {answering} of {len(voters)} voters answer"
+    if answering > len(voters) // 2:
+        return Finding(
+            True, text, "a majority is running: fix the other findings, and they will elect a leader", "wait"
+        )
+    return Finding(
+        True,
+        text,
+        "start the missing voters. If they are running, this node is cut off and they may have a leader: run `tauraft "
+        "doctor` there. Only if the data of a majority is lost for good, follow the recovery guide, which can lose writes",
+        "start",
+    )
+
+
+def _of_silent(one: Facts, told: Sequence[Facts], has_leader: bool) -> Finding:
+    text, peer_id = f"{one['name']} does not answer: {one['error']}", one["peer_id"]
+    if one.get("is_elsewhere"):
+        advice = (
+            "find out which of the two clusters is current before you change either; the recovery guide explains how"
+        )
+        return Finding(True, text, advice, "", peer_id)
+    health = one.get("health", {})
+    # Without a leader in reach, the examining node judges by its own connections, which proves nothing.
+    if not has_leader or not health.get("is_from_leader", True) or _is_connected(one, told):
+        return Finding(True, text, "check that it is running and can be reached, and read its log", "start", peer_id)
+    return Finding(
+        True,
+        text,
+        "check that it is running, and read its log. If its host is gone for good, start a new node elsewhere and run "
+        f"`tauraft remove-member {peer_id}`",
+        "remove-member" if health.get("since_s", 0) >= GONE_AFTER_S else "start",
+        peer_id,
+    )
+
+
+def _of_running(one: Facts, told: Sequence[Facts]) -> Finding | None:
+    """Return the finding about a member that is known to run, or None if it is healthy and has answered."""
+    name, peer_id, health = one["name"], one["peer_id"], one.get("health", {})
+    state, text = health.get("state"), f"{name} {health.get('description')}"
+    is_urgent = one["is_voter"] and not _is_working(one)
+    if state == "disk-full":
+        return Finding(True, text, f"{FREE_SPACE}; the member resumes by itself", "free-space", peer_id)
+    if state == "missing-plugin":
+        advice = f"install the plugin there, and restart it when `tauraft can-stop {peer_id}` agrees"
+        return Finding(False, text, advice, "", peer_id)
+    is_leader = any(other.get("leader") == peer_id for other in told)
+    has_successor = any(other["is_voter"] and _state(other) == "healthy" for other in told)
+    if state == "slow" and health["is_ready"] and is_leader and has_successor:
+        advice = "it is the leader, so all writes wait for it: run `tauraft transfer-leadership`, and check its disk"
+        return Finding(False, text, advice, "transfer-leadership", peer_id)
+    if state == "catching-up" and health["is_progressing"]:
+        return Finding(is_urgent, text, "leave it running until it has caught up", "wait", peer_id)
+    if state in ("slow", "catching-up"):
+        return Finding(is_urgent, text, "leave it running, and check its disk, network and load", "wait", peer_id)
+    if state == "unreachable" and health["is_from_leader"]:  # it has answered this check
+        return Finding(
+            True, f"{name} runs, but the leader cannot reach it", "check the network between them", "", peer_id
+        )
+    if "error" in one:
+        text = f"{name} is running, but could not be examined: {one['error']}"
+        return Finding(False, text, "leave it running, and check its log and load", "wait", peer_id)
+    return None
+
+
+def _state(one: Facts) -> str:
+    """Return the member's state in the health model. A node of release 0.3.0 or earlier reports none."""
+    return str(one.get("health", {}).get("state", "unknown"))
+
+
+def _is_connected(one: Facts, told: Sequence[Facts]) -> bool:
+    return any(one["peer_id"] in other.get("connected", ()) for other in told)
+
+
+def _is_alive(one: Facts) -> bool:
+    return _state(one) not in ("unknown", "unreachable") and not one.get("is_elsewhere")
+
+
+def _is_working(one: Facts) -> bool:
+    if _state(one) == "unknown" or not one["health"]["is_from_leader"]:
+        return "error" not in one
+    return bool(one["health"]["counts_for_quorum"])
