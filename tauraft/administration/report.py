@@ -83,6 +83,11 @@ def warnings(replica: Replica) -> list[str]:
         said.append(replica.suspension.reason)
     if (progress := replica.applying.progress) is not None and progress.is_slow:
         said.append(f"this member is {progress.text}")
+    said += [
+        f"this member cannot serve the clients on its host, and relays them through {name_of(replica, member)}"
+        for member in replica.raft.membership.all_members()
+        if member.peer_id == replica.relayed_through
+    ]
     if replica.trust.is_tail_suspect:
         said.append(
             "the last record of this replica's log is damaged and may have been acknowledged, so it does not vote "

@@ -108,7 +108,7 @@ class StreamDialer:
             stream = await self._open_stream(leader)
         except (TransportError, OSError) as error:
             raise LinkFailed(str(error)) from error
-        except DataDirectoryError as error:
+        except (DataDirectoryError, PluginMissing) as error:
             raise LinkFailed(str(error), error) from error
         link = StreamLink(stream, user)
         nursery.start_soon(link.receive_all)
@@ -263,6 +263,8 @@ class Connector:
     """Keeps ``session`` attached to a replica and calls it at its deadlines, for as long as ``run`` runs.
 
     With ``waits_for_plugins``, a replica that lacks a plugin is not a fatal error, because it still votes.
+    ``start_error`` returns the error that prevents a new client from starting, even if clients that were served before
+    still get a link.
     """
 
     def __init__(
@@ -274,7 +276,9 @@ class Connector:
         random: Random,
         hello: Hello,
         waits_for_plugins: bool = False,
+        start_error: Callable[[], BaseException | None] = lambda: None,
     ) -> None:
+        self._start_error = start_error
         self.dialer = dialer
         self._waits_for_plugins = waits_for_plugins
         self._sleep = trio.CancelScope()  # ``_keep_time`` sleeps in this scope until the session's next deadline.
@@ -327,6 +331,8 @@ class Connector:
         try:
             with trio.fail_after(WELCOME_TIMEOUT_S):
                 attempt.link = await self.dialer.dial(attempt, leader, nursery)
+                if self._is_new() and isinstance(refusal := self._start_error(), TauraftError):
+                    raise LinkFailed(str(refusal), refusal)
                 attempt.link.send(replace(self._hello, version=attempt.link.protocol))
                 await attempt.welcomed.wait()
         except (LinkFailed, trio.TooSlowError) as error:
@@ -335,13 +341,15 @@ class Connector:
                 attempt.link.close()
             fatal_error = error.fatal_error if isinstance(error, LinkFailed) else None
             is_waited_for = self._waits_for_plugins and isinstance(fatal_error, PluginMissing)
-            is_new = self.session.state is State.OPENING and not self._has_lost_one
-            if fatal_error is not None and not is_waited_for and is_new:
+            if fatal_error is not None and not is_waited_for and self._is_new():
                 # A starting client gets the error at once. One that has been served before keeps trying, because
                 # another process may take over the node.
                 raise fatal_error from None
             return None
         return None if attempt.is_closed else attempt
+
+    def _is_new(self) -> bool:
+        return self.session.state is State.OPENING and not self._has_lost_one
 
     def _use(self, attempt: _Attempt) -> None:
         assert attempt.link is not None

@@ -489,6 +489,7 @@ class CallerCore(OfThisProcess):
                 random=random,
                 hello=self._hello,
                 waits_for_plugins=self.waits_for_plugins,
+                start_error=lambda: host.fatal_error,
             )
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.connector.run)

@@ -496,7 +496,7 @@ class NodeHost:
                 package=lacking[0],
             )
         found = self._namespaces.get(namespace)
-        if found is not None:
+        if found is not None and not found.may_relay:
             return found.fatal_error  # it has failed, or lacks a plugin: then it only votes
         return None
 

@@ -71,6 +71,7 @@ from tauraft.replica import (
 )
 from tauraft.service.client_ends import not_served
 from tauraft.service.command_service import CommandService
+from tauraft.service.relay import Relay
 from tauraft.service.rests import Rests
 from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
 from tauraft.storage.file_system import FileSystem, is_transient
@@ -179,6 +180,11 @@ class Namespace:
             return str(self.fatal_error)
         unavailable_reason = self.replica.unavailable_reason
         return "; ".join([unavailable_reason, *self.replica.refusals.texts()]) if unavailable_reason else ""
+
+    @property
+    def may_relay(self) -> bool:
+        """Whether another member serves this host's clients, or may do so in a moment."""
+        return self.service is not None and self.service.relay is not None and self.service.relay.may_serve
 
     def measurements(self) -> Sequence[Sample] | None:
         return samples(self.node, self.options.namespace) if self.node.is_holder else None
@@ -408,13 +414,15 @@ class Namespace:
                 },
             ),
         )
+        has_ended = None if node.is_in_memory else node.has_ended
         service = CommandService(
             replica,
             node.clock.monotonic_ns,
             call=administration.call,
             at_end_of_turn=node.engine.at_end_of_turn,
             authority=parts.authority,
-            has_ended=None if node.is_in_memory else node.has_ended,
+            has_ended=has_ended,
+            relay=Relay(replica, transport, authority=parts.authority, has_ended=has_ended),
             before=[(one.cluster_id, one.had_data) for one in before],
             rests=Rests(replica),
         )
@@ -433,14 +441,13 @@ class Namespace:
                     nursery.start_soon(check_flaws, replica)
                     nursery.start_soon(administration.run)
                     serving = trio.CancelScope()
-                    nursery.start_soon(self._serve_while_it_applies, replica, service, transport, serving)
+                    nursery.start_soon(self._serve_clients, replica, service, transport, serving)
                     for discoverer in discoverers:
                         nursery.start_soon(_keep_learning, discoverer, transport)
                     nursery.start_soon(self._ask_to_be_let_in_again, replica, formation, detector, discoverers)
                     nursery.start_soon(detector.run)
                     self.replica, self.administration = replica, administration
-                    if self.fatal_error is None:
-                        self.service = service
+                    self.service = service
                     self.notify_changed()
                     ended = await _until_dissolved(replica, detector)
                     service.was_dissolved(had_data=ended.had_data)
@@ -478,21 +485,21 @@ class Namespace:
         # The engine's thread only queues its log records, and this process may die before they are written.
         await self.node.run_apart(lambda: _log.error("%s: %s", self.options.namespace, text))
 
-    async def _serve_while_it_applies(
+    async def _serve_clients(
         self, replica: Replica, service: CommandService, transport: Transport, scope: trio.CancelScope
     ) -> None:
-        """Serve clients until ``scope`` is cancelled, or until an entry needs a plugin that this process lacks.
+        """Serve clients until ``scope`` is cancelled.
 
-        In the second case the replica still votes, and its clients move to other members (SAFETY 27).
+        If an entry needs a plugin that this process lacks, the replica still votes (SAFETY 27). Clients on other hosts
+        then move to other members, and those on this host are relayed.
         """
         with scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(service.run)
                 await replica.stopped.wait()
                 self.fatal_error = replica.missing_plugin
-                self.service = None
                 transport.stop_serving(self.options.namespace)
-                nursery.cancel_scope.cancel()
+                self.notify_changed()
         self.notify_changed()
 
     async def serve_local(self, stream: LocalStream) -> None:
@@ -559,7 +566,7 @@ class HostDialer:
     async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
         namespace, node = self._namespace, self._namespace.node
         with trio.move_on_after(DIAL_TIMEOUT_S):
-            while namespace.fatal_error is None:
+            while namespace.fatal_error is None or namespace.may_relay:
                 changed = namespace.changed
                 if namespace.service is not None:
                     return namespace.service.connect_local(user, presence=node.presence)

@@ -184,6 +184,8 @@ class Replica:
         self.dissolved = trio.Event()  # see ``Machine.ending``
         # Called with the peer id of any sender that acts as a member but is not known as one.
         self.heard_unknown_member: Callable[[str], object] = lambda peer_id: None
+        self.on_disk_full: Callable[[], object] = lambda: None
+        self.relayed_through = ""  # the member that serves this host's clients instead (``service.relay``), if any
 
         raft.withhold_from_all_but(frozenset())
         snapshots.send = lambda peer_id, frame, bulk: channel.send(peer_id, frame, bulk=bulk)
@@ -745,6 +747,7 @@ class Replica:
     def _suspend(self, ready: Ready, full: StorageFull) -> None:
         if not self._full:
             _log.error("%s; this replica accepts no commands until it can write again", full)
+            self.on_disk_full()
         self._unwritten, self._full = ready, full.path
         self._retry_at_ns = self.clock.monotonic_ns() + SECOND_NS
         if self.is_leader:

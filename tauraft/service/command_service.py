@@ -13,7 +13,7 @@ command), and queries that no leader has confirmed yet. When a limit is reached,
 request is never accepted and then dropped.
 
 When a client on this host disconnects and its process is proven to have exited, its sessions are closed at once (see
-``dead_processes``).
+``dead_processes``). While this replica cannot serve, ``relay`` takes the messages of this host's clients to another one.
 """
 
 from __future__ import annotations
@@ -81,6 +81,8 @@ from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, re
 from tauraft.service.client_ends import ClientEnd, LocalEnd, StreamEnd
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.reason_teller import ReasonTeller
+from tauraft.service.relay import Relay
+from tauraft.service.relay_calls import RELAY_CALLS
 from tauraft.service.requests import Administer, Requests, plain
 from tauraft.service.rests import Rests
 from tauraft.service.shares import Shares, too_many
@@ -94,6 +96,7 @@ MILLISECOND_NS: Final = 1_000_000
 NEVER: Final = 1 << 62
 SWEEP_NS: Final = 100 * MILLISECOND_NS  # how often unanswered submissions are checked
 SWEPT_AT_ONCE: Final = 500  # checking this many takes about 2 ms
+OVERDUE_AFTER_TRIES: Final = 3  # a command is checked for the third time after 0.7 s
 RETRY_NS: Final = 2000 * MILLISECOND_NS  # a forwarded command may have been lost
 GATHER_NS: Final = 50 * MILLISECOND_NS  # keepalives within this time share one command
 DEFAULT_TTL_NS: Final = 10_000 * MILLISECOND_NS
@@ -151,6 +154,7 @@ class CommandService:
     there is no data directory.
 
     ``rests`` answers the keepalives of idle sessions that hold nothing. Without it, every keepalive enters the log.
+    Without a ``relay``, the clients on this host wait for as long as this replica cannot serve them.
     """
 
     def __init__(
@@ -164,7 +168,10 @@ class CommandService:
         has_ended: Callable[[str], bool] | None = None,
         before: Sequence[tuple[bytes, bool]] = (),
         rests: Rests | None = None,
+        relay: Relay | None = None,
     ) -> None:
+        self.relay = relay
+        self._relayed = {} if relay is None else relay.links
         self._at_end_of_turn = at_end_of_turn
         self._before = [Moved(*one) for one in before]
         self._authority = authority
@@ -186,7 +193,8 @@ class CommandService:
         self._rests = rests
         self._has_renewed = True  # whether a keepalive was proposed since the clients were last asked to renew
         self._keepalive_at = self._sweep_at = self._renew_at = NEVER
-        self._unavailable_reason = ReasonTeller(replica, clock, self._ends)
+        self._unavailable_reason = ReasonTeller(replica, clock, self._ends, self._relayed)
+        self._is_renewal_unanswered = False
         self._shortest_ttl_ns = DEFAULT_TTL_NS
         self._wake = trio.Event()
         self._is_in_turn = False
@@ -202,6 +210,7 @@ class CommandService:
             is_linked=self._by_session.__contains__,
             close=lambda one: self._propose_close(None, one),
         )
+        self._watching_sessions = trio.CancelScope()
         self._failure: Exception | None = None
         self._peer_log = PeerLog(logger)
         self._handlers: dict[type[Any], Callable[[Any, Any], None]] = {
@@ -332,6 +341,8 @@ class CommandService:
         self._ends.pop(end, None)
         self._watches.forget(end)
         self._requests.forget(end)
+        if self.relay is not None:
+            self.relay.forget(end)
         alone = [session for session in end.sessions if self._by_session.get(session) is end]
         for session in alone:
             del self._by_session[session]
@@ -341,6 +352,29 @@ class CommandService:
         for nonce in [nonce for nonce, opening in self._opens.items() if opening.end is end]:
             self._stop_opening(nonce)
         return alone
+
+    # ---- calls of the relay (RelayHost) ----
+
+    def disconnect_host_clients(self, why: str) -> None:
+        for end in [end for end in self._ends if end.is_of_host and not end.is_closed]:
+            end.turn_away(why)
+
+    def stop_serving_here(self, why: str) -> None:
+        self._watching_sessions.cancel()
+        self._closes.clear()
+        for end in [end for end in self._ends if not end.is_closed]:
+            end.turn_away(why)
+
+    def serve_here(self, messages: Sequence[tuple[ClientEnd, ToReplica]]) -> None:
+        self._incoming.extendleft(reversed(messages))
+        self._wake.set()
+
+    def relay_ended(self) -> None:
+        self._dead_processes.suspect_all()
+
+    def _suspect_trouble(self) -> None:
+        if self.relay is not None and not self.relay.route.through:
+            self.relay.route.suspect()
 
     # ---- the loop ----
 
@@ -355,9 +389,10 @@ class CommandService:
                 self._nursery = nursery
                 nursery.start_soon(self._keep_time)
                 nursery.start_soon(self._watches.run)
-                nursery.start_soon(self._dead_processes.run)
-                if self._rests is not None:
-                    nursery.start_soon(self._rests.run)
+                nursery.start_soon(self._watch_sessions)
+                if self.relay is not None:
+                    self._dead_processes.when_over(self.relay.dead_sessions_are_closed)
+                    nursery.start_soon(self.relay.run, self)
                 while True:
                     await self._wake.wait()
                     self._wake = trio.Event()
@@ -370,6 +405,14 @@ class CommandService:
             for end in list(self._ends):
                 self.forget(end)
                 end.fail("the replica is closing")
+
+    async def _watch_sessions(self) -> None:
+        """Run the tasks that end sessions and rests. They would retry forever on a state that no longer changes."""
+        with self._watching_sessions:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._dead_processes.run)
+                if self._rests is not None:
+                    nursery.start_soon(self._rests.run)
 
     def _turn_now(self) -> None:
         """Process the queued messages in the calling task. An exception is passed to ``run``, which raises it."""
@@ -385,10 +428,10 @@ class CommandService:
             return  # a reentrant call from a handler; the outer call keeps the messages in order
         self._is_in_turn = True
         try:
-            incoming = self._incoming
+            incoming, relay = self._incoming, self.relay
             for _ in range(len(incoming)):
                 end, message = incoming.popleft()
-                if end.is_closed:
+                if end.is_closed or (end.is_of_host and relay and relay.is_engaged and relay.takes(end, message)):
                     continue
                 suspension = None if end.is_of_host else self._replica.suspension
                 if suspension is not None and not _is_served(message, suspension):
@@ -407,7 +450,7 @@ class CommandService:
             self._propose(items)
         self._requests.confirm()
         self._watches.confirm()
-        if self._watches.is_confirming:
+        if self._watches.is_confirming or (self._requests.asked and self._sweep_at == NEVER):
             self._sweep_soon()
 
     def _propose(self, items: list[Item]) -> None:
@@ -489,12 +532,14 @@ class CommandService:
         to the leader and need proposing again.
         """
         items = []
+        is_overdue = self._requests.sweep()
         due = [(key, pending) for key, pending in self._pending.items() if pending.next_try_ns <= now]
         for key, pending in due[:SWEPT_AT_ONCE]:
             # Answering one submission can close its link, which drops the link's other submissions.
             if self._pending.get(key) is not pending or not self._look(key, pending):
                 continue
             pending.tries += 1
+            is_overdue |= pending.tries >= OVERDUE_AFTER_TRIES
             pending.next_try_ns = now + min(RETRY_NS, SWEEP_NS << min(pending.tries, 8))
             if not pending.is_proposed or pending.tries % 4 == 0:
                 pending.is_proposed = True
@@ -503,9 +548,11 @@ class CommandService:
             if changing.next_try_ns <= now:
                 changing.next_try_ns = now + RETRY_NS
                 items.append(changing.item)
-        busy = (
-            self._pending or self._opens or self._closes or self._requests.is_confirming or self._watches.is_confirming
-        )
+                is_overdue = True
+        if is_overdue:
+            self._suspect_trouble()
+        is_reading = self._requests.asked or self._requests.is_confirming or self._watches.is_confirming
+        busy = self._pending or self._opens or self._closes or is_reading
         self._sweep_at = now + (SWEEP_NS if len(due) <= SWEPT_AT_ONCE else SWEEP_NS // 10) if busy else NEVER
         self._to_propose += items
         self._flush()
@@ -520,6 +567,8 @@ class CommandService:
         if hello.version not in PROTOCOLS:
             end.fail(f"protocol {hello.version} is not supported by this replica, which supports {list(PROTOCOLS)}")
         elif self._nursery is not None:
+            if self.relay is not None:
+                self.relay.greets(end, self._start)
             self._nursery.start_soon(self._welcome, end)
 
     async def _welcome(self, end: ClientEnd) -> None:
@@ -533,6 +582,8 @@ class CommandService:
             except errors.TauraftError as error:
                 logger.debug("members are not known: %s", error)
         leader = self._replica.leader
+        if self.relay is not None and end in self._relayed:
+            leader = LeaderInfo(self.relay.route.leader, ())
         for moved in self._before:
             end.deliver(moved)
         end.deliver(
@@ -738,6 +789,9 @@ class CommandService:
         renewed, self._keepalives = self._keepalives, {}
         self._keepalive_at = NEVER
         if renewed:
+            if self._is_renewal_unanswered:
+                self._suspect_trouble()
+            self._is_renewal_unanswered = True
             self._has_renewed = True
             rests = self._rests
             commands = [system.KeepAlive(tuple(sorted(renewed.items())))] if rests is None else rests.commands(renewed)
@@ -768,7 +822,14 @@ class CommandService:
             self._watches.watch(end, watch)
 
     def _call(self, end: ClientEnd, call: Call) -> None:
-        self._requests.call(end, call, self._start)
+        if call.method in RELAY_CALLS and self.relay is not None:
+            end.deliver(self.relay.answer(end, call, self._close_once))
+        else:
+            self._requests.call(end, call, self._start)
+
+    def _close_once(self, session: int) -> None:
+        if session not in self._closes:
+            self._propose_close(None, session)
 
     # ---- calls of the replica (ReplicaListener) ----
 
@@ -821,6 +882,7 @@ class CommandService:
         end = self._by_session.get(event.session)
         if event.kind == "renewed":
             if end is not None:
+                self._is_renewal_unanswered = False
                 end.deliver(Alive(event.session, event.serial))
         elif event.kind == "rest-ended":
             if end is not None:
@@ -857,7 +919,10 @@ class CommandService:
     def leader_changed(self, leader: LeaderInfo | None) -> None:
         says = LeaderIs(leader.peer_id, leader.addresses[:MAX_ADDRESSES]) if leader is not None else LeaderIs("", ())
         for end in list(self._ends):
-            end.deliver(says)
+            if end not in self._relayed:
+                end.deliver(says)
+        if leader is None:
+            self._suspect_trouble()
         self._unavailable_reason.leader_changed(leader)
         self._timer.set()
         if leader is not None:

@@ -63,6 +63,12 @@ class DeadProcesses:
             self._suspects.update(dict.fromkeys(sessions, presence))
             self._new_suspects.set()
 
+    def suspect_all(self) -> None:
+        """Check every session of this host again, because some may have been connected to another member."""
+        if self._has_ended is not None:
+            self._suspects.update(self._replica.presences())
+            self._new_suspects.set()
+
     def session_ended(self, session: int) -> None:
         self._suspects.pop(session, None)
         if self._left is not None and session in self._left:

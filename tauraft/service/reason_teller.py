@@ -20,10 +20,19 @@ NEVER: Final = 1 << 62
 
 
 class ReasonTeller:
-    """Sends the reason for an outage to all client connections (``ends``). The owner calls ``look`` at ``due_ns``."""
+    """Sends the reason for an outage to all client connections (``ends``). The owner calls ``look`` at ``due_ns``.
 
-    def __init__(self, replica: ServedReplica, clock: Callable[[], int], ends: Collection[ClientEnd]) -> None:
-        self._replica, self._clock, self._ends = replica, clock, ends
+    The connections in ``relayed`` are left out, because another member serves them.
+    """
+
+    def __init__(
+        self,
+        replica: ServedReplica,
+        clock: Callable[[], int],
+        ends: Collection[ClientEnd],
+        relayed: Collection[ClientEnd],
+    ) -> None:
+        self._replica, self._clock, self._ends, self._relayed = replica, clock, ends, relayed
         self.due_ns = 0 if replica.leader is None else NEVER
         self._told = ""
         self._logged, self._log_at_ns = "", 0
@@ -34,12 +43,13 @@ class ReasonTeller:
         if reason and reason != self._told:
             self._told = reason
             for end in list(self._ends):
-                if end.is_greeted:
+                if end.is_greeted and end not in self._relayed:
                     end.deliver(not_served(reason))
         if reason and reason != self._logged and now_ns >= self._log_at_ns:
             self._logged, self._log_at_ns = reason, now_ns + SAY_AGAIN_NS
-            # A suspended replica hears of no leader, though there may be one.
-            what = "has no leader, so nothing is written" if self._replica.suspension is None else "is not served here"
+            # A replica that is suspended or relays its clients hears of no leader, though there may be one.
+            is_only_here = self._replica.suspension is not None or self._relayed
+            what = "is not served here" if is_only_here else "has no leader, so nothing is written"
             _log.warning("%s %s: %s", self._replica.namespace, what, reason)
 
     def tell(self, end: ClientEnd) -> None:

@@ -29,6 +29,7 @@ from tauraft.service.shares import Shares, too_many
 from tauraft.service.sql_turns import SqlTurns
 
 MAX_CALLS: Final = 64
+OVERDUE_AFTER_SWEEPS: Final = 7
 FOR_OPERATORS: Final = frozenset(
     {
         "add_voter", "remove_server", "transfer_leadership", "resume_plugin", "retire_plugin", "snapshot", "begin_backup", "read_backup",
@@ -67,6 +68,8 @@ class Requests:
         self._replica, self._administer, self._authority, self._retry_soon = replica, administer, authority, retry_soon
         self._shares = Shares(MAX_PENDING, MAX_PENDING_BYTES)
         self._waiting: list[_Waiting] = []
+        self.asked: dict[int, int] = {}  # the value of ``_sweeps`` at each unanswered request for a read index
+        self._asks = self._sweeps = 0
         self._sql_turns = SqlTurns()
         self._plugin_errors = PluginErrors()  # limits logging, since clients could trigger an error at will
 
@@ -124,9 +127,17 @@ class Requests:
         """Request a single read index for all waiting requests."""
         if self._waiting:
             asked, self._waiting = self._waiting, []
-            self._replica.read_index(partial(self._confirmed, asked))
+            self._asks += 1
+            self.asked[self._asks] = self._sweeps
+            self._replica.read_index(partial(self._confirmed, asked, self._asks))
 
-    def _confirmed(self, asked: list[_Waiting], index: int | None) -> None:
+    def sweep(self) -> bool:
+        """Count one periodic check, and return whether a read has been unconfirmed for several of them."""
+        self._sweeps += 1
+        return self._sweeps - next(iter(self.asked.values()), self._sweeps) >= OVERDUE_AFTER_SWEEPS
+
+    def _confirmed(self, asked: list[_Waiting], number: int, index: int | None) -> None:
+        self.asked.pop(number, None)
         suspension = self._replica.suspension if index is None else None
         for waiting in asked:
             if index is None and not waiting.end.is_closed and (suspension is None or waiting.refuse is None):

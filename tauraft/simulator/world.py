@@ -37,11 +37,22 @@ from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.machine import MemoryRow, Registry, levels
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
-from tauraft.replica import Coalescer, Replica, ReplicaConfig, SnapshotMover, Timing, Whereabouts, open_replica
+from tauraft.replica import (
+    Authority,
+    Coalescer,
+    Replica,
+    ReplicaConfig,
+    SnapshotMover,
+    Timing,
+    Whereabouts,
+    open_replica,
+)
 from tauraft.service.command_service import CommandService
+from tauraft.service.relay import Relay
 from tauraft.service.rests import Rests
 from tauraft.simulator.agreement import Agreement, ElectionSafety
 from tauraft.simulator.clock import SimulatedClock, WorldTime
+from tauraft.simulator.host_socket import SOCKET, serve_socket
 from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member
 from tauraft.storage.segment_log import SegmentLog
@@ -83,7 +94,10 @@ class SimulatedNode:
         self.memory: MemoryRow | None = None  # a cluster whose members know no memory gets no automatic quota
         self.release = self.running_release = 0  # the installed release, and the one that it last started with
         # Returns whether the process with the given presence (see ``storage.presence``) has exited.
-        self.has_ended: Callable[[str], bool] = lambda presence: presence != self.presence
+        self.has_ended: Callable[[str], bool] = lambda presence: (
+            presence != self.presence and not world.network.is_running(presence)
+        )
+        self.authority: Authority | None = None  # what its ``tauraft_authorize`` hooks decide, from its next start
         self.is_far = False  # all its messages have the delay ``FAR_S``
         self.is_paused = False
         self._is_syncing = False  # a slow sync blocks its process
@@ -248,6 +262,7 @@ class SimulatedNode:
             lambda why: save_halted(self.disk, folder, why),
             snapshot_commands=world.snapshot_commands,
             memory=lambda: self.memory,
+            authority=self.authority,
             coalescer=coalescer,
         )
         return open_replica(record, store, mover, lambda sink: transport.open_channel(namespace, sink), parts)
@@ -277,19 +292,20 @@ class SimulatedNode:
                         call=administration.call,
                         has_ended=self.has_ended,
                         rests=Rests(replica),
+                        authority=self.authority,
+                        relay=Relay(replica, transport, authority=self.authority, has_ended=self.has_ended),
                     )
                     transport.serve(world.namespace, service.serve_stream)
+                    transport.serve(world.namespace + SOCKET, partial(serve_socket, service))
                     self.replica, self.administration, self.service = replica, administration, service
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(coalescer.run)
                         for one in (replica, *self.other_replicas):
                             nursery.start_soon(one.run)
-                        async with trio.open_nursery() as serving:
-                            serving.start_soon(service.run)
-                            await replica.stopped.wait()
-                            # Like a real node, stop serving, so that clients move to members that have the plugin.
-                            transport.stop_serving(world.namespace)
-                            serving.cancel_scope.cancel()
+                        nursery.start_soon(service.run)
+                        await replica.stopped.wait()
+                        # Like a real node, stop serving, so that clients move to members that have the plugin.
+                        transport.stop_serving(world.namespace)
         except BaseException as error:
             if not isinstance(error, trio.Cancelled):
                 self.stopped_by = error
@@ -386,22 +402,33 @@ class World:
                 self.election_safety.leads(node.peer_id, replica.raft.term)
 
     def client(
-        self, *, ttl_s: float = 10.0, has_choice: bool | None = None, home: SimulatedNode | None = None
+        self,
+        *,
+        ttl_s: float = 10.0,
+        has_choice: bool | None = None,
+        home: SimulatedNode | None = None,
+        host: SimulatedNode | None = None,
     ) -> SimulatedClient:
         """Create a client. Use it with ``async with``.
 
         If ``has_choice`` is true, the client moves to the leader; None decides that at random. A client with a ``home``
-        runs inside that node's process.
+        runs inside that node's process. One with a ``host`` is another process that uses that node's socket.
         """
         self._clients += 1
-        return SimulatedClient(self, f"client-{self._clients}", ttl_s, has_choice, home)
+        return SimulatedClient(self, f"client-{self._clients}", ttl_s, False if host else has_choice, home, host)
 
 
 class SimulatedClient:
     """A real client session on the in-memory network, connected to any node that answers. ``async with`` runs it."""
 
     def __init__(
-        self, world: World, name: str, ttl_s: float, has_choice: bool | None = None, home: SimulatedNode | None = None
+        self,
+        world: World,
+        name: str,
+        ttl_s: float,
+        has_choice: bool | None = None,
+        home: SimulatedNode | None = None,
+        host: SimulatedNode | None = None,
     ) -> None:
         self.name = name
         self.clock = SimulatedClock(rate=world.random.uniform(*CLOCK_RATES))
@@ -411,6 +438,7 @@ class SimulatedClient:
         # A client without a choice stays with its node, like a caller inside a member. A follower forwards its commands.
         self._has_choice = self._random.random() < 0.5 if has_choice is None else has_choice
         self._home = home
+        self._host = host
         self._scope = trio.CancelScope()
         self.life = trio.CancelScope()  # tasks that use the client run in this scope, so they die with it
         self._opened = trio.Event()
@@ -472,7 +500,9 @@ class SimulatedClient:
         return home.service.connect_local(user, presence=home.presence)
 
     async def _open_stream(self, leader: LeaderIs | None) -> MessageStream:
-        nodes = list(self._world.nodes)
+        namespace, nodes = self._world.namespace, list(self._world.nodes)
+        if self._host is not None:
+            namespace, nodes = namespace + SOCKET, [self._host]
         self._random.shuffle(nodes)
         if leader is not None:
             nodes.sort(key=lambda node: node.peer_id != leader.peer_id)
@@ -480,7 +510,7 @@ class SimulatedClient:
         for node in nodes:
             try:
                 stream: MessageStream = await self.transport.connect(
-                    self._world.namespace, peer_id=node.peer_id, addresses=[f"/memory/{node.peer_id}"]
+                    namespace, peer_id=node.peer_id, addresses=[f"/memory/{node.peer_id}"]
                 )
             except PeerUnreachable as error:
                 failure = error

@@ -10,25 +10,10 @@ import trio
 
 from tauraft.errors import DataDirectoryError, Suspended, TauraftError, Unavailable
 from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.simulator.world import NAMESPACE, SimulatedClient, SimulatedNode, World, run_world
+from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.segment_log import SegmentLog
-from tauraft.transport.transport import MessageStream
 from tauraft_primitives.kv.messages import Get, Put
-
-
-class ClientOf(SimulatedClient):
-    """One that knows a single node, as the processes of its host do."""
-
-    def __init__(self, world: World, node: SimulatedNode) -> None:
-        super().__init__(world, f"client-of-{node.peer_id}", 10)
-        self.node = node
-
-    async def _open_stream(self, leader: Any) -> MessageStream:
-        stream: MessageStream = await self.transport.connect(
-            NAMESPACE, peer_id=self.node.peer_id, addresses=[f"/memory/{self.node.peer_id}"]
-        )
-        return stream
 
 
 async def fill(world: World, client: SimulatedClient, number: int = 20) -> None:
@@ -85,17 +70,19 @@ def test_while_the_disk_is_full_its_own_clients_are_told_and_may_read_what_is_th
     async def story(world: World) -> None:
         leader = await world.wait_for_leader()
         node = next(node for node in world.nodes if node is not leader)
-        async with world.client() as other, ClientOf(world, node) as client:
+        async with world.client() as other, world.client(host=node, ttl_s=60) as client:
             await other.opened()
             await client.opened()
             await client.submit(Put("before", b"1"))
             assert node.replica is not None
-            # The memory network's streams are those of strangers; this one is of the host, and has nowhere else to go.
-            mark_as_local(node)
             make_full(node)
             with trio.move_on_after(3):
                 await fill(world, other, 30)
             await world.wait_until(lambda: suspended(node))
+            # No other member can be reached, so the client is not relayed.
+            world.network.partition([node.peer_id], [one.peer_id for one in world.nodes if one is not node])
+            await trio.sleep(5)
+            client.connector.session.seen_index = 0
             with pytest.raises(Suspended) as told:
                 await client.submit(Put("now", b"2"))
             assert told.value.outcome == "not-applied" and "disk" in str(told.value)
@@ -104,6 +91,7 @@ def test_while_the_disk_is_full_its_own_clients_are_told_and_may_read_what_is_th
             entry = await ask_stale(client, Get("before"))
             assert entry is not None and entry.value == b"1"
             make_room(node)
+            world.network.heal()
             await world.wait_until(lambda: not suspended(node))
             assert await client.submit(Put("after", b"3")) is not None
 

@@ -26,6 +26,7 @@ from tests.simulator.chaos.tally import Add, AddWithNote
 
 Work: TypeAlias = Callable[[SimulatedClient, Random], Awaitable[None]]
 THINK_S = 0.3
+ON_A_HOST = 0.4
 PAIR = ("pair/a", "pair/b")
 
 
@@ -46,7 +47,9 @@ class Workload:
     async def employ(self, work: Work, random: Random) -> None:
         """A client after a client: one that is killed or loses its session is followed by another."""
         while not self.is_over:
-            async with self.world.client() as client:
+            # Some clients can use only the node on their host, which relays them while it cannot serve.
+            host = random.choice(self.world.nodes) if random.random() < ON_A_HOST else None
+            async with self.world.client(host=host) as client:
                 self.clients.append(client)
                 with client.life:
                     await client.opened()

@@ -1,0 +1,264 @@
+"""Serves the clients on this host through another member while this one cannot (docs/internals/relaying.md).
+
+``relay_route`` decides when that happens, and ``relayed_link`` carries one client's messages. This module moves the
+clients, and decides for each message whether it is relayed, refused, or answered by this member after all.
+
+A client is moved by closing its connection. It reconnects to this node, and resends whatever is unanswered. Each
+connection therefore has one route for its whole life, and a move needs nothing that a reconnection does not.
+
+Only clients on this host are relayed. The other member sees a client from elsewhere, so relays cannot form a chain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+
+import trio
+
+from tauraft import errors
+from tauraft.administration.administration import FOR_THE_LEADER
+from tauraft.fsm import Message
+from tauraft.keys import Rank
+from tauraft.limits import MAX_HELD_BYTES
+from tauraft.protocol import Ask, Call, Failed, Hello, Open, Response, Submit, ToReplica, Watch, encode
+from tauraft.replica import Authority, Replica, refusal
+from tauraft.service.client_ends import ClientEnd, LocalEnd
+from tauraft.service.relay_calls import answer_relay_call
+from tauraft.service.relay_route import RelayRoute
+from tauraft.service.relayed_link import RelayedLink
+from tauraft.service.requests import asked_by
+from tauraft.transport.transport import MessageStream, Transport
+
+# For this many election timeouts, requests wait for a relay instead of being refused. That is enough for the others to
+# elect a new leader if this member was the leader.
+HOLD_FOR: Final = 3.0
+HELD_OVERHEAD_BYTES: Final = 500  # The approximate memory of a held message, apart from its contents.
+
+
+class RelayHost(Protocol):
+    """The part of ``CommandService`` that the relay calls."""
+
+    def disconnect_host_clients(self, why: str) -> None: ...
+
+    def stop_serving_here(self, why: str) -> None:
+        """Disconnect all clients and drop all work, because the replica applies no more entries."""
+
+    def serve_here(self, messages: Sequence[tuple[ClientEnd, ToReplica]]) -> None:
+        """Handle messages that were held back, before any that have arrived since."""
+
+    def relay_ended(self) -> None: ...
+
+
+class Relay:
+    """The relay of one replica, which its ``CommandService`` runs. The arguments are the same as for that class."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        transport: Transport,
+        *,
+        authority: Authority | None = None,
+        has_ended: Callable[[str], bool] | None = None,
+    ) -> None:
+        self._replica, self._transport, self._authority = replica, transport, authority
+        self.route = RelayRoute(replica, self._connect, has_ended)
+        self.links: dict[ClientEnd, RelayedLink] = {}
+        self.is_engaged = False  # If this is False, ``takes`` would return False.
+        self._host: RelayHost
+        self._hold_until_s: float | None = None
+        self._held: list[tuple[ClientEnd, ToReplica]] = []
+        self._held_bytes = 0
+        self._unopened: dict[ClientEnd, Open] = {}
+        self._has_closed_dead_sessions = False
+        replica.on_disk_full = self._became_unable
+
+    @property
+    def may_serve(self) -> bool:
+        """Whether the clients are relayed, or may be in a moment."""
+        return bool(self.route.through) or self._hold_until_s is not None
+
+    async def run(self, host: RelayHost) -> None:
+        self._host = host
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(self.route.run, self)
+            await self._replica.stopped.wait()
+            host.stop_serving_here(str(self._replica.missing_plugin))
+            self._became_unable()
+
+    def greets(self, end: ClientEnd, start: Callable[[Callable[[], Awaitable[object]]], object]) -> None:
+        """Choose the route of a connection that has just sent ``Hello``. ``start`` runs a background task."""
+        # A relayed client acts with this node's identity, so it must have that identity here as well.
+        is_own = end.is_of_host and end.rank is Rank.MEMBER and end.peer_id == self._replica.peer_id
+        if is_own and self.route.through:
+            link = self.links[end] = RelayedLink(end, self._replica, partial(self._connect, self.route.through))
+            start(link.run)
+
+    def takes(self, end: ClientEnd, message: ToReplica) -> bool:
+        """Relay, hold back or refuse a message of a client on this host. Return False if this member must handle it."""
+        link = self.links.get(end)
+        if link is None and self._hold_until_s is None:
+            missing = self._replica.missing_plugin
+            if missing is None or (isinstance(message, Hello) and self.route.through):
+                return False
+            end.turn_away(str(missing))
+            return True
+        if self._stays_here(message):
+            return False
+        if link is None:
+            self._hold(end, message)
+        elif isinstance(message, Open) and not self._may_open(end):
+            self._unopened[end] = message
+        elif (refused := self._refusal(end, message)) is not None:
+            end.deliver(refused)
+        else:
+            link.send(message)
+        return True
+
+    def forget(self, end: ClientEnd) -> None:
+        """Drop the path of a connection that has closed."""
+        self._unopened.pop(end, None)
+        link = self.links.pop(end, None)
+        if link is not None:
+            link.close()
+            self.route.suspect()  # The client's process or the other member may have died.
+
+    def dead_sessions_are_closed(self) -> None:
+        """Let new sessions open, because those of the processes that died before this node started are gone."""
+        self._has_closed_dead_sessions = True
+        self._open_sessions()
+
+    def answer(self, end: ClientEnd, call: Call, close: Callable[[int], object]) -> Response | Failed:
+        """Answer a call of a member that relays through this one. ``close`` closes a session."""
+        return answer_relay_call(end, call, self._replica.machine.sessions.presences, close)
+
+    # Calls of the route (``RouteUser``).
+
+    @property
+    def has_calls_in_flight(self) -> bool:
+        return any(link.calls_in_flight for link in self.links.values())
+
+    def route_changed(self) -> None:
+        self._host.disconnect_host_clients("this member is moving its clients, which reconnect at once")
+        self._stop_holding()
+        if not self.route.through:
+            self._host.relay_ended()
+
+    def route_checked(self, *, has_closed_dead_sessions: bool) -> None:
+        self._has_closed_dead_sessions |= has_closed_dead_sessions
+        self._open_sessions()
+
+    def no_route(self) -> None:
+        if self._hold_until_s is not None and trio.current_time() >= self._hold_until_s:
+            self._stop_holding()
+
+    def outage_ended(self) -> None:
+        self._stop_holding()
+
+    # Messages.
+
+    def _stays_here(self, message: ToReplica) -> bool:
+        """Return whether a message asks about this member, or is a read that its own state can answer."""
+        match message:
+            case Hello():
+                return True
+            case Call(method="sql"):
+                return bool(message.arguments.get("stale"))
+            case Call():
+                return message.method not in FOR_THE_LEADER
+            case Ask(consistency="stale"):
+                replica, suspension = self._replica, self._replica.suspension
+                has_state = replica.missing_plugin is None and (suspension is None or suspension.serves_stale)
+                return has_state and message.seen_index <= replica.applied_index
+        return False
+
+    def _refusal(self, end: ClientEnd, message: ToReplica) -> Failed | None:
+        """Apply this node's ``tauraft_authorize`` hooks, which the other member may not have (SAFETY 43)."""
+        authority = self._authority
+        if authority is None:
+            return None
+        error: errors.TauraftError | None
+        match message:
+            case Submit():
+                error, about = (
+                    self._refusal_of(authority, end, "submit", message.payload),
+                    (0, message.session, message.sequence),
+                )
+            case Ask():
+                error, about = self._refusal_of(authority, end, "query", message.payload), (message.request, 0, 0)
+            case Watch():
+                error, about = authority(end.peer_id, end.rank, f"watch:{message.table}"), (message.watch, 0, 0)
+            case Call():
+                error, about = authority(*asked_by(end, message), f"call:{message.method}"), (message.request, 0, 0)
+            case _:
+                return None
+        return None if error is None else Failed(*about, errors.encode(error))
+
+    def _refusal_of(
+        self, authority: Authority, end: ClientEnd, verb: str, payload: bytes
+    ) -> errors.TauraftError | None:
+        # ``refusal`` lets a message pass if it cannot be decoded, because this member would reject it later. The other
+        # member may have its plugin and run it, so such a message must be rejected now.
+        undecodable: list[errors.InvalidCommand] = []
+
+        def decode(data: bytes) -> Message[Any]:
+            try:
+                return self._replica.decode(data)
+            except errors.InvalidCommand as error:
+                undecodable.append(error)
+                raise
+
+        return refusal(authority, decode, end.peer_id, end.rank, verb, payload) or next(iter(undecodable), None)
+
+    # New sessions.
+
+    def _may_open(self, end: ClientEnd) -> bool:
+        """Return whether a new session may open through the other member now.
+
+        It waits until the sessions of dead processes are closed (SAFETY 44). One in the node's own process also waits
+        while this member catches up after its start, because programs take the end of ``start()`` to mean that it has.
+        """
+        replica = self._replica
+        can_catch_up = replica.leader is not None and replica.suspension is None and replica.missing_plugin is None
+        is_catching_up = self.route.is_starting and can_catch_up
+        return self._has_closed_dead_sessions and not (is_catching_up and isinstance(end, LocalEnd))
+
+    def _open_sessions(self) -> None:
+        for end in list(filter(self._may_open, self._unopened)):
+            self.links[end].send(self._unopened.pop(end))
+
+    # The time until a route is found.
+
+    def _became_unable(self) -> None:
+        if self.route.through:
+            return
+        if self.route.others():
+            self.is_engaged = True
+            self._hold_until_s = trio.current_time() + HOLD_FOR * self._replica.timing.election_s
+            self.route.suspect()
+        elif self._replica.missing_plugin is not None:
+            self._stop_holding()
+
+    def _hold(self, end: ClientEnd, message: ToReplica) -> None:
+        self._held.append((end, message))
+        self._held_bytes += len(encode(message)) + HELD_OVERHEAD_BYTES
+        if self._held_bytes > MAX_HELD_BYTES:
+            self._stop_holding()
+
+    def _stop_holding(self) -> None:
+        missing = self._replica.missing_plugin
+        held, self._held, self._held_bytes, self._hold_until_s = self._held, [], 0, None
+        self.is_engaged = bool(self.route.through) or missing is not None
+        if missing is not None and not self.route.through:
+            self._host.disconnect_host_clients(str(missing))
+        elif held:
+            self._host.serve_here(held)
+
+    # Connections to the other member.
+
+    async def _connect(self, peer_id: str) -> MessageStream:
+        replica = self._replica
+        return await self._transport.connect(
+            replica.namespace, peer_id=peer_id, addresses=replica.addresses_of(peer_id)
+        )

@@ -1,0 +1,122 @@
+"""What a relaying member asks of the member that it relays through, and how that member answers.
+
+A relay is an ordinary client connection, so a member of any release can serve one. Two calls add what the detection of
+dead processes needs (SAFETY 44). Members of release 0.3.0 and earlier refuse both as unknown, and the sessions of
+processes that die during a relay through such a member end when their TTL expires.
+
+- ``SET_PRESENCE`` names the presence file of the process whose messages follow, so that its new sessions record it.
+- ``HOST_SESSIONS`` closes the listed sessions of the caller's host, and returns those that are still open.
+
+Both need a member's key, and concern only sessions that the calling peer has opened itself.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+import msgpack
+import trio
+
+from tauraft import errors
+from tauraft.keys import Rank
+from tauraft.protocol import (
+    Call,
+    Failed,
+    Hello,
+    MalformedFrame,
+    Response,
+    ToClient,
+    ToReplica,
+    Welcome,
+    decode_to_client,
+    encode,
+)
+from tauraft.protocol.probe import PROBE, PROBE_ANSWER
+from tauraft.service.client_ends import ClientEnd
+from tauraft.transport.transport import MessageStream, protocol_of
+
+SET_PRESENCE: Final = "relay_presence"
+HOST_SESSIONS: Final = "relay_sessions"
+RELAY_CALLS: Final = frozenset({SET_PRESENCE, HOST_SESSIONS})
+REQUEST: Final = (1 << 63) - 1  # The number of these calls. Clients count from 1, so they never reach it.
+MAX_PRESENCE_LENGTH: Final = 256
+CLOSE_AT_ONCE: Final = 1_000
+CLOSING_PAUSE_S: Final = 0.05
+
+
+def answer_relay_call(
+    end: ClientEnd, call: Call, presences: Callable[[str], Mapping[int, str]], close: Callable[[int], object]
+) -> Response | Failed:
+    """Run one of ``RELAY_CALLS``. ``presences`` returns the sessions of a peer's host, and ``close`` closes one."""
+    if end.rank is not Rank.MEMBER or end.is_of_host:
+        refused = errors.Refused("not-authorized", f"only another member may call {call.method}; nothing changed")
+        return Failed(call.request, 0, 0, errors.encode(refused))
+    match call.arguments:
+        case {"presence": str(presence)} if call.method == SET_PRESENCE and len(presence) <= MAX_PRESENCE_LENGTH:
+            end.presence = presence
+            return Response(call.request, 0, msgpack.packb(None))
+        case {"close": [*sessions]} if call.method == HOST_SESSIONS and all(type(one) is int for one in sessions):
+            own = presences(end.peer_id)
+            for session in sessions:
+                if session in own:
+                    close(session)
+            return Response(call.request, 0, msgpack.packb(list(own.items())))
+    invalid = errors.InvalidCommand(f"the arguments of {call.method} are missing or malformed; nothing changed")
+    return Failed(call.request, 0, 0, errors.encode(invalid))
+
+
+class MemberCalls:
+    """The calls to another member over ``stream``, one at a time. They raise ``TransportError`` or ``MalformedFrame``."""
+
+    def __init__(self, stream: MessageStream) -> None:
+        self._stream = stream
+        self._frames: deque[bytes] = deque()
+
+    async def greet(self) -> Welcome:
+        self._send(Hello(protocol_of(self._stream), "", "", 0))
+        while not isinstance(message := await self._receive(), Welcome):
+            pass
+        return message
+
+    async def probe(self) -> None:
+        """Return once the member has confirmed with a majority that it is up to date."""
+        self._send(PROBE)
+        while await self._receive() != PROBE_ANSWER:
+            pass
+
+    async def close_dead_sessions(self, has_ended: Callable[[str], bool]) -> bool:
+        """Close the sessions of this host's processes that have exited, and wait until they are gone.
+
+        Call ``probe`` first, so that the member knows every session. Return False if its release cannot close them.
+        """
+        dead: list[int] = []
+        while (sessions := await self._host_sessions(dead)) is not None:
+            if dead:
+                await trio.sleep(CLOSING_PAUSE_S)
+            ended = {presence for presence in set(sessions.values()) if has_ended(presence)}
+            dead = [session for session, presence in sessions.items() if presence in ended][:CLOSE_AT_ONCE]
+            if not dead:
+                return True
+        return False
+
+    async def _host_sessions(self, close: list[int]) -> dict[int, str] | None:
+        self._send(Call(REQUEST, HOST_SESSIONS, {"close": close}))
+        while True:
+            message = await self._receive()
+            if isinstance(message, Failed) and message.request == REQUEST:
+                return None
+            if isinstance(message, Response):
+                with suppress(ValueError, TypeError, msgpack.UnpackException):
+                    return {int(session): str(presence) for session, presence in msgpack.unpackb(message.data)}
+                raise MalformedFrame(f"expected pairs of a session and a presence in the answer to {HOST_SESSIONS}")
+
+    def _send(self, message: ToReplica) -> None:
+        self._stream.send(encode(message))
+
+    async def _receive(self) -> ToClient:
+        if not self._frames:
+            self._frames.extend(await self._stream.receive())
+        return decode_to_client(self._frames.popleft())

@@ -1,0 +1,275 @@
+"""Decides when a member relays the clients on its host, and through which other member (docs/internals/relaying.md).
+
+One test covers every cause, from a broken link to a long catch-up: a member can serve if it confirms a linearizable
+read in time. Clients are relayed while this member fails that test and another member passes it. They return when this
+member has passed it for a while, and that time doubles whenever the trouble comes back.
+
+Nothing runs while all is well. The owner calls ``suspect`` when something looks wrong, which starts the tests.
+``relay.py`` moves the clients. All durations here are multiples of the election timeout, so that they suit the network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Final, Protocol, TypeAlias
+
+import trio
+
+from tauraft.errors import TauraftError
+from tauraft.logs import get_logger
+from tauraft.protocol import MalformedFrame, Welcome
+from tauraft.replica import Replica
+from tauraft.service.relay_calls import MemberCalls
+from tauraft.transport.transport import MessageStream, TransportError
+
+_log = get_logger("tauraft.node")
+
+READ_WITHIN: Final = 1.0  # A member that takes longer to confirm a read fails the test.
+POLL_EVERY: Final = 0.2
+# How long this member is tested before others are, if it has no leader or has just started.
+WAIT_WITHOUT_LEADER: Final = 0.2
+WAIT_AT_START: Final = 1.5
+# How long this member may still recover after another has passed. After an election, both do so at about the same time.
+LAST_CHANCE: Final = 0.5
+SEARCH_FOR: Final = 2.0
+SEARCH_AT_ONCE: Final = 6  # members
+ROUND_EVERY: Final = 1.0
+RETURN_AFTER: Final = 5.0
+LONGEST_RETURN_AFTER: Final = 60.0
+FORGIVE_AFTER: Final = 300.0  # Trouble that comes back later than this does not count as a relapse.
+FINISH_CALLS_WITHIN: Final = 20.0
+
+Connect: TypeAlias = Callable[[str], Awaitable[MessageStream]]  # Opens a command stream to the member with a peer id.
+CONNECTION_ERRORS: Final = (TransportError, MalformedFrame, TauraftError, OSError)
+
+
+class RouteUser(Protocol):
+    """The side that moves the clients. ``RelayRoute.run`` calls it."""
+
+    @property
+    def has_calls_in_flight(self) -> bool:
+        """Whether moving the clients now would leave the outcome of an administrative call unknown."""
+
+    def route_changed(self) -> None:
+        """Move the clients, because ``RelayRoute.through`` has changed."""
+
+    def route_checked(self, *, has_closed_dead_sessions: bool) -> None:
+        """Note that the other member has passed the test again."""
+
+    def no_route(self) -> None:
+        """Note that a search has found no member that can serve."""
+
+    def outage_ended(self) -> None:
+        """Note that this member serves again, or that it has no other member to turn to."""
+
+
+class _OwnTest:
+    """Tests this member, with one read in flight at a time."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._asked_s: float | None = None
+        self._limit_s = READ_WITHIN * replica.timing.election_s
+        self._passed_since_s: float | None = None
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether this member is known to fail, so that waiting for it is pointless."""
+        return self._replica.suspension is not None or self._replica.missing_plugin is not None
+
+    def passed_for_s(self) -> float | None:
+        """Return for how long this member has passed every test, or None if it fails."""
+        now_s = trio.current_time()
+        if self.is_blocked or (self._asked_s is not None and now_s - self._asked_s > self._limit_s):
+            self._passed_since_s = None
+        return None if self._passed_since_s is None else now_s - self._passed_since_s
+
+    def forget(self) -> None:
+        self._passed_since_s = None
+
+    def ask(self) -> None:
+        if self._asked_s is None and not self.is_blocked:
+            self._asked_s = trio.current_time()
+            self._replica.read_index(partial(self._answered, self._asked_s))
+
+    def _answered(self, asked_s: float, index: int | None) -> None:
+        self._asked_s, now_s = None, trio.current_time()
+        if index is None or now_s - asked_s > self._limit_s:
+            self._passed_since_s = None
+        elif self._passed_since_s is None:
+            self._passed_since_s = now_s
+
+
+class RelayRoute:
+    """Chooses the member to relay through. ``has_ended`` is the same as in ``CommandService``."""
+
+    def __init__(self, replica: Replica, connect: Connect, has_ended: Callable[[str], bool] | None) -> None:
+        self._replica, self._connect, self._has_ended = replica, connect, has_ended
+        self._election_s = replica.timing.election_s
+        self._own = _OwnTest(replica)
+        self.leader = ""  # The leader that the other member last named.
+        self._wake = trio.Event()
+        self._return_after = RETURN_AFTER
+        self._returned_s = float("-inf")
+        self.is_starting = True  # This member has not passed the test since it started.
+        self._tasks: trio.Nursery
+
+    @property
+    def through(self) -> str:
+        """The peer id of the member that serves this host's clients, or "" if this member does."""
+        return self._replica.relayed_through
+
+    def others(self) -> list[str]:
+        """Return the peer ids of the other members, voters first."""
+        membership = self._replica.raft.membership
+        members = sorted(membership.all_members(), key=lambda member: (member not in membership.voters, member))
+        return list(dict.fromkeys(one.peer_id for one in members if one.peer_id != self._replica.peer_id))
+
+    def suspect(self) -> None:
+        """Test this member soon, or the other member if the clients are relayed."""
+        self._wake.set()
+
+    async def run(self, user: RouteUser) -> None:
+        async with trio.open_nursery() as self._tasks:
+            while True:
+                if self.others():
+                    await self._follow_outage(user)
+                self.is_starting, self._wake = False, trio.Event()
+                user.outage_ended()
+                await self._wake.wait()
+
+    async def _follow_outage(self, user: RouteUser) -> None:
+        """Relay the clients whenever that helps, until this member serves them again."""
+        self._own.forget()
+        wait = WAIT_AT_START if self.is_starting else READ_WITHIN if self._replica.leader else WAIT_WITHOUT_LEADER
+        if not self._own.is_blocked and await self._recovers_within(wait):
+            return
+        while self.others():
+            member = await self._search()
+            if not member:
+                user.no_route()
+                if await self._recovers_within(ROUND_EVERY):
+                    return
+            elif (not self._own.is_blocked and await self._recovers_within(LAST_CHANCE)) or await self._relay(
+                member, user
+            ):
+                return
+
+    async def _recovers_within(self, elections: float) -> bool:
+        with trio.move_on_after(elections * self._election_s):
+            while self._own.passed_for_s() is None:
+                self._own.ask()
+                await trio.sleep(POLL_EVERY * self._election_s)
+        return self._own.passed_for_s() is not None
+
+    async def _relay(self, member: str, user: RouteUser) -> bool:
+        """Relay through ``member`` and its successors. Return whether that ended because this member has recovered."""
+        is_relapse = trio.current_time() - self._returned_s < FORGIVE_AFTER * self._election_s
+        self._return_after = min(2 * self._return_after, LONGEST_RETURN_AFTER) if is_relapse else RETURN_AFTER
+        while member and not self._may_return(user):
+            self._switch(member, user)
+            self._wake = trio.Event()
+            self._own.ask()
+            if await self._check(member, user):
+                await trio.sleep(POLL_EVERY * self._election_s)
+                with trio.move_on_after((ROUND_EVERY - POLL_EVERY) * self._election_s):
+                    await self._wake.wait()
+            elif self._own.passed_for_s() is None:
+                await trio.sleep(POLL_EVERY * self._election_s)
+                member = await self._search()
+            else:
+                break
+        self._switch("", user)
+        has_recovered = self._own.passed_for_s() is not None
+        if has_recovered and not self.is_starting:
+            self._returned_s = trio.current_time()
+        return has_recovered
+
+    def _may_return(self, user: RouteUser) -> bool:
+        passed_s = self._own.passed_for_s()
+        if passed_s is None:
+            return False
+        # A member that has caught up after its start was never in trouble, and a leader serves every request anyway.
+        needed = 0.0 if self.is_starting or self._replica.is_leader else self._return_after
+        if user.has_calls_in_flight:
+            needed += FINISH_CALLS_WITHIN
+        return passed_s >= needed * self._election_s
+
+    def _switch(self, member: str, user: RouteUser) -> None:
+        replica = self._replica
+        if member == replica.relayed_through:
+            return
+        replica.relayed_through = member
+        log = _log.info if self.is_starting and replica.leader and not self._own.is_blocked else _log.warning
+        if member:
+            log("%s: this member %s; it relays its clients through %s", replica.namespace, self._trouble(), member)
+        elif self._own.passed_for_s() is None:
+            log("%s: this member no longer relays its clients, because no other can serve them", replica.namespace)
+        else:
+            log("%s: this member serves its clients itself again", replica.namespace)
+        user.route_changed()
+
+    def _trouble(self) -> str:
+        replica = self._replica
+        if replica.missing_plugin is not None:
+            return "lacks a plugin"
+        if replica.suspension is not None:
+            return "is suspended"
+        return "cannot reach the leader" if replica.leader is None else "is not up to date"
+
+    async def _search(self) -> str:
+        """Return the connected member that passes the test first, or "" if none does in time."""
+        found: list[str] = []
+
+        async def test(member: str) -> None:
+            with suppress(*CONNECTION_ERRORS):
+                async with self._calls_to(member) as calls:
+                    if await self._passes(calls):
+                        found.append(member)
+                        tests.cancel_scope.cancel()
+
+        with trio.move_on_after(SEARCH_FOR * self._election_s):
+            async with trio.open_nursery() as tests:
+                for member in list(filter(self._replica.is_connected, self.others()))[:SEARCH_AT_ONCE]:
+                    tests.start_soon(test, member)
+        return found[0] if found else ""
+
+    async def _check(self, member: str, user: RouteUser) -> bool:
+        """Return whether ``member`` still passes the test, and close the sessions of dead processes through it."""
+        has_passed = has_closed = False
+        with suppress(*CONNECTION_ERRORS), trio.move_on_after(READ_WITHIN * self._election_s) as timeout:
+            async with self._calls_to(member) as calls:
+                has_passed = await self._passes(calls)
+                timeout.deadline += READ_WITHIN * self._election_s
+                has_closed = has_passed and (
+                    self._has_ended is None or await calls.close_dead_sessions(self._has_ended)
+                )
+        if has_passed:
+            user.route_checked(has_closed_dead_sessions=has_closed)
+        return has_passed
+
+    async def _passes(self, calls: MemberCalls) -> bool:
+        welcome = await calls.greet()
+        if not self._is_fellow_member(welcome):
+            return False
+        await calls.probe()
+        self.leader = welcome.leader or self.leader
+        return True
+
+    def _is_fellow_member(self, welcome: Welcome) -> bool:
+        """Return whether the sender belongs to this cluster and counts this node as a member.
+
+        A node that was removed must not go on serving clients, and it may not have learned of its removal.
+        """
+        is_listed = any(member.peer_id == self._replica.peer_id for member in welcome.members)
+        return is_listed and welcome.cluster_id == self._replica.cluster_id
+
+    @asynccontextmanager
+    async def _calls_to(self, member: str) -> AsyncIterator[MemberCalls]:
+        stream = await self._connect(member)
+        try:
+            yield MemberCalls(stream)
+        finally:
+            self._tasks.start_soon(stream.aclose)  # Closing takes seconds if the member has become unreachable.

@@ -1,0 +1,124 @@
+"""Carries the messages of one client on this host to another member, and that member's messages back.
+
+The other member sees an ordinary client that has this node's peer id and a member's rank. That is the identity which
+the processes on this host have here too, so their sessions stay theirs (SAFETY 34) and they gain no rights.
+
+Nothing is retried here. If the stream fails, the client's own connection is closed, and the client resends its requests
+as it does after any reconnection (SAFETY 3, 5). ``relay.py`` decides which messages take this path.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from tauraft.client.requests import IDEMPOTENT_CALLS
+from tauraft.limits import MAX_HELD_BYTES
+from tauraft.protocol import Call, Failed, LeaderIs, Response, ToClient, ToReplica, Welcome, decode_to_client, encode
+from tauraft.replica import ServedReplica
+from tauraft.service.client_ends import ClientEnd
+from tauraft.service.relay_calls import REQUEST, SET_PRESENCE
+from tauraft.service.relay_route import CONNECTION_ERRORS
+from tauraft.transport.transport import MessageStream, StreamClosed, StreamOverloaded, protocol_of
+
+FULL_STREAM_PAUSE_S: Final = 0.02
+
+
+class RelayedLink:
+    """The path of the client at ``end``. It connects at the first message, so a client that asks only for this member's
+    status needs no other member.
+    """
+
+    def __init__(self, end: ClientEnd, replica: ServedReplica, connect: Callable[[], Awaitable[MessageStream]]) -> None:
+        self._end, self._replica, self._connect = end, replica, connect
+        self.calls_in_flight: set[int] = set()  # The unanswered calls that the client would not resend.
+        self._unsent: deque[bytes] = deque()
+        self._unsent_bytes = 0
+        self._has_unsent = trio.Event()
+        self._scope = trio.CancelScope()
+
+    def send(self, message: ToReplica) -> None:
+        if isinstance(message, Call) and message.method not in IDEMPOTENT_CALLS:
+            self.calls_in_flight.add(message.request)
+        frame = encode(message)
+        self._unsent.append(frame)
+        self._unsent_bytes += len(frame)
+        self._has_unsent.set()
+        if self._unsent_bytes > MAX_HELD_BYTES:
+            self.close()
+
+    def close(self) -> None:
+        self._scope.cancel()
+
+    async def run(self) -> None:
+        """Relay until ``close`` is called or the stream ends, and then close the client's connection."""
+        stream = None
+        try:
+            with self._scope, suppress(*CONNECTION_ERRORS):
+                await self._has_unsent.wait()
+                stream = await self._connect()
+                await self._relay(stream)
+            if not self._end.is_closed:
+                self._end.turn_away("this member has lost its connection to the member that it relays through")
+        finally:
+            if stream is not None:
+                await stream.aclose()
+
+    async def _relay(self, stream: MessageStream) -> None:
+        stream.send(encode(replace(self._end.hello, version=protocol_of(stream))))
+        if self._end.presence:
+            stream.send(encode(Call(REQUEST, SET_PRESENCE, {"presence": self._end.presence})))
+        is_welcomed = trio.Event()
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(self._send_all, stream, is_welcomed)
+            with suppress(*CONNECTION_ERRORS):
+                await self._receive_all(stream, is_welcomed)
+            tasks.cancel_scope.cancel()
+
+    async def _send_all(self, stream: MessageStream, is_welcomed: trio.Event) -> None:
+        await is_welcomed.wait()  # The peer may have joined another cluster, where no request may take effect.
+        while True:
+            await self._has_unsent.wait()
+            self._has_unsent = trio.Event()
+            while self._unsent:
+                try:
+                    (stream.send_later if len(self._unsent) > 1 else stream.send)(self._unsent[0])
+                except StreamOverloaded:
+                    await trio.sleep(FULL_STREAM_PAUSE_S)
+                except (StreamClosed, ValueError):
+                    self.close()
+                    return
+                else:
+                    self._unsent_bytes -= len(self._unsent.popleft())
+
+    async def _receive_all(self, stream: MessageStream, is_welcomed: trio.Event) -> None:
+        while True:
+            for frame in await stream.receive():
+                if self._scope.cancel_called:
+                    return
+                message = decode_to_client(frame)
+                if not isinstance(message, Welcome):
+                    self._deliver(message)
+                elif message.cluster_id == self._replica.cluster_id:
+                    is_welcomed.set()  # The client has this node's welcome, so it still knows which node it uses.
+                else:
+                    return
+            # Read on only when the client has, so that large answers wait at the other member and not in this one.
+            has_capacity = trio.Event()
+            if not self._end.postpone(has_capacity.set, 0):
+                return
+            await has_capacity.wait()
+
+    def _deliver(self, message: ToClient) -> None:
+        if isinstance(message, Response | Failed):
+            self.calls_in_flight.discard(message.request)
+            if message.request == REQUEST:
+                return
+        elif isinstance(message, LeaderIs) and message.peer_id == self._replica.peer_id and not self._replica.is_leader:
+            message = LeaderIs("", ())  # The other member has not noticed yet that this one has stepped down.
+        self._end.deliver(message)

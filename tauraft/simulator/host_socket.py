@@ -1,0 +1,27 @@
+"""Simulates a node's Unix socket with a stream of the in-memory network, under a namespace of its own."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tauraft.service.command_service import CommandService
+from tauraft.transport.transport import MessageStream
+
+SOCKET: Final = "/socket"  # The suffix of that namespace.
+
+
+async def serve_socket(service: CommandService, stream: MessageStream) -> None:
+    """Serve the client at the other end of ``stream`` as a process on the node's host. Its name is its presence."""
+    local: Any = _LocalStream(stream, service.peer_id)
+    await service.serve_stream(local, presence=stream.peer_id)
+
+
+class _LocalStream:
+    is_local = True
+
+    def __init__(self, stream: MessageStream, peer_id: str) -> None:
+        self._stream = stream
+        self.peer_id = peer_id
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)

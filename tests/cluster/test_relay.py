@@ -1,0 +1,47 @@
+"""Relaying between real processes, whose other members and local clients may be of an earlier release."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.harness import ROOT, Processes, WorkerError, eventually
+from tests.cluster.test_two_releases import FIRST_RELEASE, ORDERS, of_tree, tree_of
+
+
+@pytest.mark.parametrize(
+    "release",
+    [pytest.param("", marks=pytest.mark.middle)]
+    + [pytest.param(commit, marks=pytest.mark.slow) for commit in (FIRST_RELEASE, "c2bb2a7")],
+)
+def test_a_client_keeps_its_lock_when_its_node_restarts_without_a_plugin(
+    processes: Processes, tmp_path: Path, release: str
+) -> None:
+    others = of_tree(processes, tree_of(release, tmp_path / release) if release else ROOT)
+    today = of_tree(processes, ROOT)
+    members = [
+        where.begin(data_dir=str(tmp_path / f"d{number}"), expect=3, plugins=["tests.released.acme_orders"])
+        for number, where in enumerate((today, others, others))
+    ]
+    for member in members:
+        member.answer()
+    directory = str(tmp_path / "d0")
+    client = others.node(kind="Client", data_dir=directory, session_ttl=60)
+    token = client.ask("kept.setdefault('hold', cluster.lock('job').acquire()).token")
+    members[0].kill()
+
+    with pytest.raises(WorkerError, match="PluginMissing"):
+        today.node(data_dir=directory)
+    today.workers[-1].process.wait()
+    today.start(["-m", "tauraft", "up", "/raft/test", "--data-dir", directory, "--preset", "local"])
+
+    assert client.ask(f"cluster.query({ORDERS}.CountReceipts('none'), timeout=25)") == 0
+    client.ask("cluster.kv.put('key', b'relayed') and None")
+    assert client.ask("cluster.lock('job').info().token") == token
+    assert not client.ask("kept['hold'].lost.is_set()")
+    assert any("relays them" in warning for warning in client.ask("list(cluster.status().warnings)"))
+    if not release:
+        assert today.tauraft("d0", "kv", "get", "key").returncode == 0
+        client.kill()
+        eventually(lambda: members[1].ask("cluster.lock('job').info().token") != token, "the lock is released", 10)
