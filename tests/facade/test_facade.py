@@ -19,6 +19,7 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.primitives import AsyncPrimitives
+from tauraft.testing import MemoryCluster
 from tauraft_plugins.fencing.fsm import Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
@@ -103,6 +104,31 @@ def test_kv_puts_gets_deletes_and_pages(cluster: Primitives) -> None:
     assert kv.delete(prefix="many/", in_parts=True) == 1_000 and kv.count() == 1
     kv.delete("other")
     assert kv.count() == 0
+
+
+def test_a_deletion_in_parts_is_bounded_by_bytes(
+    cluster: Primitives, host: MachineHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tauraft_primitives.kv._blocking.PART_BYTES", 5_000)
+    for number in range(60):
+        cluster.kv.put(f"k/{number:02}", bytes(1_000 if 10 <= number < 40 else 1))
+    frames: list[Any] = []
+    assert host.replica is not None
+    host.replica.machine.on_changes.append(frames.extend)
+    assert cluster.kv.delete(prefix="k/", in_parts=True) == 60
+    sizes = [sum(len(old.value) for table, _, old, _ in one.changes if table == "tauraft.kv/kv") for one in frames]
+    assert sum(sizes) == 30_030 and max(sizes) <= 5_000
+
+
+def test_bulk_calls_fall_back_to_the_commands_of_earlier_releases_below_level_3(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("TAURAFT_MAX_LEVEL", "2")
+    with MemoryCluster() as cluster:
+        assert cluster.status().level == 2
+        cluster.kv.put("k/1", b"")
+        assert cluster.kv.delete(prefix="k/", in_parts=True) == 1
+        assert len(cluster.queue("q").put_many([b""] * 100)) == len(cluster.queue("q").claim_many(200)) == 100
 
 
 def test_kv_conditions(cluster: Primitives) -> None:

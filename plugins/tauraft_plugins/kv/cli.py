@@ -68,7 +68,7 @@ def get(target: Target, key: str, consistency: Any, at_revision: int | None) -> 
 @click.option("--prefix", default=None, help="Delete all keys that start with it instead.")
 @click.option("--range", "bounds", nargs=2, default=None, help="LOW HIGH: delete LOW <= key < HIGH instead.")
 @click.option("--all", "everything", is_flag=True, help="Delete every key instead.")
-@click.option("--in-parts", is_flag=True, help="Delete 1,000 keys at a time, so that other commands can run.")
+@click.option("--in-parts", is_flag=True, help="Delete up to 1,000 keys at a time, so that other commands can run.")
 @pass_target
 def delete(
     target: Target,

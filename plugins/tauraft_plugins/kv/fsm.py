@@ -126,10 +126,15 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
                 f"the range holds more than {MAX_DELETED} keys, and nothing was deleted: delete it in parts",
                 option="high",
             )
-        keys = [key for key, _ in islice(self.kv.range(command.low, command.high), most)]
-        for key in keys:
+        rows = list(islice(self.kv.range(command.low, command.high), most))
+        if command.most_bytes is not None and sum([len(row.value) for _, row in rows]) > command.most_bytes:
+            raise TooLarge(
+                f"the values have more than {command.most_bytes} bytes, and nothing was deleted: delete fewer at once",
+                option="most",
+            )
+        for key, _ in rows:
             self._delete(key, context)
-        return len(keys)
+        return len(rows)
 
     @applies(WriteBatch)
     def write_batch(self, command: WriteBatch, context: Context) -> int:
@@ -220,7 +225,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         lease = self.leases.get(query.id)
         if lease is None:
             return None
-        keys = sum(1 for _ in self.attached.under(query.id))
+        keys = self.attached.count((query.id, ""), (query.id + 1, ""))
         return LeaseInfo(query.id, lease.token, lease.session, lease.ttl_ns / NANOSECONDS, keys)
 
     @applies(LeaseEnds)
@@ -320,7 +325,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         most = MAX_PAGE if query.limit is None else min(query.limit, MAX_PAGE)
         with_values, size = isinstance(query, Items), 0
         for key, row in rows:
-            weight = len(key) + (len(row.value) if with_values else 0)
+            weight = len(key.encode()) + (len(row.value) if with_values else 0)
             if len(found) == most or (size and size + weight > PAGE_BYTES):
                 return found, revision, f"{revision}:{key}"
             found.append((key, row))

@@ -56,6 +56,7 @@ R = TypeVar("R")
 LAST_CODE_POINT = 0x10FFFF
 MAX_NUMBER = (1 << 63) - 1
 PART = 1_000
+PART_BYTES = 16 << 20  # Each replica hashes the deleted values, which takes about 30 ms for this many.
 
 
 class KV:
@@ -168,8 +169,8 @@ class KV:
         - ``key``: Delete this key.
         - ``prefix``: Delete all keys that start with this. The empty string matches every key.
         - ``range``: A pair ``(low, high)``. Delete the keys with ``low <= key < high``.
-        - ``in_parts``: Delete any number of keys in batches of 1,000, between which other commands can run. ``timeout``
-          then applies to each batch.
+        - ``in_parts``: Delete any number of keys in batches of up to 1,000 keys and 16 MiB, between which other commands
+          can run. ``timeout`` then applies to each batch.
         - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
         """
         timeout_s = check_timeout(timeout)
@@ -183,12 +184,27 @@ class KV:
             low, high = _check_range(range)
         if not in_parts:
             return self._cluster.submit(DeleteRange(low, high), timeout=timeout_s)
-        count = 0
+        return self._delete_in_parts(low, high, timeout_s)
+
+    def _delete_in_parts(self, low: str, high: str | None, timeout_s: float | None) -> int:
+        count, most = 0, PART
+        most_bytes: int | None = PART_BYTES
         while True:
-            deleted = self._cluster.submit(DeleteRange(low, high, PART), timeout=timeout_s)
-            count += deleted
-            if deleted < PART:
-                return count
+            try:
+                deleted = self._cluster.submit(DeleteRange(low, high, most, most_bytes), timeout=timeout_s)
+            except errors.TooLarge:
+                if most == 1:
+                    raise
+                most = max(1, most // 4)
+            except errors.InvalidCommand:
+                if most_bytes is None:
+                    raise
+                most_bytes = None  # the cluster is below level 3
+            else:
+                count += deleted
+                if deleted < most:
+                    return count
+                most = min(PART, most + most // 4 + 1)
 
     def keys(
         self, prefix: str = "", *, limit: int | None = None, cursor: str | None = None, timeout: float | None = None

@@ -174,12 +174,14 @@ class Delete(Checked, Command[int], fsm=KV):
 class DeleteRange(Command[int], fsm=KV):
     """Delete the keys with ``low <= key < high``, and return how many were deleted.
 
-    If ``high`` is None, there is no upper bound. ``most`` limits the deletion to that many keys, lowest first.
+    If ``high`` is None, there is no upper bound. ``most`` limits the deletion to that many keys, lowest first. If
+    their values have more than ``most_bytes`` together, the command raises ``TooLarge`` (from cluster level 3).
     """
 
     low: str
     high: str | None
     most: int | None = None
+    most_bytes: int | None = dataclasses.field(default=None, metadata={"tauraft_level": 3})
 
 
 @dataclass(frozen=True, slots=True)
