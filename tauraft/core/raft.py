@@ -496,6 +496,21 @@ class Raft:
         if isinstance(self._state, Leader):
             self._state.send_withheld()
 
+    def signs_of_life(self) -> tuple[Message, ...]:
+        """Return messages to send at once, which show that this member is alive although it reads no messages.
+
+        The driver may call this while it applies committed entries. A leader sends heartbeats and its commit index. A
+        follower sends a heartbeat reply that confirms no read.
+        """
+        state = self._state
+        if isinstance(state, Leader):
+            state.show_life()
+        elif self.leader is not None and self.is_term_saved:
+            self.send_now(HeartbeatReply(self.me, self.leader, self.term, self.cluster_id))
+        messages = tuple(self._messages_now)
+        self._messages_now.clear()
+        return messages
+
     def acknowledged(self) -> Mapping[Member, Index]:
         """Return the last index that each other member has acknowledged in this term.
 

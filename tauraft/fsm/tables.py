@@ -21,6 +21,7 @@ Nothing here is thread-safe. Use it only on the engine's event loop.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from gc import is_tracked
 from hashlib import blake2b
 from itertools import islice
@@ -43,6 +44,9 @@ V = TypeVar("V")
 D = TypeVar("D")
 
 DIGEST_BITS: Final = 128
+# ``TableSet.on_progress`` is called after this many rows are written or hashed, which takes about 10 ms.
+PROGRESS_ROWS: Final = 1_000
+BYTES_LIKE_A_ROW: Final = 4_096  # hashing this much of a large row counts as one more row
 MODULUS = 1 << DIGEST_BITS
 _HASHER: Final = blake2b(digest_size=DIGEST_BITS // 8)  # copying a hasher is faster than creating one
 
@@ -231,6 +235,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         tables.journal += (self, key, old)
         for view in tables.views:
             view.preserve(self, key, old)
+        tables.rows_until_progress -= 1
+        if tables.rows_until_progress <= 0:
+            with suppress(RecursionError):  # replicas get here at different rows, so it must not affect the handler
+                tables.report_progress()
         return tables
 
     def _too_large(self, what: str, packed: Any, limit: int) -> TooLarge:
@@ -277,7 +285,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
         ``committed`` has the committed row of each key that an open scope has changed.
         """
-        count, total, stale = min(max_rows, len(self.stale)), self.digest, self.stale
+        count, total, stale, tables = min(max_rows, len(self.stale)), self.digest, self.stale, self._set
+        assert tables is not None
         for _ in range(count):
             key, old = stale.popitem()
             new = committed[key] if committed and key in committed else self.rows.get(key, ABSENT)
@@ -288,6 +297,9 @@ class Table(MutableMapping[K, V], Generic[K, V]):
                     data = self.row_codec.encode_accepted(row)
                     total += sign * row_hash(self.name, encoded, data)
                     self.size_bytes += sign * row_size(encoded, data, self.is_flat)
+                    tables.rows_until_progress -= 1 + len(data) // BYTES_LIKE_A_ROW
+            if tables.rows_until_progress <= 0:
+                tables.report_progress()
         self.digest = total % MODULUS
         return count
 
@@ -317,6 +329,9 @@ class TableSet:
         self.views: list[_Observer] = []
         self._unfolded: dict[str, Table[Any, Any]] = {}  # tables with rows that their digest does not include yet
         self.writer = ""
+        # Called now and then during long work, even within a handler. It must not raise, or touch the tables.
+        self.on_progress: Callable[[], object] = lambda: None
+        self.rows_until_progress = PROGRESS_ROWS
         # This is never below ``size_bytes()``, even with the changes of open scopes. Each write raises it, and the
         # quota lowers it again when it has to know the exact size (``tauraft.machine.quota``).
         self.size_bound = 0
@@ -351,6 +366,10 @@ class TableSet:
         for table in self:
             table._set = self
         self._unfolded = {table.name: table for table in self if table.stale}
+
+    def report_progress(self) -> None:
+        self.rows_until_progress = PROGRESS_ROWS
+        self.on_progress()
 
     # Scopes.
 

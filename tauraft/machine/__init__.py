@@ -20,12 +20,13 @@ from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.machine.trials import RunInWorker, Trials, TrialState, judge
 from tauraft.machine.unknown import AWAITED
 from tauraft.machine.weights import weigh_value
+from tauraft.machine.whole_stack import has_spare_stack
 
 __all__ = [
     "AT_ONCE", "AWAITED", "BETWEEN_WAITS_NS", "Batch", "BatchError", "ChangeLog", "Item", "Jury", "MAX_FIRED_PER_ENTRY", "Machine",
     "Outcome", "PluginErrors", "PreparedState", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
     "StoredState", "Trial", "TrialState", "Trials", "Verdict", "decode_batch", "decode_fields", "encode_batch", "encode_fields",
-    "judge", "load_plugins", "pack_item", "read_header", "unpack_items", "unpack_parts", "weigh_value",
+    "has_spare_stack", "judge", "load_plugins", "pack_item", "read_header", "unpack_items", "unpack_parts", "weigh_value",
     "Floor", "choose_floor",
     "Handler", "HandlerMonitor", "handler_that_raised", "MemoryRow", "reserve_bytes",
     "ImageReader", "hash_rows", "is_digest",

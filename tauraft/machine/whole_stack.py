@@ -10,9 +10,12 @@ from __future__ import annotations
 
 import threading  # noqa: TID251 - a stack of its own is all that is wanted of it, and it is over when this returns
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 T = TypeVar("T")
+
+SPARE_FRAMES: Final = 100  # enough to encode and send a message
+_THREAD: Final = "tauraft-whole-stack"
 
 
 def run_with_whole_stack(run: Callable[[], T]) -> T:
@@ -26,9 +29,26 @@ def run_with_whole_stack(run: Callable[[], T]) -> T:
         except BaseException as error:  # raised again below
             errors.append(error)
 
-    thread = threading.Thread(target=body, name="tauraft-whole-stack")
+    thread = threading.Thread(target=body, name=_THREAD)
     thread.start()
     thread.join()
     if errors:
         raise errors[0]
     return results[0]
+
+
+def has_spare_stack() -> bool:
+    """Return whether the engine's own code may run on top of the handler that is calling.
+
+    It may not in the thread of ``run_with_whole_stack``, or where a ``RecursionError`` could interrupt it.
+    """
+    try:
+        _descend(SPARE_FRAMES)
+    except RecursionError:
+        return False
+    return threading.current_thread().name != _THREAD
+
+
+def _descend(frames: int) -> None:
+    if frames:
+        _descend(frames - 1)

@@ -18,19 +18,23 @@ from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from typing import Final, Protocol
 
-from tauraft.core import Entry, EntryKind, HardState, Index, Membership, Raft, SnapshotMeta, decode_change
+from tauraft.core import Entry, EntryKind, HardState, Index, Membership, Message, Raft, SnapshotMeta, decode_change
 from tauraft.errors import PluginMissing
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, Outcome, SessionEvent, Verdict, unpack_parts
 from tauraft.names import SYSTEM
 from tauraft.replica.clock import Clock, ClusterClock
 from tauraft.replica.disk_trust import MOVE_AWAY
+from tauraft.replica.long_apply import LongApply
 from tauraft.replica.progress import Progress
-from tauraft.replica.proposer import Proposer
+from tauraft.replica.proposer import NEVER_NS, Proposer
 from tauraft.replica.snapshots import SnapshotMover
 from tauraft.replica.stored_log import StoredLog
 
 _log = get_logger("tauraft.node")
+# Changed rows are hashed when they reach this size, even if no checkpoint is due. That takes about 50 ms, and frees the
+# old rows.
+MAX_UNHASHED_BYTES: Final = 32 << 20
 MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
 LONG_BACKLOG: Final = 32  # progress is reported if more committed entries than this are waiting
 
@@ -43,6 +47,8 @@ class AppliedListener(Protocol):
     def membership_applied(self, membership: Membership) -> None: ...
 
     def applying_stopped(self) -> None: ...
+
+    def send_now(self, messages: Sequence[Message]) -> None: ...
 
     def wake(self) -> None: ...
 
@@ -71,6 +77,9 @@ class Applying:
         self._committed: Index = machine.applied_index  # the last committed entry that the Raft core handed over
         self._waiting: list[tuple[Index, int, Callable[[], object]]] = []
         self._order = 0
+        self._long = LongApply(raft, clock, listener.send_now)
+        machine.tables.on_progress = self._long.progressed
+        self._hashed_bytes = 0  # the change log's ``total_bytes`` when all changed rows were last hashed here
         self._replay: tuple[Progress, Index] | None = None  # a long backlog, and the index at which it began
 
     @property
@@ -109,12 +118,19 @@ class Applying:
             events: Sequence[SessionEvent] = ()
             decoded = self._proposer.take_decoded(entry)
             if entry.kind is EntryKind.BATCH:
-                began_ns = self._clock.monotonic_ns()
+                began_ns = self._long.since_ns = self._clock.monotonic_ns()
                 try:
                     outcomes, events = machine.apply(entry, decoded)
+                    if machine.change_log.total_bytes - self._hashed_bytes > MAX_UNHASHED_BYTES:
+                        self._hashed_bytes = machine.change_log.total_bytes
+                        machine.tables.fold(machine.tables.stale_rows)
                 except PluginMissing as missing:
                     self.stop(missing)
                     return
+                finally:
+                    self._long.since_ns = NEVER_NS
+                if self._long.failure is not None:
+                    raise self._long.failure
                 if decoded:
                     self._proposer.queue.took(decoded, began_ns, self._clock.monotonic_ns())
             elif entry.kind is EntryKind.CONFIG:

@@ -773,6 +773,11 @@ class Replica:
         self._written(ready)
         return True
 
+    def send_now(self, messages: Sequence[RaftMessage]) -> None:
+        """Send Raft messages in the middle of a turn."""
+        self._send(messages)
+        self._flush()
+
     def _flush(self) -> None:
         """Send the buffered frames now instead of at the end of the turn, and then resume buffering."""
         self._channel.flush()

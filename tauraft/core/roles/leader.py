@@ -458,6 +458,12 @@ class Leader:
         if self._is_round_withheld:
             self._send_heartbeats()
 
+    def show_life(self) -> None:
+        """Send every member the commit index and a heartbeat, without advancing time."""
+        self.send_withheld()
+        self._send_heartbeats()
+        self.flush()
+
     # Sending.
 
     def _send_heartbeats(self, payload: bytes = b"") -> None:

@@ -1,0 +1,133 @@
+"""While a replica applies a long entry, the others hear from it, and apply the entry at the same time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tauraft.fsm import tables
+from tauraft.fsm.payloads import encode_message
+from tauraft.limits import MIB, SECOND_NS
+from tauraft.machine import has_spare_stack
+from tauraft.machine.batch import Item
+from tauraft.machine.whole_stack import run_with_whole_stack
+from tauraft.protocol.system import Open
+from tauraft.replica import applying
+from tauraft_plugins.kv.fsm import KeyValue
+from tauraft_primitives.kv.messages import Delete, Put, Write, WriteBatch
+from tests.replica.cluster import Cluster
+
+KEYS = 50
+BATCH = WriteBatch(tuple(Write(f"k{number}", b"v") for number in range(KEYS)))
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    monkeypatch.setattr(tables, "PROGRESS_ROWS", 1)
+    cluster = Cluster("abc").start()
+    leader = cluster.elect("a")
+    cluster.tick(5)
+    leader.propose_system(Open(b"nonce", b"hash", 3_600 * SECOND_NS, "a", "host", 1, "test"))
+    cluster.tick(2)
+    return cluster
+
+
+@pytest.fixture
+def submit(cluster: Cluster) -> Callable[[Any], None]:
+    (session,) = cluster["a"].machine.sessions
+    sequences: Iterator[int] = iter(range(1, 1_000))
+
+    def submit(command: Any) -> None:
+        cluster["a"].propose([Item(session.id, next(sequences), 0, 0, encode_message(command))])
+        cluster.pump()
+
+    return submit
+
+
+def keys_of(cluster: Cluster, letter: str) -> Any:
+    return cluster[letter].machine.tables["tauraft.kv/kv"]
+
+
+def slow_down(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, letters: str, seen: Callable[[], object]) -> None:
+    """Make each key take a heartbeat's time on these replicas. The others keep running, and ``seen`` is called."""
+    put = KeyValue._put
+
+    def slow_put(fsm: KeyValue, *arguments: Any) -> None:
+        put(fsm, *arguments)
+        busy = [letter for letter in cluster.nodes if cluster[letter]._loop.is_turning]
+        if not any(keys_of(cluster, letter) is fsm.kv for letter in letters):
+            return
+        cluster.clock.now_ns += SECOND_NS // 10
+        frames, cluster.frames = cluster.frames, []
+        for sender, to, frame in frames:
+            if to in busy:
+                cluster.frames.append((sender, to, frame))
+            elif not cluster.drops(sender, to, frame):
+                cluster[to].frames_received(sender, [frame])
+        for letter in cluster.nodes:
+            if letter not in busy:
+                cluster[letter].turn()
+        seen()
+
+    monkeypatch.setattr(KeyValue, "_put", slow_put)
+
+
+def test_followers_apply_a_long_entry_with_the_leader_and_start_no_election(
+    cluster: Cluster, submit: Callable[[Any], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    term, seen = cluster["a"].raft.term, []
+    slow_down(cluster, monkeypatch, "a", lambda: seen.append([len(keys_of(cluster, one)) for one in "abc"]))
+    submit(BATCH)
+    assert seen[4] == [5, KEYS, KEYS]
+    cluster.tick(2)
+    assert [cluster[letter].raft.term for letter in "abc"] == [term] * 3
+
+
+def test_a_leader_keeps_leading_while_the_follower_that_it_needs_applies_a_long_entry(
+    cluster: Cluster, submit: Callable[[Any], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.drops = lambda sender, to, frame: "c" in (sender, to)
+    leads = []
+    slow_down(cluster, monkeypatch, "b", lambda: leads.append(cluster["a"].is_leader))
+    submit(BATCH)
+    cluster.tick(2)
+    assert leads == [True] * KEYS
+
+
+def test_a_failure_to_send_stops_the_replica_and_is_not_the_answer_of_the_command(
+    cluster: Cluster, submit: Callable[[Any], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(raft: object) -> None:
+        raise OSError("the log cannot be read")
+
+    slow_down(cluster, monkeypatch, "a", lambda: None)
+    monkeypatch.setattr(type(cluster["a"].raft), "signs_of_life", fail)
+    with pytest.raises(OSError, match="the log cannot be read"):
+        submit(BATCH)
+    assert len(keys_of(cluster, "a")) == KEYS
+
+
+def test_nothing_is_sent_from_a_deep_stack_or_from_another_thread() -> None:
+    def near_the_limit() -> bool:
+        try:
+            return near_the_limit()
+        except RecursionError:
+            return has_spare_stack()
+
+    assert has_spare_stack()
+    assert not near_the_limit()
+    assert not run_with_whole_stack(has_spare_stack)
+
+
+def test_large_deleted_rows_are_hashed_and_freed_without_waiting_for_a_checkpoint(
+    cluster: Cluster, submit: Callable[[Any], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(6):
+        submit(Put(f"k{number}", bytes(MIB // 8)))
+    cluster["a"].machine.tables.digest()
+    monkeypatch.setattr(applying, "MAX_UNHASHED_BYTES", MIB // 4)
+    for number in range(6):
+        submit(Delete(f"k{number}"))
+        assert len(keys_of(cluster, "a").stale) <= 2
