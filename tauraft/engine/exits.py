@@ -4,13 +4,16 @@ Worker processes forked by ``multiprocessing`` or Celery exit through ``os._exit
 progress, so a cron job could run twice although no process was killed. Each of these libraries has its own exit hook,
 which this module uses.
 
-uWSGI calls C's ``exit``, where OpenSSL cleans up before Python's ``atexit`` runs. Signing or hashing anything after
-that causes a segmentation fault. C runs exit handlers in reverse order, so this module registers its own after
-OpenSSL's.
+uWSGI ends Python from one of C's exit handlers, which run in reverse order of their registration. If OpenSSL registered
+its handler later than uWSGI, it cleans up before Python's ``atexit`` runs, and signing or hashing anything after that
+causes a segmentation fault. That is the order in uWSGI 2.0.21. In 2.0.31 it is the order only if OpenSSL is first used
+after the application was loaded. This module therefore registers a handler after OpenSSL's, and withdraws it if Python
+ends first, because calling into a finalized interpreter would crash too.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 from collections.abc import Callable
@@ -67,7 +70,11 @@ def _before_openssl_ends(close: Callable[[], object]) -> None:
     process = os.getpid()
     call = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: close() if os.getpid() == process else None)
     try:
-        ctypes.CDLL(None).__cxa_atexit(call, None, None)
+        libc = ctypes.CDLL(None)
+        register, run_and_withdraw = libc.__cxa_atexit, libc.__cxa_finalize
     except AttributeError:
-        return  # this C library has no __cxa_atexit
+        return  # this C library has no such functions
+    owner = ctypes.cast(call, ctypes.c_void_p)  # any unique address identifies the handlers to withdraw
+    register(call, None, owner)
     _kept.append(call)
+    atexit.register(run_and_withdraw, owner)

@@ -146,6 +146,7 @@ def application(environ, start_response):
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(why_not()), reason=why_not())
 def test_a_worker_that_is_told_to_end_finishes_its_work_before_openssl_is_gone(tmp_path: Path) -> None:
+    """``.ci/run`` runs this with Debian's uWSGI and with the current one, whose exit handlers have different orders."""
     (tmp_path / "app.py").write_text(WORKING)
     done, log = tmp_path / "done", tmp_path / "log"
     with log.open("wb") as output:

@@ -207,6 +207,19 @@ def test_snapshots_in_a_directory_of_their_own_are_read_there(processes: Process
     assert again == found
 
 
+def test_a_plugin_whose_annotations_are_lazy_is_migrated(processes: Processes) -> None:
+    """Since Python 3.14 they are, unless the module imports ``annotations`` from ``__future__``."""
+    unpack("816798e", processes.directory)
+    copy = shutil.copytree(
+        ROOT / "examples/acme_counter/v1/src/acme_counter", processes.directory / "site/acme_counter"
+    )
+    (copy / "fsm.py").write_text((copy / "fsm.py").read_text().replace("from __future__ import annotations", ""))
+    assert "old_data" in tauraft(processes, 0, "migrate", "--yes")
+    member = begin(processes, 0)
+    member.answer(60)
+    assert member.ask(WHAT_IS_MISSING) == []
+
+
 def test_a_plugin_that_is_missing_is_named_and_nothing_is_changed(processes: Processes) -> None:
     unpack("816798e", processes.directory)
     before = content_of(processes.directory / "d1" / "raft-kept")
