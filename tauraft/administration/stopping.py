@@ -10,6 +10,7 @@ least one sees the other, even if different leaders handle them.
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
@@ -21,7 +22,7 @@ from tauraft.administration.reservations import Reservations
 from tauraft.administration.roll_call import TIMEOUT_S as ROLL_CALL_S, RollCall, own_answer
 from tauraft.administration.surroundings import Surroundings
 from tauraft.core import Member
-from tauraft.errors import InvalidCommand, NoLeader, NotLeader, Refused, TauraftError, Unavailable
+from tauraft.errors import InvalidCommand, NotLeader, Refused, TauraftError, Unavailable
 from tauraft.protocol import FORWARDED, MalformedFrame
 from tauraft.replica import HealthState, LeaderInfo, Replica, name_of
 from tauraft.transport.transport import TransportError
@@ -51,19 +52,29 @@ class Stopping:
         arguments = {**arguments, "member": member.peer_id, "request_id": request_id}
         if member == replica.me:
             return await self._judge_node(arguments)
-        if FORWARDED not in arguments and self._around.forward is not None and replica.is_connected(member.peer_id):
-            try:
-                verdict: Verdict = await self._around.forward(self._where(member), "can_stop", arguments)
-            except (InvalidCommand, NoLeader):
-                pass  # it runs an earlier release or serves no requests, so only this namespace can be checked
-            except Unavailable:
-                if self._is_working(member):
-                    return self._verdict(member, Objection("it did not say which namespaces it runs"))
-            else:
-                return verdict
+        if FORWARDED not in arguments and (verdict := await self._ask_node(member, arguments)) is not None:
+            return verdict
         with trio.move_on_after(TIMEOUT_S):
             return await self._ask_leader(member, arguments)
         return self._verdict(member, Objection("the leader did not answer in time"))
+
+    async def _ask_node(self, member: Member, arguments: dict[str, Any]) -> Verdict | None:
+        """Return the verdict of the member's own node, or None if only this namespace can be checked.
+
+        That is the case if the member is down, lacks a plugin, or runs release 0.3.0 or earlier.
+        """
+        is_working = self._is_working(member)
+        if self._around.forward is None or not (is_working or self._replica.is_connected(member.peer_id)):
+            return None
+        with trio.move_on_after(math.inf if is_working else ROLL_CALL_S), suppress(Unavailable):
+            try:
+                verdict: Verdict = await self._around.forward(self._where(member), "can_stop", arguments)
+            except InvalidCommand:
+                return None
+            return verdict
+        if self._is_working(member):
+            return self._verdict(member, Objection("it did not say which namespaces it runs"))
+        return None
 
     async def _judge_node(self, arguments: dict[str, Any]) -> Verdict:
         """Combine the verdicts of all namespaces that this node runs."""

@@ -62,7 +62,9 @@ async def show_cluster(view: View) -> Sequence[Block]:
                     Badge(member.health, _tone_of(member)),
                     *((None, None) if member.health == "unknown" else (member.lag_bytes, member.lag_s)),
                     " ".join(address.partition("/p2p/")[0] for address in member.addresses),
-                    "" if member.is_leader else Form("lead", "Transfer leadership", hidden={"peer_id": member.peer_id}),
+                    ""
+                    if member.is_leader or member.role != "voter"
+                    else Form("lead", "Transfer leadership", hidden={"peer_id": member.peer_id}),
                 )
                 for member in status.members
             ],

@@ -76,7 +76,7 @@ def _of_connections(told: Sequence[Facts]) -> Iterator[Finding]:
                     f"{one['name']} and {other['name']} are not connected",
                     f"let {one['name']} connect to {where}",
                 )
-            elif other["addresses"] and set(other["addresses"]) <= set(one["out_of_reach"]):
+            elif other["addresses"] and set(other["addresses"]) <= set(one.get("out_of_reach", ())):
                 yield Finding(
                     False,
                     f"{one['name']} cannot connect to {other['name']}, only the other way round",

@@ -104,7 +104,7 @@ def lead(member: Worker, others: list[Worker]) -> None:
             try:
                 leader.ask(f"cluster.transfer_leadership({peer_id!r})")
             except WorkerError as error:
-                if error.kind != "NoLeader":  # it has just handed over
+                if error.kind not in ("NoLeader", "Refused"):  # it has just handed over, or the member is catching up
                     raise
         return False
 
@@ -139,6 +139,25 @@ def test_members_of_this_tree_and_of_the_one_before_it_work_together(processes: 
     for worker in (old, new, third):
         assert worker.ask("cluster.get('after')") == "the snapshot"
         assert worker.ask("cluster.state") in ("leader", "follower")
+
+
+def test_can_stop_guides_an_upgrade_while_the_last_release_leads(processes: Processes, tmp_path: Path) -> None:
+    released = of_tree(processes, tree_of("c2bb2a7", tmp_path / "released"))
+    leader, new, old = members = [
+        release.begin(data_dir=str(tmp_path / f"d{number}"), expect=3)
+        for number, release in enumerate((released, processes, released))
+    ]
+    for worker in members:
+        worker.answer()
+    lead(leader, [new, old])
+    leader_id, old_id = (worker.ask("cluster.peer_id") for worker in (leader, old))
+    assert new.ask(f"cluster.can_stop({old_id[-6:]!r}, wait=20).can_stop")
+    old.kill()
+    assert new.ask("list(cluster.can_stop().away)") == [old_id]
+    processes.again(old)
+    assert new.ask(f"cluster.can_stop({leader_id!r}, wait=20).can_stop")
+    new.ask(f"cluster.transfer_leadership({old_id[-6:]!r})")
+    assert new.ask("cluster.leader.peer_id") == old_id
 
 
 def test_the_first_release_this_one_and_a_later_one_work_together(processes: Processes, tmp_path: Path) -> None:
