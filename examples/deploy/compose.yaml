@@ -4,6 +4,14 @@
 #   docker compose up --build
 #   docker compose exec node1 tauraft -n /raft/app status
 #   curl http://127.0.0.1:8081/readyz
+#
+# To upgrade, replace one node at a time, each when the cluster can spare it:
+#
+#   docker compose build
+#   for node in node1 node2 node3; do
+#     docker compose exec $node tauraft -n /raft/app can-stop --wait 300 --reserve || break
+#     docker compose up --detach --no-deps $node
+#   done
 
 x-node: &node
   build: .

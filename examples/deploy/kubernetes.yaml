@@ -37,7 +37,7 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "8080"
     spec:
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 120  # includes the preStop hook
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -64,6 +64,12 @@ spec:
           ports:
             - {name: tauraft, containerPort: 4001}
             - {name: http, containerPort: 8080}
+          lifecycle:
+            # Readiness and the disruption budget pace rollouts and drains. This hook also covers a member that has just
+            # failed, and pods that are deleted together. It can only delay the stop, not prevent it.
+            preStop:
+              exec:
+                command: [tauraft, -n, /raft/app, can-stop, --wait, "60", --reserve]
           livenessProbe:
             httpGet: {path: /livez, port: http}
             initialDelaySeconds: 10

@@ -49,6 +49,17 @@ def test_what_they_start_is_a_command_with_options_that_there_are() -> None:
         assert "--http" in command and why_wrong(" ".join(command)) is None, where
 
 
+def test_a_stop_waits_until_the_cluster_can_spare_the_member_and_has_time_for_that() -> None:
+    unit, pod = text_of("tauraft.service"), kubernetes()["StatefulSet"]["spec"]["template"]["spec"]
+    (line,) = re.findall(r"^ExecStop=(.*)$", unit, flags=re.MULTILINE)
+    for command, allowed_s in (
+        (shlex.split(line), int(re.findall(r"TimeoutStopSec=(\d+)", unit)[0])),
+        (pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"], pod["terminationGracePeriodSeconds"]),
+    ):
+        assert {"can-stop", "--reserve"} <= set(command) and why_wrong(" ".join(command[1:])) is None
+        assert int(command[command.index("--wait") + 1]) + 30 <= allowed_s
+
+
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
 def test_commands_that_they_tell_people_exist(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
