@@ -70,6 +70,11 @@ class QuotaKeeper:
         return due
 
     @property
+    def needs_ticks(self) -> bool:
+        """Whether a command may become due without another entry being applied."""
+        return (self._machine.applied_index, self._raft.is_leader, self.own_memory()) != self._none_due_at
+
+    @property
     def awaits_first_quota(self) -> bool:
         """Whether this replica leads a new cluster that is about to get its quota."""
         machine = self._machine
