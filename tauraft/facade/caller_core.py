@@ -63,6 +63,7 @@ CLOSE_TIMEOUT_S: Final = 5.0
 WORK_TIMEOUT_S: Final = 5.0  # how long a close waits for work in progress before it ends the session
 BODIES_TIMEOUT_S: Final = 1.0
 RETRY_PAUSE_S: Final = 0.25
+QUOTA_PAUSE_S: Final = 2.0  # longer, because each attempt that the quota refuses is a log entry
 START_REMINDER_S: Final = 5.0
 check_consistency: Final = one_of(Consistency)
 _NEW, _STARTING, _RUNNING, _CLOSED = "new", "starting", "running", "closed"
@@ -335,13 +336,15 @@ class CallerCore(OfThisProcess):
             done(None, error)
 
     def retry_later(self, error: BaseException | None, retry: Callable[[], object]) -> bool:
-        """Schedule ``retry`` after a pause if ``error`` is ``Overloaded`` or ``Suspended``.
+        """Schedule ``retry`` after a pause if ``error`` is ``Overloaded``, ``Suspended`` or ``QuotaExceeded``.
 
         Return whether it was scheduled.
         """
-        if not isinstance(error, errors.Overloaded | errors.Suspended) or self._engine is None:
+        if not isinstance(error, errors.Overloaded | errors.Suspended | errors.QuotaExceeded) or self._engine is None:
             return False
-        pause_s = max(RETRY_PAUSE_S, error.retry_after or 0.0)
+        pause_s = (
+            QUOTA_PAUSE_S if isinstance(error, errors.QuotaExceeded) else max(RETRY_PAUSE_S, error.retry_after or 0.0)
+        )
 
         async def pause() -> None:
             await trio.sleep(pause_s)

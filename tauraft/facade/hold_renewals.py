@@ -157,7 +157,7 @@ class HoldRenewals:
                     else:
                         held.was_renewed(sent_ns, ttl_ns)
                     self._push(held)
-            elif isinstance(error, errors.Overloaded | errors.Suspended):
+            elif isinstance(error, errors.Overloaded | errors.Suspended | errors.QuotaExceeded):
                 for held, _, ttl_ns in renewed:
                     held.renew_at_ns = self._clock() + min(ttl_ns // AGAIN_AFTER, MOST_AGAIN_AFTER_NS)
                     self._push(held)

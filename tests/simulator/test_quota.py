@@ -17,6 +17,8 @@ from tauraft.machine import MemoryRow
 from tauraft.replica.quota_keeper import PROCESS_BYTES
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.types import TableUsage
+from tauraft_primitives.locks.messages import Break
+from tests.machine.test_quota import Hold, Things
 
 
 def memory_for(capacity_mib: int, namespaces: int = 1) -> MemoryRow:
@@ -206,6 +208,23 @@ def test_coordination_goes_on_above_the_quota(use: Callable[[Any], None]) -> Non
             cluster.queue("mail").put(b"d")
         assert (refused.value.quota_bytes, refused.value.outcome) == (1, "not-applied")
         use(cluster)
+
+
+def test_a_lock_that_took_the_last_of_the_reserve_is_kept_and_can_be_recalled_later() -> None:
+    with MemoryCluster(plugins=[Things]) as cluster:
+        cluster.set_quota(1)
+        size, hold = 4 * MIB - 1_000, None
+        while hold is None:
+            size -= 100
+            with suppress(tauraft.QuotaExceeded):
+                cluster.submit(Hold("filler", size))
+                hold = cluster.lock("l").acquire()
+        cluster.advance(5)
+        assert not hold.lost.is_set()
+        cluster.submit(Hold("filler", 0))
+        cluster.submit(Break("l", "as a test"))
+        cluster.advance(5)
+        assert hold.lost.is_set()
 
 
 @pytest.mark.parametrize("size", [0, -1, True, 1.5, "1MiB", 1 << 60])
