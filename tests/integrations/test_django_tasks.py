@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -123,6 +124,18 @@ def backend(tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> 
 
 def work(*queues: str) -> None:
     call_command(tauraft_worker.Command(), *queues, until_empty=True)
+
+
+def test_a_worker_waits_at_the_quota_and_then_runs_its_task_once(
+    backend: TauraftBackend, tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    result = note.enqueue(1)
+    tauraft_cluster.set_quota(1)
+    operator = SimpleNamespace(sleep=lambda seconds: tauraft_cluster.set_quota(None))
+    monkeypatch.setattr("tauraft_integrations.django.tasks.time", operator)
+    work()
+    result.refresh()
+    assert (result.status, result.attempts, tauraft_cluster.quota().quota_bytes) == ("SUCCESSFUL", 1, None)
 
 
 def test_a_worker_runs_it_and_its_result_can_be_asked_for(backend: TauraftBackend) -> None:

@@ -65,6 +65,7 @@ LONGEST_TRACEBACK: Final = 20_000
 # other workers, for up to ten minutes in total.
 UNKNOWN_DELAY_S: Final = 10.0
 UNKNOWN_CLAIMS: Final = 60
+QUOTA_PAUSE_S: Final = 5.0  # between attempts to store a record that the quota has refused
 
 logger = logging.getLogger(__name__)
 
@@ -326,15 +327,18 @@ class TauraftBackend(BaseTaskBackend):
             task_finished.send_robust(type(self), task_result=result)
 
     def _write(self, claim: tauraft.Claim, record: Record, ttl: float | None = None) -> None:
-        """Store the task's record, retrying while the claim is valid, so that an election does not lose a result."""
+        """Store the task's record, retrying while the claim is valid, so that an election does not lose a result.
+
+        A used-up quota is waited for too. Giving the task back would use up its attempts without running it.
+        """
         while True:
             try:
                 self.cluster.fenced(claim.token).put(self._name(claim.id), record.encode(), ttl=ttl)
                 return
-            except tauraft.Unavailable as error:
+            except (tauraft.Unavailable, tauraft.QuotaExceeded) as error:
                 claim.check()
                 logger.warning("task %s: %s; trying again", claim.id, error)
-                time.sleep(error.retry_after or 0.1)
+                time.sleep(QUOTA_PAUSE_S if isinstance(error, tauraft.QuotaExceeded) else error.retry_after or 0.1)
 
     def _name(self, name: str) -> str:
         """Return the name under which a queue or a task's key is stored in the cluster."""

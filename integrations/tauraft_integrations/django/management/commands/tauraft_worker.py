@@ -107,7 +107,7 @@ class Worker:
             while True:
                 try:
                     self.work(queue, None, turn)
-                except tauraft.Unavailable as error:
+                except (tauraft.Unavailable, tauraft.QuotaExceeded) as error:
                     logger.warning("queue %s: %s", queue, error)
                     time.sleep(error.retry_after or PAUSE_S)
         except BaseException as error:
