@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 import tauraft
 from tests.cluster.acme_notes import AddNotes, DropNotes, Note
 from tests.cluster.harness import Processes, Worker, eventually
+from tests.cluster.nodes import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 
@@ -72,9 +72,7 @@ class Voters:
 
     def __init__(self, processes: Processes) -> None:
         self._processes = processes
-        with ExitStack() as stack:
-            sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
-            self.addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
+        self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
         self.workers: list[Worker] = []
         self.peak_bytes = 0
 
@@ -125,6 +123,11 @@ def voters(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Vo
     print(f"the largest resident size of a voter was {voters.peak_bytes // 1_000_000} MB")
 
 
+def is_leader(client: tauraft.Client, address: str) -> bool:
+    leader = client.status().leader
+    return leader is not None and any(f"/tcp/{address.rpartition(':')[2]}" in one for one in leader.addresses)
+
+
 def fill(client: tauraft.Client, data: Data, value_bytes: int) -> None:
     with pytest.raises(tauraft.QuotaExceeded):
         for batch in count():
@@ -165,3 +168,17 @@ def test_no_voter_dies_and_a_bystander_keeps_its_lock(voters: Voters, kind: str,
             voters.must_all_reach(client.status().revision)
             assert not hold.lost.is_set()
         assert not throughout.lost.is_set() and client.lock("throughout").info().token == throughout.token
+
+
+def test_a_full_voter_that_was_away_can_replace_its_state_with_another_full_one(voters: Voters) -> None:
+    with voters.client() as client:
+        fill(client, KINDS["keys"], 100_000)
+        voters.must_all_reach(client.status().revision)
+        away = next(number for number, member in enumerate(voters.addresses) if not is_leader(client, member))
+        voters.workers[away].stop()
+        for _ in range(4):  # more than the leader keeps of its log
+            empty(client, KINDS["keys"])
+            fill(client, KINDS["keys"], 100_000)
+        client.snapshot()
+        voters.workers[away].go_on()
+        voters.must_all_reach(client.status().revision)

@@ -150,6 +150,13 @@ def test_a_stranger_sees_names_and_no_values(stranger: Visitor, reader: Visitor,
     assert "tell nobody" in reader.see("kv")
 
 
+def test_the_overview_names_the_tables_that_use_the_quota(reader: Visitor, cluster: tauraft.Cluster) -> None:
+    cluster.kv.put("large", bytes(500_000))
+    _, _, section = reader.see("cluster").partition("Size of the state")
+    cluster.kv.delete("large")
+    assert "automatic" in section and section.index("tauraft.kv") < section.index("tauraft.system")
+
+
 def test_nothing_changes_without_an_operator(
     stranger: Visitor, reader: Visitor, operator: Visitor, cluster: tauraft.Cluster
 ) -> None:
