@@ -51,6 +51,8 @@ class QuotaKeeper:
         self._is_new_cluster = False  # whether this replica has led the cluster before anything was written to it
         self._fewer_since_ns: int | None = None
         self._none_due_at: object = None  # the state in which nothing was to be proposed or logged
+        self._seen_memory: MemoryRow | None = None
+        self._is_pending = False  # a command is not applied yet, or a report is being held back
         self._logged_percent = 0
 
     def commands(self) -> list[Message[Any]]:
@@ -65,14 +67,14 @@ class QuotaKeeper:
         if machine.level >= levels.HAS_QUOTA:
             due += self._due_report(memory)
             due += self._due_adaptation() if raft.is_leader else []
-        if not due and self._fewer_since_ns is None:
-            self._none_due_at = looked_at
+        self._seen_memory, self._is_pending = memory, bool(due) or self._fewer_since_ns is not None
+        self._none_due_at = None if self._is_pending else looked_at
         return due
 
     @property
     def needs_ticks(self) -> bool:
         """Whether a command may become due without another entry being applied."""
-        return (self._machine.applied_index, self._raft.is_leader, self.own_memory()) != self._none_due_at
+        return self._is_pending or self.own_memory() != self._seen_memory
 
     @property
     def awaits_first_quota(self) -> bool:

@@ -140,7 +140,8 @@ class Upkeep:
         """Whether a command may become due without another entry being applied."""
         system = self._machine.system
         row = system.replicas.rows.get(self._me.peer_id)
-        return self._awaits_plugins or bool(system.trials.rows) or row is None or not self._announces(row)
+        is_busy = self._awaits_plugins or bool(system.trials.rows) or self._quota_keeper.needs_ticks
+        return is_busy or row is None or not self._announces(row)
 
     def commands_while_stopped(self) -> list[Message[Any]]:
         """Return the commands to propose while this replica has stopped applying entries.

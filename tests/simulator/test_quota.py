@@ -15,6 +15,7 @@ from tauraft.facade.quota_findings import quota_findings
 from tauraft.limits import KIB, MIB
 from tauraft.machine import MemoryRow
 from tauraft.replica.quota_keeper import PROCESS_BYTES
+from tauraft.simulator.world import World, run_world
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.types import TableUsage
 from tauraft_primitives.locks.messages import Break
@@ -79,6 +80,24 @@ def test_namespaces_share_the_memory_and_a_share_grows_only_after_a_minute() -> 
         assert client.quota().quota_bytes == 25 * MIB
         cluster.advance(60)
         assert client.quota().quota_bytes == 100 * MIB
+
+
+def test_an_idle_namespace_notices_that_a_followers_share_has_changed() -> None:
+    async def story(world: World) -> None:
+        world.other_namespaces = 1
+        for node in world.nodes:
+            node.memory = memory_for(100)
+        world.start_all()
+        leader = await world.wait_for_leader()
+        replica, follower = leader.replica, world.nodes[leader.number - 1]
+        assert replica is not None and follower.replica is not None
+        pacer = follower.replica._pacer
+        await world.wait_until(lambda: pacer.is_quiescent)
+        follower.memory = memory_for(100, namespaces=2)
+        await world.wait_until(lambda: replica.machine.system.quotas[0].size_bytes == 50 * MIB, 3)
+        await world.wait_until(lambda: pacer.is_quiescent)
+
+    run_world(1, story)
 
 
 def test_a_learner_lowers_the_quota_only_if_it_can_hold_the_state() -> None:
