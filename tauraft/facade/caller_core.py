@@ -260,6 +260,11 @@ class CallerCore(OfThisProcess):
     def place(self) -> tuple[str, bool]:
         return self.session.place
 
+    def named_leader(self) -> str:
+        """Return the peer id of the leader that the session was last told of, or "" if there is none."""
+        leader = self.session.leader
+        return "" if leader is None else leader.peer_id
+
     def raft_standing(self) -> RaftStanding:
         self.must_be_open()
         return self._standing

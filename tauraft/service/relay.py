@@ -34,6 +34,8 @@ from tauraft.transport.transport import MessageStream, Transport
 # For this many election timeouts, requests wait for a relay instead of being refused. That is enough for the others to
 # elect a new leader if this member was the leader.
 HOLD_FOR: Final = 3.0
+# The calls that need the leader or an up-to-date state. A backup's pieces are read from the member that began it.
+RELAYED_CALLS: Final = FOR_THE_LEADER | {"begin_backup"}
 HELD_OVERHEAD_BYTES: Final = 500  # The approximate memory of a held message, apart from its contents.
 
 
@@ -166,7 +168,7 @@ class Relay:
             case Call(method="sql"):
                 return bool(message.arguments.get("stale"))
             case Call():
-                return message.method not in FOR_THE_LEADER
+                return message.method not in RELAYED_CALLS
             case Ask(consistency="stale"):
                 replica, suspension = self._replica, self._replica.suspension
                 has_state = replica.missing_plugin is None and (suspension is None or suspension.serves_stale)

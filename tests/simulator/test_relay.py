@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import count, pairwise
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +20,9 @@ from tauraft.keys import Rank
 from tauraft.protocol import Call, Failed, Response
 from tauraft.service import command_service
 from tauraft.service.relay_calls import HOST_SESSIONS, SET_PRESENCE, answer_relay_call
+from tauraft.simulator.host_socket import serve_socket
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
+from tauraft.testing import SimulatedCluster
 from tauraft_primitives.kv.messages import KEYS, Get, Put
 from tauraft_primitives.locks.messages import Acquire
 from tests.replica.test_full_and_failing_disks import ask_stale, make_full, make_room
@@ -252,6 +255,35 @@ def test_the_status_and_stale_reads_come_from_the_member_itself_unless_the_clien
             assert world.leader is third
 
     play(story)
+
+
+def test_a_relayed_client_gets_an_up_to_date_backup() -> None:
+    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
+        await cut_from_leader(world, leader, here)
+        async with world.client(host=here) as client:
+            await client.opened()
+            backup = await call(client, "begin_backup")
+            assert backup["peer_id"] == third.peer_id
+            assert await call(client, "read_backup", id=backup["id"], offset=0, peer_id=backup["peer_id"])
+
+    play(story)
+
+
+def test_waiting_for_a_leader_returns_the_one_that_the_relay_reaches() -> None:
+    with SimulatedCluster(seed=1) as cluster:
+        cluster.advance(1)
+        world, number = cluster.world, cluster.leader
+        leader, here, _ = sorted(world.nodes, key=lambda node: node.number != number)
+
+        async def cut() -> None:
+            world.network.node(here.peer_id).serve(world.namespace, partial(serve_socket, here.service))  # type: ignore[union-attr]
+            world.network.cut(leader.peer_id, here.peer_id)
+
+        cluster._do(cut)
+        cluster.advance(4)
+        client = cluster.client(here.number)
+        assert client.status().leader is None
+        assert client.wait_for_leader(timeout=1).peer_id == leader.peer_id
 
 
 def test_the_hooks_of_both_members_authorize_a_relayed_client_under_its_own_identity() -> None:

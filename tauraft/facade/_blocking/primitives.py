@@ -707,13 +707,18 @@ class Primitives(With):
             left = 60.0 if give_up is None else max(0.001, min(60.0, give_up - self.now()))
             try:
                 self._caller.submit(Barrier(), left)
-                leader = status_of(self._caller.call("status", {}, left)).leader
+                status = status_of(self._caller.call("status", {}, left))
+                # A member that relays its clients may know no leader itself, but its clients are told of one.
+                named = self._caller.named_leader()
+                leader = status.leader or next((one for one in status.members if one.peer_id == named), None)
             except errors.Unavailable as error:
                 leader = None
                 if give_up is not None and self.now() >= give_up:
                     raise errors.NoLeader(f"no leader within {seconds:g} s; nothing was changed") from error
             if leader is not None:
                 return leader
+            if give_up is not None and self.now() >= give_up:
+                raise errors.NoLeader(f"this member knew no leader within {seconds:g} s; nothing was changed")
 
     # ---- shorthands for the key-value store ----
 
