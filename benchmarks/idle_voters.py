@@ -11,6 +11,7 @@ counts the new log entries, each of which is one sync on every voter. It needs L
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import multiprocessing
 import os
@@ -26,14 +27,17 @@ from pathlib import Path
 import tauraft
 
 VOTERS = 3
-START_TIMEOUT_S = 240
+START_TIMEOUT_S = 900
 
 
 def run_application(data_dir: str, count: int, locks: int, pipe: Connection) -> None:
     """Open and use the namespaces, and then report their state whenever the parent asks, until it sends False."""
     with tauraft.Node(data_dir=data_dir) as node, ExitStack() as held:
-        clusters = [node.cluster(f"/raft/idle/{number}", expect=VOTERS).start() for number in range(count)]
-        for number, cluster in enumerate(clusters):
+        clusters = []
+        for number in range(count):
+            cluster = node.cluster(f"/raft/idle/{number}", expect=VOTERS).start()
+            clusters.append(cluster)
+            gc.freeze()  # on a busy machine, full collections during the start would take long enough to cause elections
             cluster.set(data_dir, "used")
             with cluster.lock(data_dir):
                 pass
