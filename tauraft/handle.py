@@ -250,6 +250,7 @@ class Recall:
 
     ``listen(known)`` makes a command that waits until this session has a recalled hold whose token is not in ``known``.
     Its answer lists the tokens of all recalled holds. One such command serves all holds with the same ``listen``.
+    It keeps waiting after the last release, so declare its class with ``only_listens=True``.
     ``give_back`` is sent once this process considers the hold lost.
     """
 

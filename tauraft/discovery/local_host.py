@@ -31,6 +31,7 @@ import trio
 from tauraft import forks
 from tauraft.addresses import is_address, is_loopback
 from tauraft.discovery.discovery import Found, Way
+from tauraft.engine.beat import next_beat
 from tauraft.logs import get_logger
 from tauraft.storage.data_dir import check_private, encode_namespace, make_state_directory
 from tauraft.storage.machine import boot_id
@@ -107,8 +108,15 @@ class LocalHostDiscoverer:
 
     async def find(self) -> AsyncIterator[Found]:
         told: dict[str, tuple[str, ...]] = {}
-        pause_s = FASTEST_S
+        pause_s, modified_ns, unchanged_polls = FASTEST_S, None, 0
         while True:
+            before_ns, modified_ns = modified_ns, self._modified_ns()
+            unchanged_polls = unchanged_polls + 1 if modified_ns is not None and modified_ns == before_ns else 0
+            # Nodes replace their files by renaming, so an unchanged directory has no news. It is still read once more,
+            # in case the first attempt failed or the timestamp was too coarse to show a second change.
+            if pause_s == SLOWEST_S and unchanged_polls > 1:
+                await next_beat(SLOWEST_S)
+                continue
             if self._own is not None and not self._own.exists():
                 with suppress(OSError):  # a temp file cleaner, or an older release in another container, removed it
                     self._write(self._own)
@@ -119,6 +127,13 @@ class LocalHostDiscoverer:
                     yield found
             await trio.sleep(pause_s)
             pause_s = min(pause_s * 1.5, SLOWEST_S)
+
+    def _modified_ns(self) -> int | None:
+        """Return when the directory's entries or permissions last changed, or None if it cannot be read."""
+        try:
+            return self._directory.lstat().st_ctime_ns
+        except OSError:
+            return None
 
     def look(self) -> list[Found]:
         """Return the other nodes that are running on this host now."""

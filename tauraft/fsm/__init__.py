@@ -79,6 +79,9 @@ class Message(Generic[R_co]):
     takes_work: ClassVar[bool] = (
         False  # if true, the answer is a work item, so a cluster object that is closing does not send it
     )
+    # True if the command only waits for news about what its session holds, and is never granted anything. A session
+    # that waits for nothing else can still rest (docs/internals/idle.md).
+    only_listens: ClassVar[bool] = False
 
     def __init_subclass__(
         cls,
@@ -89,13 +92,14 @@ class Message(Generic[R_co]):
         by_operator: bool = False,
         declares: bool = False,
         takes_work: bool = False,
+        only_listens: bool = False,
     ) -> None:
         super().__init_subclass__()
         # dataclass(slots=True) creates the class twice, the second time without these keywords.
         if fsm is not None:
             cls.fsm, cls.tag = fsm, tag or cls.__name__
             cls.by_timer, cls.by_operator, cls.declares = by_timer, by_operator, declares
-            cls.takes_work = takes_work
+            cls.takes_work, cls.only_listens = takes_work, only_listens
 
 
 class Command(Message[R_co]):

@@ -8,7 +8,7 @@ import trio
 from tauraft.commands import Put
 from tauraft.limits import REST_NS
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
-from tauraft_primitives.locks.messages import Acquire, Release
+from tauraft_primitives.locks.messages import Acquire, AwaitRecall, Release
 from tests.simulator.test_idle import committed
 from tests.simulator.test_quiescence import followers_of, isolate, replica_of, seconds_until
 
@@ -50,6 +50,7 @@ def test_only_the_holder_of_a_lock_writes_keepalives_and_only_until_it_releases(
         leader = await start(world)
         holder, idler = [await connect(world, node) for node in followers_of(world, leader)]
         grant = await holder.submit(Acquire("lock"))
+        world.nursery.start_soon(holder.submit, AwaitRecall(()), 3_600.0, True)  # as the handle of a lock does
         await trio.sleep(3 * TTL_S)
         assert (rests(leader, holder), rests(leader, idler)) == (False, True)
         await holder.submit(Release("lock", grant.token))

@@ -162,7 +162,7 @@ class AwaitEnd(Command[None], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS):
+class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS, only_listens=True):
     """Wait until an operator breaks one of this session's locks whose token is not in ``known``.
 
     Returns the tokens of all the session's broken locks (``tauraft.handle.Recall``).
