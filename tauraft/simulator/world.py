@@ -462,6 +462,7 @@ class SimulatedClient:
         self._scope.cancel()
         self.life.cancel()
         self._lose()
+        self.connector.session.stop()  # otherwise it would still renew itself when a replica in its process asks
 
     async def _live(self, task_status: Any) -> None:
         with self._scope:
