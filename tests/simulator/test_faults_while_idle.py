@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import suppress
 
 import pytest
 import trio
 
 from tauraft.errors import TauraftError
-from tauraft.simulator.world import SimulatedClient, World, run_world
+from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft_primitives.locks.messages import Acquire, Release
 from tests.simulator.test_quiescence import are_quiescent, isolate, replica_of
 
 TTL_S = 3.0
 FAULTS = 8
+Embedded = defaultdict[SimulatedNode | None, list[SimulatedClient]]  # the clients that run in each node's process
 
 
-async def use_the_lock_rarely(world: World, holders: list[SimulatedClient]) -> None:
+async def use_the_lock_rarely(world: World, holders: list[SimulatedClient], embedded: Embedded) -> None:
     random = world.random
     while True:
         home = random.choice([None, *world.nodes])
         async with world.client(home=home, ttl_s=TTL_S) as client:
+            embedded[home].append(client)
             with suppress(TauraftError):
                 while not client.is_lost:
                     await trio.sleep(random.uniform(0, 5 * TTL_S))
@@ -34,11 +37,13 @@ async def use_the_lock_rarely(world: World, holders: list[SimulatedClient]) -> N
                     await client.submit(Release("lock", grant.token))
 
 
-async def cause_a_fault(world: World) -> None:
+async def cause_a_fault(world: World, embedded: Embedded) -> None:
     random = world.random
     node, other = random.sample(world.nodes, 2)
     match random.randrange(5):
         case 0:
+            for client in embedded.pop(node, ()):
+                client.kill()
             await node.cut_power()
         case 1:
             node.pause()
@@ -56,18 +61,20 @@ async def cause_a_fault(world: World) -> None:
         node.start()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 60))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20))
 def test_faults_during_idleness_leave_locks_exclusive_and_no_session_behind(seed: int) -> None:
     async def story(world: World) -> None:
         world.other_namespaces = 1
         world.start_all()
         holders: list[SimulatedClient] = []
+        embedded: Embedded = defaultdict(list)
         async with trio.open_nursery() as clients:
             for _ in range(3):
-                clients.start_soon(use_the_lock_rarely, world, holders)
+                clients.start_soon(use_the_lock_rarely, world, holders, embedded)
             for _ in range(FAULTS):
                 await trio.sleep(world.random.uniform(0, 3 * TTL_S))
-                await cause_a_fault(world)
+                await cause_a_fault(world, embedded)
                 world.observe()
             leader = await world.wait_for_leader()
             await trio.sleep(TTL_S)

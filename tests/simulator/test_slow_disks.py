@@ -13,6 +13,7 @@ from tauraft.errors import TauraftError
 from tauraft.replica.handover import FOLLOWS_LEADERSHIP, FRESH_NS, NO_FAST_MAJORITY
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put
+from tauraft_primitives.locks.messages import Acquire
 
 
 async def time_of_put_s(client: SimulatedClient) -> float:
@@ -60,7 +61,7 @@ async def busy_cluster(world: World, think_s: float = 0.3) -> AsyncIterator[tupl
             await trio.sleep(0.25)
 
     async with world.client(ttl_s=6, has_choice=True) as client, trio.open_nursery() as tasks:
-        await client.opened()
+        await client.submit(Acquire("lock"))  # so that its keepalives are written even if it is idle
         tasks.start_soon(write, client)
         tasks.start_soon(note_leaders)
         await trio.sleep(2)
