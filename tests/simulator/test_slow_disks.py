@@ -114,7 +114,7 @@ def test_a_slow_leader_stays_unless_a_majority_without_it_is_known_to_be_fast(
             elif follower == "dead":
                 await other.kill()
             else:
-                monkeypatch.setattr(other.replica.health, "_send", lambda peer_id, frame: None)
+                monkeypatch.setattr(other.replica.health, "_report_to", lambda leader, now_ns: None)
                 await trio.sleep(FRESH_NS / 1e9)
             leader.slow_disk(lambda: 0.5)
             await trio.sleep(20)
