@@ -301,6 +301,9 @@ class ProposalQueue:
             if rest:
                 self._busy_ns = min(ended_ns - proposed_ns - self._least_delay_ns, MAX_REST_NS // rest)
                 self._next_heavy_ns = ended_ns + rest * self._busy_ns
+                if proposed_ns < self._shared_until_ns:
+                    # The other sessions could not write during this entry, however long it took.
+                    self._shared_until_ns = max(self._shared_until_ns, self._next_heavy_ns)
 
     def not_proposed(self, items: Sequence[Item]) -> None:
         """Put the last batch from ``take`` back at the front of the queue, because it could not be proposed."""

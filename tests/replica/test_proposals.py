@@ -190,6 +190,17 @@ def test_after_a_large_command_that_an_election_held_up_others_do_not_wait_as_lo
     assert queue.resumes_ns == ended_ns + 1_000 * MILLISECOND_NS
 
 
+def test_a_command_that_takes_longer_than_the_log_counts_as_shared_is_still_followed_by_a_pause() -> None:
+    queue = queue_of(Barrier(), session=2)
+    take(queue, {Barrier: MILLISECOND_NS})
+    queue.add(large_items(2, session=1))
+    assert queue.take(0)
+    ended_ns = 2_000 * MILLISECOND_NS
+    queue.took([Barrier()], 0, ended_ns)
+    assert not queue.take(ended_ns)
+    assert queue.take(queue.resumes_ns)
+
+
 def test_the_pause_after_a_large_command_does_not_hang_on_one_that_was_held_up_before() -> None:
     queue = queue_of(Barrier(), session=2)
     take(queue, {Barrier: MILLISECOND_NS})
