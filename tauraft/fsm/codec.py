@@ -196,7 +196,8 @@ def _sequence(schema: Repeated, item: ValueCodec) -> ValueCodec:
             raise CodecError(f"expected a sequence, got {type(value).__name__}")
         return result([unpack_item(one) for one in value])
 
-    return ValueCodec(schema, pack, unpack, pack_accepted and (lambda value: list(map(pack_accepted, value))))
+    pack_all_accepted = pack_accepted and (lambda value: list(map(pack_accepted, value)))
+    return ValueCodec(schema, pack, unpack, pack_all_accepted, has_exact_items=result is tuple and item.is_exact)
 
 
 def _set(schema: Repeated, item: ValueCodec) -> ValueCodec:

@@ -94,9 +94,13 @@ def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool)
 
     pack = _verified(schema, _packer(schema, codecs, trailing), unpack, pack_accepted)
     is_exact = all(codec.is_exact for codec in codecs) and not schema.traits & RUNS_CODE
-    return ValueCodec(
-        schema, pack, _as_before_level_3(codecs[least:], defaults[least:], unpack), pack_accepted, is_exact
-    )
+    tuple_fields: tuple[str, ...] = ()
+    if not schema.traits and all(codec.is_exact or codec.has_exact_items for codec in codecs):
+        tuple_fields = tuple(
+            field.name for field, codec in zip(schema.fields, codecs, strict=True) if not codec.is_exact
+        )
+    checked_unpack = _as_before_level_3(codecs[least:], defaults[least:], unpack)
+    return ValueCodec(schema, pack, checked_unpack, pack_accepted, is_exact, tuple_fields)
 
 
 def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:

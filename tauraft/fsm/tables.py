@@ -34,7 +34,7 @@ from tauraft.fsm.codec import ValueCodec, codec_of, pack_bytes
 from tauraft.fsm.packing import is_same
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import MAY_ALTER
-from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, is_flat, row_size
+from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, is_flat, row_size, rows_size
 from tauraft.fsm.uncollected import untrack, untrack_row
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tauraft.records import dataclass
@@ -153,7 +153,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         packed_key, packed_row = self._pack_key(key), self._pack_row(row)
         if not self.key_codec.is_exact:
             key = self.key_codec.unpack(packed_key)
-        if not self.row_codec.is_exact:
+        if not self.row_codec.is_exact and not self.row_codec.is_exact_for(row):
             row = self.row_codec.unpack(packed_row)
         if self._may_alter and not is_same([self._pack_key(key), self._pack_row(row)], [packed_key, packed_row]):
             raise TypeError(
@@ -285,22 +285,31 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
         ``committed`` has the committed row of each key that an open scope has changed.
         """
-        count, total, stale, tables = min(max_rows, len(self.stale)), self.digest, self.stale, self._set
+        left = count = min(max_rows, len(self.stale))
+        stale, rows, tables = self.stale, self.rows, self._set
         assert tables is not None
-        for _ in range(count):
-            key, old = stale.popitem()
-            new = committed[key] if committed and key in committed else self.rows.get(key, ABSENT)
-            # Both rows were checked when they were set.
-            encoded = self.key_codec.encode_accepted(key)
-            for sign, row in ((-1, old), (1, new)):
-                if row is not ABSENT:
-                    data = self.row_codec.encode_accepted(row)
-                    total += sign * row_hash(self.name, encoded, data)
-                    self.size_bytes += sign * row_size(encoded, data, self.is_flat)
-                    tables.rows_until_progress -= 1 + len(data) // BYTES_LIKE_A_ROW
+        encode_key, encode_row = self.key_codec.encode_accepted, self.row_codec.encode_accepted  # checked when set
+        while left:
+            old_keys, old_rows, new_keys, new_rows, work = [], [], [], [], 0
+            while left and work < PROGRESS_ROWS:
+                left -= 1
+                key, old = stale.popitem()
+                new = committed[key] if committed and key in committed else rows.get(key, ABSENT)
+                encoded = encode_key(key)
+                if old is not ABSENT:
+                    old_keys.append(encoded)
+                    old_rows.append(data := encode_row(old))
+                    work += 1 + len(data) // BYTES_LIKE_A_ROW
+                if new is not ABSENT:
+                    new_keys.append(encoded)
+                    new_rows.append(data := encode_row(new))
+                    work += 1 + len(data) // BYTES_LIKE_A_ROW
+            for sign, keys, encoded_rows in ((-1, old_keys, old_rows), (1, new_keys, new_rows)):
+                self.digest = (self.digest + sign * rows_hash(self.name, keys, encoded_rows)) % MODULUS
+                self.size_bytes += sign * rows_size(keys, encoded_rows, self.is_flat)
+            tables.rows_until_progress -= work
             if tables.rows_until_progress <= 0:
                 tables.report_progress()
-        self.digest = total % MODULUS
         return count
 
     def size_of(self, key: Any, row: Any) -> int:

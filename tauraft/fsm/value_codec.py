@@ -21,7 +21,8 @@ class ValueCodec:
     takes such a value as it is.
 
     ``is_exact`` is true if ``unpack`` returns whatever ``pack`` accepted, with the same types. That is not the case where
-    an int is accepted as a float, or a list as a tuple.
+    an int is accepted as a float, or a list as a tuple. For a dataclass that is inexact only because lists are accepted
+    as tuples, ``tuple_fields`` names the fields concerned.
     """
 
     schema: Schema
@@ -29,6 +30,15 @@ class ValueCodec:
     unpack: Function
     pack_accepted: Function | None
     is_exact: bool = False
+    tuple_fields: tuple[str, ...] = ()
+    has_exact_items: bool = False  # it is for a tuple of any length, and the codec of the items is exact
+
+    def is_exact_for(self, value: Any) -> bool:
+        """Return True if unpacking would not change this value, which ``pack`` has accepted. False means unknown."""
+        for name in self.tuple_fields:
+            if type(getattr(value, name)) is not tuple:
+                return False
+        return self.is_exact or bool(self.tuple_fields)
 
     def encode(self, value: Any) -> bytes:
         """Return the bytes of ``value``. Raises ``TypeError`` if it does not have the codec's type."""
