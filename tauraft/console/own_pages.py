@@ -84,8 +84,8 @@ async def show_cluster(view: View) -> Sequence[Block]:
 
 
 def name_of(member: Member) -> str:
-    """Return the label of a member, or else its host name, or else the end of its peer id."""
-    return member.label or member.host or f"...{member.peer_id[-6:]}"
+    """Return a name such as "web-1 on host2". The host stays, because many members may have the same label."""
+    return " on ".join(filter(None, (member.label, member.host))) or f"...{member.peer_id[-6:]}"
 
 
 def _tone_of(member: Member) -> Tone:

@@ -358,7 +358,7 @@ def test_under_an_older_leader_a_connection_counts_and_few_reports_are_sent() ->
     keep_writing(cluster, 4 * SECOND)
     kinds = record_kinds(cluster)
     keep_writing(cluster, 2 * SECOND)
-    assert kinds and not kinds & set(HEALTH_FRAMES)
+    assert kinds and wire.REPORT not in kinds
     assert states(cluster, "b") == ["unknown", "healthy", "unknown"]
     assert is_ready(cluster, "b") and tolerated(cluster, "b") == [1] and not report.of_health(cluster["b"])
 

@@ -244,7 +244,10 @@ def test_the_tables_of_a_plugin_come_before_the_bundled_ones(reader: Visitor, cl
 
 def test_the_overview_names_the_leader_by_its_label_and_shows_its_health(stranger: Visitor) -> None:
     text = stranger.see("cluster")
-    assert f"{escape(NASTY)} leads" in text and '<span class="badge good">healthy</span>' in text
+    assert (
+        f'<span id="stand"><span class="badge good">{escape(NASTY)} on ' in text
+        and '<span class="badge good">healthy</span>' in text
+    )
 
 
 def test_a_queue_shows_the_limit_of_attempts_that_is_in_effect(stranger: Visitor, cluster: tauraft.Cluster) -> None:
