@@ -192,7 +192,8 @@ class HealthMonitor:
         """Return this replica's condition together with its numbers."""
         return replace(
             self._condition,
-            lag_bytes=self._log.bytes_after(self._replica.machine.applied_index),
+            lag_bytes=self._log.bytes_after(self._replica.machine.applied_index)
+            + self._replica.snapshots.missing_bytes,
             lag_s=self._applied.lag_ns(now_ns) / SECOND_NS,
             sync_ns=self._replica.disk_speed.sync_ns(now_ns),
             since_s=(now_ns - self._state_since_ns) / SECOND_NS,
@@ -333,8 +334,8 @@ class HealthMonitor:
         if replica.applying.is_loading:
             return health.RECEIVES_SNAPSHOT
         if applied.phase is not Phase.KEEPING_UP or replica.applying.is_renewing or replica.trust.is_tail_suspect:
-            if replica.snapshots.is_receiving:
-                return health.RECEIVES_SNAPSHOT
+            if (condition := self._snapshot_condition(now_ns)) is not None:
+                return condition
             if applied.phase is not Phase.BEHIND or replica.applying.is_renewing:
                 return health.NOT_CATCHING_UP if applied.is_stalled(now_ns) else health.CATCHING_UP
             if self._raft.log.commit > applied.position:
@@ -349,6 +350,16 @@ class HealthMonitor:
             limit_ns = self.limits.slow_sync_ns // (2 if self._is_disk_slow else 1)
             self._is_disk_slow = replica.disk_speed.sync_ns(now_ns) >= limit_ns
         return health.SLOW_DISK if self._is_disk_slow else health.HEALTHY
+
+    def _snapshot_condition(self, now_ns: int) -> MemberHealth | None:
+        """Return this replica's condition if a snapshot is arriving or has just failed to fit on the disk."""
+        snapshots, applied = self._replica.snapshots, self._applied
+        if snapshots.full_ns is not None and now_ns - snapshots.full_ns <= self.limits.no_space_ns:
+            return health.DISK_FULL
+        if not snapshots.is_receiving:
+            return None
+        applied.advanced_ns = max(applied.advanced_ns, snapshots.advanced_ns or 0)
+        return health.NOT_CATCHING_UP if applied.is_stalled(now_ns) else health.RECEIVES_SNAPSHOT
 
     def _report_to(self, leader: Member, now_ns: int) -> None:
         unanswered_ns = self._unanswered_ns
@@ -367,7 +378,7 @@ class HealthMonitor:
         """Return whether anything is going on that calls for periodic reports."""
         if self._view is None or self._unanswered_ns or self._is_report_wanted:
             return True
-        if self._replica.applying.news_ns > self._reported_ns:
+        if self._replica.applying.news_ns > self._reported_ns or self._condition is health.DISK_FULL:
             return True
         # The numbers of a member that is catching up change even without new writes.
         return any(seen.is_progressing and not seen.counts_for_quorum for seen in self._view.members.values())

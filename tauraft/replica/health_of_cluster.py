@@ -146,15 +146,22 @@ class ClusterHealth:
     def _measured(self, follower: FollowerHealth, now_ns: int) -> MemberHealth:
         """Return a follower's condition together with its numbers."""
         index, log = follower.stored_index, self._log
+        report = follower.current_report
         if index + 1 < log.first_index():
-            lag_bytes = self._replica.snapshots.state_bytes + log.bytes_after(log.snapshot.index)
+            # Once the download has begun, the member reports how much of the snapshot it still lacks.
+            is_reported = (
+                report is not None and report.health.reason == RECEIVES_SNAPSHOT.reason and report.health.lag_bytes
+            )
+            lag_bytes = log.bytes_after(log.snapshot.index) + (
+                0 if is_reported else self._replica.snapshots.state_bytes
+            )
         else:
             lag_bytes = log.bytes_after(index)
         lag_s, sync_ns = follower.stored.lag_ns(now_ns) / SECOND_NS, 0
         if not follower.stored.position:
             since_ns = self._timeline.next_after_ns(index)
             lag_s = 0.0 if since_ns is None else (now_ns - since_ns) / SECOND_NS
-        if (report := follower.current_report) is not None:
+        if report is not None:
             sync_ns = report.health.sync_ns
             if not report.health.is_ready:
                 lag_bytes, lag_s = lag_bytes + report.health.lag_bytes, max(lag_s, report.health.lag_s)

@@ -108,7 +108,7 @@ class FollowerHealth:
             return health.NOT_HEARD_YET
         has_report = self.report is not None and self.report.boot == says.boot
         if stored.phase is not Phase.KEEPING_UP:
-            if self.stored_index + 1 < first_index:
+            if self.stored_index + 1 < first_index or (has_report and reported == health.RECEIVES_SNAPSHOT):
                 is_stalled = has_report and not reported.is_progressing
                 return health.NOT_CATCHING_UP if is_stalled else health.RECEIVES_SNAPSHOT
             if stored.phase is Phase.BEHIND:

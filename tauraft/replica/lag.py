@@ -28,6 +28,7 @@ class HealthLimits:
         self.grace_ns = unit_ns
         self.silent_ns = 3 * unit_ns  # how long an answer, or any progress, may take
         self.report_ns = unit_ns  # the interval between reports while entries arrive, and between retries
+        self.no_space_ns = 10 * unit_ns  # how long a disk counts as full after a snapshot did not fit
         self.slow_sync_ns = unit_ns // 4
 
 

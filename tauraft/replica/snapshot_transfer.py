@@ -88,7 +88,8 @@ class Fetch:
         self._asked: dict[int, int] = {}  # the request time of each outstanding offset, in request order
         self._window = FIRST_WINDOW
         self._silence_ns = ASK_AGAIN_NS
-        self.heard_ns, self._ask_again_ns = now_ns, now_ns + ASK_AGAIN_NS
+        self._heard_ns, self._ask_again_ns = now_ns, now_ns + ASK_AGAIN_NS
+        self.advanced_ns: int | None = None  # when the last chunk of data arrived
 
     @property
     def size_bytes(self) -> int:
@@ -101,7 +102,7 @@ class Fetch:
         return self.size_bytes - sum(end - start for start, end in missing)
 
     def is_stalled(self, now_ns: int) -> bool:
-        return now_ns - self.heard_ns > STALLED_NS
+        return now_ns - self._heard_ns > STALLED_NS
 
     def requests(self, now_ns: int) -> list[bytes]:
         """Return the request frames to send now, for missing chunks that have not been requested yet.
@@ -127,7 +128,7 @@ class Fetch:
         Raise ``WireError`` or ``SnapshotCorrupt`` for an invalid manifest, and ``StorageFull`` if there is no space.
         """
         # A duplicate chunk also counts as progress, because on a slow connection new chunks are queued behind it.
-        self.heard_ns, self._ask_again_ns = now_ns, now_ns + self._silence_ns
+        self._heard_ns, self._ask_again_ns = now_ns, now_ns + self._silence_ns
         if offset in self._asked:
             self._fit_window(offset, now_ns)
         if self._receiver is None and offset < 0:
@@ -138,6 +139,7 @@ class Fetch:
             self._receiver = receiver
         elif self._receiver is not None and offset >= 0:
             self._receiver.write(offset, data)
+            self.advanced_ns = now_ns
         return self._receiver is not None and not self._receiver.missing()
 
     def commit(self) -> None:

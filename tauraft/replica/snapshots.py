@@ -358,10 +358,10 @@ class SnapshotMover:
 
     @property
     def advanced_ns(self) -> int | None:
-        """Return when the snapshot that is being received last made progress, or None if there is no such snapshot."""
+        """Return when the snapshot that is being received last made progress, or None if no data has arrived."""
         if self._arriving is not None or self._replacing.locked():
             return self._clock.monotonic_ns()
-        return None if self._fetch is None else self._fetch[1].heard_ns
+        return None if self._fetch is None else self._fetch[1].advanced_ns
 
     def fetch(self, message: InstallSnapshot, arrived: Callable[[InstallSnapshot], object], machine: Machine) -> None:
         """Download the snapshot that ``message`` offers, load it for ``machine``, and then call ``arrived``."""

@@ -22,7 +22,7 @@ from tauraft.machine import AWAITED, Machine, ReplicaRow, Trials, TrialState, en
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, Announce, Describe, Resume, TryVersion
 from tauraft.records import dataclass
-from tauraft.replica.health import HealthState, spare_voters
+from tauraft.replica.health import HealthState
 from tauraft.replica.health_monitor import HealthMonitor
 from tauraft.replica.quota_keeper import QuotaKeeper
 from tauraft.replica.replacement import DeadVoters, Domain, Replacement
@@ -326,7 +326,7 @@ class Upkeep:
             # A voter that stores nothing is as good as dead. A learner is only forgotten if it does not answer at all.
             if seen.is_progressing or (member in membership.learners and seen.state is not HealthState.UNREACHABLE):
                 self._dead_voters.heard(member, self._health.last_heard_ns(member))
-        if membership.is_joint or raft.has_pending_change or spare_voters(membership, health) < 0:
+        if membership.is_joint or raft.has_pending_change:
             return None
         caught_up = [member for member in sorted(membership.learners) if self._may_vote(member)]
         caught_up.sort(key=lambda member: health[member].state is not HealthState.HEALTHY)  # slow disks come last

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from random import Random
 
 import pytest
 
 from tauraft.administration import report
 from tauraft.administration.measurements import measurements
-from tauraft.core import Member, Membership, MembershipChange, Step, StepKind
+from tauraft.core import Compacted, Member, Membership, MembershipChange, Step, StepKind
 from tauraft.errors import PluginMissing
 from tauraft.facade.status import status_of
 from tauraft.fsm.payloads import encode_message
 from tauraft.http.answers import why_not_ready
 from tauraft.machine import Item
+from tauraft.protocol.system import Open
 from tauraft.replica import MemberHealth, health, spare_voters, wire
 from tauraft.replica.health_frames import Report, View
 from tauraft.replica.lag import MAX_MARKS, Timeline
@@ -25,6 +27,7 @@ from tests.replica.cluster import CLUSTER_ID, Cluster, take_snapshot
 A, B, C, D, E = (Member(letter, 1) for letter in "abcde")
 SECOND = 10  # ticks
 LARGE = 10_000  # bytes
+STATE = 300_000  # bytes
 HEALTH_FRAMES = (wire.REPORT, wire.VIEW)
 
 
@@ -342,15 +345,67 @@ def test_a_lost_view_is_sent_again() -> None:
     assert seen(cluster, "b", C).state == "unreachable"
 
 
-def needs_a_snapshot(cluster: Cluster) -> None:
-    """Let ``c`` miss so much that the leader has compacted it."""
-    repair = cut_off(cluster, "c")
-    cluster.tick(4 * SECOND)
-    for _ in range(3):
-        keep_writing(cluster, 2, 100_000)
-        take_snapshot(cluster["a"])
-    cluster["a"].compaction.cut(cluster["a"].raft.log.snapshot_meta(), 0)
+def returns_after_compaction(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let ``c`` miss entries that the leader then replaces with a snapshot of at least ``STATE`` bytes."""
+    monkeypatch.setattr("tauraft.core.log._CACHED_ENTRIES", 0)
+    repair, leader = cut_off(cluster, "c"), cluster["a"]
+    for number in range(STATE // 1_000):  # the label of a session is the simplest way to make the state large
+        label = Random(number).randbytes(1_000).hex()
+        leader.propose_system(Open(number.to_bytes(16), bytes(32), 600 * 10**9, "client", "host", 1, label))
+    keep_writing(cluster, 4 * SECOND)  # this also evicts the large entries from the leader's cache
+    leader._log.store.compact_prefix(take_snapshot(leader))
+    with pytest.raises(Compacted):
+        leader.raft.log.term(cluster["c"].raft.last_index)
     repair()
+
+
+def test_a_member_that_receives_a_snapshot_is_catching_up_with_a_shrinking_lag(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = started()
+    returns_after_compaction(cluster, monkeypatch)
+    chunks: list[bytes] = []
+
+    def hold(sender: str, to: str, frame: bytes) -> bool:
+        if frame[0] == wire.CHUNK and frame not in chunks:
+            chunks.append(frame)
+        return frame[0] == wire.CHUNK
+
+    repair = also_drop(cluster, hold)
+    cluster.tick(2 * SECOND)
+    cluster["c"].frames_received("a", [chunks[0]])  # the manifest
+    cluster.pump()
+    lags = []
+    for number in range(1, 4):
+        cluster["c"].frames_received("a", [chunks[number]])
+        cluster.tick(2 * SECOND + 2)
+        assert {seen(cluster, letter, C).reason for letter in "abc"} == {health.RECEIVES_SNAPSHOT.reason}
+        lags.append(seen(cluster, "b", C).lag_bytes)
+    assert lags[0] > STATE // 2 and lags == sorted(set(lags), reverse=True) and tolerated(cluster) == [0, 0, 0]
+    repair()
+    cluster.tick(6 * SECOND)
+    assert tolerated(cluster) == [1, 1, 1]
+
+
+def test_a_voter_whose_snapshot_never_arrives_makes_no_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = started()
+    returns_after_compaction(cluster, monkeypatch)
+    drop_large_frames(cluster, "c")
+    cluster.tick(5 * SECOND)
+    for _ in range(12 * SECOND):  # the download is abandoned and begun again within this time
+        cluster.tick()
+        assert seen(cluster, "a", C).reason == health.NOT_CATCHING_UP.reason
+
+
+def test_a_snapshot_that_does_not_fit_shows_as_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = started()
+    returns_after_compaction(cluster, monkeypatch)
+    files = cluster.nodes["c"].files
+    files.set_capacity(files.used_bytes + STATE // 2)
+    cluster.tick(8 * SECOND)
+    assert cluster["c"].suspension is None
+    assert [seen(cluster, letter, C).state for letter in "abc"] == ["disk-full"] * 3
+    files.set_capacity(1 << 40)
+    cluster.tick(3 * SECOND)
+    assert tolerated(cluster) == [1, 1, 1]
 
 
 def test_under_an_older_leader_a_connection_counts_and_few_reports_are_sent() -> None:
