@@ -92,7 +92,11 @@ FAULTS: dict[str, Callable[[World, SimulatedNode, SimulatedNode], object]] = {
 }
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(
+    "fault",
+    ["link down", "full disk of the leader"]
+    + [pytest.param(fault, marks=pytest.mark.slow) for fault in ("sends nothing", "hears nothing", "full disk")],
+)
 def test_clients_keep_their_sessions_and_each_command_runs_once_there_and_back(fault: str) -> None:
     async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
         here = leader if fault == "full disk of the leader" else here
