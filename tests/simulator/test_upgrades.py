@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tauraft.administration import report
-from tauraft.errors import InvalidCommand, PluginMissing, TauraftError
+from tauraft.errors import InvalidCommand, PluginMissing, Refused, TauraftError
 from tauraft.fsm import FSM, Command, Context, Query, Table, answers, applies
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put
@@ -187,7 +187,10 @@ def test_a_replica_without_the_version_stops_before_it_persists_on_and_never_lea
         await warned(others, f"lacks {NAME} version 2", "cannot lead")
         leader = await world.wait_for_leader()
         assert leader.replica is not None
-        await leader.administration.call("transfer_leadership", {"to": laggard.peer_id})
+        with pytest.raises(Refused, match="lacks a plugin"):
+            await leader.administration.call("transfer_leadership", {"to": laggard.peer_id})
+        leader.replica.raft.transfer(replica.me)  # as a leader of an earlier release would
+        leader.replica.wake()
         await trio.sleep(2)
         assert not replica.is_leader, "not even when it is asked to"
 
