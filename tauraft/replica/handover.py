@@ -67,7 +67,8 @@ class SlowLeaderPolicy:
     """The decision of one leader in one term, which begins at ``now_ns``."""
 
     def __init__(self, disk: DiskSpeed, now_ns: int) -> None:
-        self._disk, self._began_ns = disk, now_ns
+        self._disk = disk
+        self._calm_since_ns = now_ns  # the start of the term, or the last slow write that has been noticed
         self._may_be_slow_from_leading = disk.sync_ns(now_ns) < SLOW_SYNC_NS
         self._slower_since_ns: int | None = None
         self._attempts: Counter[Member] = Counter()
@@ -76,8 +77,10 @@ class SlowLeaderPolicy:
     def is_disk_slow(self, now_ns: int) -> bool:
         """Return whether ``decide`` has to be called, and remember how the disk has behaved. Call this regularly."""
         last_slow_ns = self._disk.last_slow_ns
-        if now_ns - max(self._began_ns, last_slow_ns or 0) >= PROOF_NS:
+        # An idle leader does not call this, so first account for the time before the newest slow write.
+        if now_ns - self._calm_since_ns >= PROOF_NS:
             self._may_be_slow_from_leading = False
+        self._calm_since_ns = max(self._calm_since_ns, last_slow_ns or 0)
         if last_slow_ns is None or now_ns - last_slow_ns > RECENT_NS or self._disk.sync_ns(now_ns) < SLOW_SYNC_NS:
             self._slower_since_ns = None
             return False

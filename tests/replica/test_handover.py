@@ -78,6 +78,12 @@ def test_a_leader_whose_disk_fails_later_hands_over_but_not_to_the_former_slow_l
     assert Leader(replace(B, was_slow_leader=True), C).writes([1] * 10 + SLOW)[0] == Decision(C.member)
 
 
+def test_a_leader_whose_disk_fails_after_an_idle_time_without_ticks_hands_over() -> None:
+    leader = Leader(replace(B, was_slow_leader=True), C)
+    leader.now_ns += 30_000 * MS
+    assert leader.writes(SLOW)[0] == Decision(C.member)
+
+
 def test_a_leader_that_was_already_slow_as_a_follower_hands_over() -> None:
     leader = Leader(replace(B, was_slow_leader=True), C, as_follower_ms=SLOW)
     assert leader.writes(SLOW)[0] == Decision(C.member)
