@@ -38,7 +38,8 @@ class Site:
         self.world, self.checker = world, QuorumChecker()
         self.counts: Counter[str] = Counter()  # what the operators did, and which faults struck
         self.log: list[str] = []
-        self._stopped: set[tuple[str, str]] = set()  # a host, and the operator that has stopped it or is about to
+        # For each operator that has stopped a host or is about to: the host, and the number of its process.
+        self._stopped: dict[str, tuple[SimulatedNode, int]] = {}
         self.retired: set[str] = set()  # removed, and switched off for good
         self.requested: list[Action] = []  # changes of the membership that may yet take effect
         self.membership = Membership(frozenset(Member(node.peer_id, node.incarnation) for node in world.nodes))
@@ -62,7 +63,8 @@ class Site:
 
     @property
     def arrangement(self) -> Arrangement:
-        return Arrangement(self.membership, frozenset(self.retired | {host for host, _ in self._stopped}))
+        stopped = {node.peer_id for node, life in self._stopped.values() if node.lives == life}
+        return Arrangement(self.membership, frozenset(self.retired | stopped))
 
     # Processes.
 
@@ -103,14 +105,14 @@ class Site:
     # The operators' steps.
 
     def stops(self, action: Action, operator: str) -> None:
-        """Record that ``operator`` has decided to stop a host, which counts as down from now on."""
+        """Record that ``operator`` has decided to stop a host's present process, which counts as down from now on."""
         self.look()
-        before = self.arrangement
-        self._stopped.add((action.host, operator))
+        before, node = self.arrangement, self.node(action.host)
+        self._stopped[operator] = node, node.lives
         self._took_effect(action, before)
 
     async def starts(self, node: SimulatedNode, operator: str) -> None:
-        self._stopped.remove((node.peer_id, operator))
+        del self._stopped[operator]
         self.log.append(f"{trio.current_time():.2f} start {node.peer_id}")
         await self.release(node, operator)
 

@@ -64,8 +64,13 @@ class Operator:
         action = await self._wait_for_permission(node)
         if action is None:
             return False
+        life = node.lives
         site.stops(action, me)
         await trio.sleep(random.choice((0, 0, 1.5)))  # another operator may ask meanwhile
+        if node.lives != life:
+            site.note("restarted by somebody else", node.peer_id)  # the permission has ended with the process
+            await self._wait_until_ready(node)
+            return True
         site.checker.watch(action, trio.current_time())
         await site.hold_down(node, me)
         await trio.sleep(random.choice((0.2, 0.2, 1, 1, 3, 13)))
