@@ -29,6 +29,7 @@ from tauraft.transport.transport import TransportError
 
 TIMEOUT_S: Final = 12.0  # for all namespaces together; below the timeout of a forwarded request
 MAX_AT_ONCE: Final = 32  # namespaces that are checked concurrently
+NOT_ANSWERING: Final = (HealthState.UNREACHABLE, HealthState.MISSING_PLUGIN, HealthState.DISK_FULL)
 
 Verdict: TypeAlias = dict[str, Any]  # the fields of ``tauraft.types.StopVerdict``
 
@@ -61,7 +62,7 @@ class Stopping:
     async def _ask_node(self, member: Member, arguments: dict[str, Any]) -> Verdict | None:
         """Return the verdict of the member's own node, or None if only this namespace can be checked.
 
-        That is the case if the member is down, lacks a plugin, or runs release 0.3.0 or earlier.
+        That is the case if the member is down, lacks a plugin, has a full disk, or runs release 0.3.0 or earlier.
         """
         is_working = self._is_working(member)
         if self._around.forward is None or not (is_working or self._replica.is_connected(member.peer_id)):
@@ -185,7 +186,7 @@ class Stopping:
     def _is_working(self, member: Member) -> bool:
         """Return whether ``member`` can be expected to answer requests."""
         health = self._replica.health.members().get(member)
-        return health is not None and health.state not in (HealthState.UNREACHABLE, HealthState.MISSING_PLUGIN)
+        return health is not None and health.state not in NOT_ANSWERING
 
     def _where(self, member: Member) -> LeaderInfo:
         return LeaderInfo(member.peer_id, self._replica.addresses_of(member.peer_id))

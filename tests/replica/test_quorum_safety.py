@@ -305,3 +305,14 @@ def test_a_follower_judges_by_itself_if_the_leader_runs_an_earlier_release() -> 
         assert list((await can_stop(asked))["away"]) == [other.peer_id]
 
     run_world(1, story)
+
+
+def test_a_member_with_a_full_disk_can_be_stopped_but_no_other() -> None:
+    async def story(world: World) -> None:
+        leader, other, full = await started(world)
+        full.disk.fill_up_after(0)
+        assert list((await can_stop(other))["away"]) == [full.peer_id], "an idle cluster has not noticed it yet"
+        for asked in (leader, other):
+            assert (await can_stop(asked, full, reserve=True))["can_stop"]
+
+    run_world(1, story)
