@@ -133,11 +133,11 @@ class HealthMonitor:
             return replace(own, counts_for_quorum=is_counted and self._applied.phase is Phase.KEEPING_UP)
         if doubt is health.ONLY_CONNECTED:
             return own
-        if doubt is health.NO_LEADER or doubt is health.STALE:
-            return self._doubted(doubt, own, now_ns) if own.is_ready or doubt is health.NO_LEADER else own
+        if doubt is health.NO_LEADER or (doubt is health.STALE and own.is_ready):
+            return self._doubted(doubt, own, now_ns)
         if own.is_ready and self._is_confirmed:
             return own
-        # Only the leader knows how much has not arrived here yet.
+        # Only the leader knows how much has not arrived here yet. Even a late view is better evidence than none.
         if seen is None or seen.is_ready:
             return replace(health.CATCHING_UP, sync_ns=own.sync_ns) if own.is_ready else own
         seen = self._aged(seen, now_ns)
