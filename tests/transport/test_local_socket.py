@@ -278,3 +278,18 @@ def test_connections_without_a_greeting_keep_nobody_out(tmp_path: Path) -> None:
                 sock.close()
 
     trio.run(story)
+
+
+def test_a_frame_that_is_read_together_with_the_greeting_is_delivered() -> None:
+    """A node that is still starting sends the reason directly after its greeting."""
+
+    async def story() -> None:
+        here, there = socket.socketpair()
+        with here, there:
+            here.setblocking(False)
+            there.sendall(greeting(["fields"]) + packed(b"the reason"))
+            stream = LocalStream(here, "peer", 1)
+            assert await stream.receive_hello() == ["fields"]
+            assert await stream.receive() == [b"the reason"]
+
+    trio.run(story)
