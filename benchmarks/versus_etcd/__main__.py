@@ -71,6 +71,7 @@ async def _measure(
                 patch.dict(os.environ, servers.environment()),
             ):
                 results[system.name].append(await workloads(servers))
+            print(_table({system.name: results[system.name][-1:]}), file=sys.stderr)  # in case a later run fails
     return results
 
 

@@ -18,6 +18,7 @@ FOUNDERS: Final = (0, 1, 2)
 NEWCOMER: Final = 3
 VALUE: Final = b"x" * 100
 POLL_S: Final = 0.02
+POLL_TIMEOUT_S: Final = 20.0
 TIMEOUT_S: Final = 600.0  # for anything that a workload waits for
 ATTEMPT_S: Final = 0.3  # how long a client that must find another node waits for each attempt
 
@@ -107,7 +108,7 @@ class Servers(ABC):
         deadline, failure = time.monotonic() + TIMEOUT_S, None
         while time.monotonic() < deadline:
             try:
-                if await is_done():
+                if await asyncio.wait_for(is_done(), POLL_TIMEOUT_S):
                     return
             except Exception as error:
                 failure = error
