@@ -15,10 +15,12 @@ from tauraft.administration.report import warnings
 from tauraft.errors import PluginMissing, Suspended
 from tauraft.fsm.loading import RowLoader
 from tauraft.handle import State
+from tauraft.machine import Machine
 from tauraft.replica import Replica
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 from tauraft_primitives.kv.messages import Get, Put
+from tests.simulator.chaos.runs import play
 from tests.watch.board import Board, Pin
 from tests.watch.roamer import Roamer
 from tests.watch.test_watching_in_the_world import caught_up, request
@@ -262,3 +264,18 @@ def test_a_snapshot_that_is_damaged_during_the_load_stops_the_member(monkeypatch
             assert pytest.RaisesGroup(SnapshotCorrupt, flatten_subgroups=True).matches(it.node.stopped_by)
 
     run_world(11, story)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_random_faults_break_no_promise_when_every_snapshot_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    loads, discard_rows = [], Machine.discard_rows
+
+    def counted(machine: Machine) -> list[Any]:
+        loads.append(machine.applied_index)
+        return discard_rows(machine)
+
+    monkeypatch.setattr(Machine, "discard_rows", counted)
+    for seed in range(300, 320):
+        play(seed)
+    assert len(loads) > 10

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import logging
+from pathlib import Path
+from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+import tauraft
+from tauraft.cli.main import root
+from tauraft.fsm.loading import RowLoader
 from tauraft.limits import SECOND_NS
+from tauraft.node.namespace import Namespace
 from tauraft.replica import Progress
 from tests.replica.cluster import ManualClock
 
@@ -39,3 +46,53 @@ def test_short_work_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
 
 def test_work_without_a_namespace_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     assert lines(caplog, None, 10) == []
+
+
+@pytest.fixture
+def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the backup of a cluster whose data is in the directory ``data`` beside it. Any work counts as long."""
+    monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "state"))
+    monkeypatch.setattr("tauraft.replica.progress.QUIET_NS", 0)
+    monkeypatch.setattr("tauraft.storage.parquet.ROW_GROUP_ROWS", 5)
+    monkeypatch.setattr("tauraft.storage.backup_file._COPY_BYTES", 500)
+    monkeypatch.setattr("tauraft.machine.image.SNAPSHOT_WRITE_BYTES", 500)
+    with tauraft.Cluster("/raft/long", data_dir=tmp_path / "data") as cluster:
+        cluster.kv.put("key", b"value")
+        (tmp_path / "backup.tar").write_bytes(b"".join(cluster.backup()))
+    return tmp_path / "backup.tar"
+
+
+@pytest.mark.middle
+def test_a_restore_prints_each_phase_unless_its_output_is_json(backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # those of pytest
+
+    def restore(name: str, *options: str) -> str:
+        result = CliRunner().invoke(root, [*options, "--data-dir", str(backup.parent / name), "restore", str(backup)])
+        assert result.exit_code == 0, result.output
+        return result.stderr
+
+    printed = restore("one")
+    for phase in ("copying the backup", "loading a snapshot", "writing the new cluster's state"):
+        assert f"tauraft: /raft/long: {phase}: 100% of " in printed
+    assert restore("other", "--json") == ""
+
+
+@pytest.mark.middle
+def test_a_starting_node_gives_its_progress_as_the_reason_for_waiting(
+    backup: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    namespaces: list[Namespace] = []
+    reasons, run, add = [], Namespace.run, RowLoader.add
+
+    async def noted(namespace: Namespace, transport: Any) -> None:
+        namespaces.append(namespace)
+        await run(namespace, transport)
+
+    def asking(*arguments: Any) -> None:
+        reasons.append(namespaces[0].unavailable_reason)
+        add(*arguments)
+
+    monkeypatch.setattr(Namespace, "run", noted)
+    monkeypatch.setattr(RowLoader, "add", asking)
+    with tauraft.Cluster("/raft/long", data_dir=backup.parent / "data"):
+        assert reasons[-1].startswith("waiting: loading a snapshot: ") and len(set(reasons)) > 2

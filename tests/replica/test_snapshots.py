@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable, Collection, Container, Iterator
 from heapq import heappop, heappush
 from itertools import count
+from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -90,6 +92,26 @@ def test_large_rows_are_encoded_some_at_a_time(mover: SnapshotMover, monkeypatch
     fresh = Machine(replica.registry)
     mover.restore_newest(fresh, 0)
     assert state(fresh) == state(replica.machine)
+
+
+def test_writing_and_loading_need_little_memory_beside_the_rows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tauraft.machine.image.SNAPSHOT_WRITE_BYTES", MIB // 4)
+    monkeypatch.setattr("tauraft.storage.parquet.ROW_GROUP_BYTES", MIB // 4)
+    replica, size_bytes = filled(0), 10 * MIB
+    session = replica.open()
+    for number in range(200):
+        session.run(Put(f"large{number}", Random(number).randbytes(size_bytes // 200)))
+    mover = SnapshotMover(SnapshotStore(str(tmp_path)), ManualClock(), inline)
+    tracemalloc.start()
+    try:
+        trio.run(mover.take, replica.machine, always)
+        assert tracemalloc.get_traced_memory()[1] < 3 * MIB
+        trio.run(mover.read_ahead, Machine(replica.registry))
+        assert size_bytes < tracemalloc.get_traced_memory()[1] < size_bytes + 3 * MIB
+    finally:
+        tracemalloc.stop()
 
 
 def test_large_sessions_are_written_one_after_the_other(mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch) -> None:
