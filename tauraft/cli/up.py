@@ -70,6 +70,7 @@ def up(
     with ended_by_signals():
         import tauraft
         from tauraft.config import is_set_outside
+        from tauraft.engine.free_memory import return_free_memory
 
         options |= {"data_dir": target.data_dir, "key_file": target.key_file, "plugins": loaded(plugins)}
         # Options that were not given are read from the environment and tauraft.toml.
@@ -98,7 +99,7 @@ def up(
             # Modules stay loaded: the garbage collector need not look at them in each of its passes, which stop all threads.
             gc.freeze()
             gc.set_threshold(COLLECT_AFTER)
-            give_back_what_the_start_freed()
+            return_free_memory()
             with supervised(cluster.check_thread):
                 cluster.wait_until_stopped()
 
@@ -125,13 +126,6 @@ def give_back_freed_memory() -> None:
         libc.mallopt(_M_TRIM_THRESHOLD, MIB)
         libc.mallopt(_M_MMAP_THRESHOLD, MIB)
         libc.mallopt(_M_ARENA_MAX, 1)  # the GIL serializes threads anyway, and one arena lets them reuse memory
-
-
-def give_back_what_the_start_freed() -> None:
-    """Return the memory freed during startup to the operating system, including pages that glibc would retain."""
-    libc = ctypes.CDLL(None)
-    if hasattr(libc, "malloc_trim"):
-        libc.malloc_trim(0)
 
 
 def say_what_is_logged(as_json: bool) -> None:

@@ -25,6 +25,7 @@ from typing import Any, Final
 import trio
 
 from tauraft.core import InstallSnapshot, Member, SnapshotMeta
+from tauraft.engine.free_memory import return_free_memory
 from tauraft.errors import PluginMissing
 from tauraft.logs import get_logger
 from tauraft.machine import SESSIONS, Machine, PreparedState, hash_rows, is_digest
@@ -205,6 +206,7 @@ class SnapshotMover:
             async with self._replacing:  # an earlier load that was superseded frees its rows first
                 with self._work("loading a snapshot") as progress:
                     await self.run_in_worker(partial(_take_apart, before))
+                    await self.run_in_worker(return_free_memory)
                     reader = await self._open_patiently(meta)
                     ready = await self._read_in_steps(
                         reader, machine, progress, lambda: machine.generation == generation

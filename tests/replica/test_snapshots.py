@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import tracemalloc
 from collections.abc import Callable, Collection, Container, Iterator
 from heapq import heappop, heappush
@@ -360,3 +362,33 @@ def test_a_machine_that_changes_over_leaves_its_old_rows_to_others() -> None:
     replica.now_ns = other.now_ns
     replica.open().run(Put("new", b""))
     assert len(replica.fsm(KeyValue).kv) == 4
+
+
+# Like a node in an application, this makes the old rows in one thread and loads the new ones in another.
+REPLACE_STATE = """
+import os, sys, psutil, trio
+from tests.replica.test_snapshots import *
+
+async def main():
+    replica = filled(0)
+    session = replica.open()
+    for number in range(1_000):
+        session.run(Put(f"large{number}", os.urandom(60_000)))
+    mover = SnapshotMover(SnapshotStore(sys.argv[1]), ManualClock(), inline)
+    meta = await mover.take(replica.machine, always)
+    pinned = [bytes(60_000) for _ in range(400)][::20]  # glibc cannot simply shrink the heap
+    before, mover.run_in_worker = psutil.Process().memory_info().rss, trio.to_thread.run_sync
+    async with trio.open_nursery() as nursery:
+        mover.spawn = nursery.start_soon
+        mover.replace_state(meta, replica.machine, lambda missing: None)
+    print(len(replica.fsm(KeyValue).kv), psutil.Process().memory_info().rss - before)
+
+trio.run(main)
+"""
+
+
+@pytest.mark.middle
+@pytest.mark.skipif(sys.platform != "linux", reason="it is about glibc")
+def test_replacing_a_large_state_does_not_make_the_process_larger(tmp_path: Path) -> None:
+    rows, grown = map(int, subprocess.check_output([sys.executable, "-c", REPLACE_STATE, tmp_path]).split())
+    assert rows == 1_000 and grown < 20 * MIB
