@@ -96,6 +96,14 @@ class QuotaKeeper:
         }
         return {member: capacity_bytes(memory) for member, memory in known.items() if memory is not None}
 
+    def history_budget_bytes(self) -> int | None:
+        """Return how much memory history may use for rows that it has not written yet, or None if that is unknown.
+
+        Deleting a whole state with its reserve fits. Emptying and refilling it faster than history is written does not.
+        """
+        memory = self.own_memory()
+        return None if memory is None else capacity_bytes(memory) * 5 // 4
+
     def _due_report(self, memory: MemoryRow | None) -> list[ReportMemory]:
         peer_id = self._raft.me.peer_id
         reported = self._machine.system.memory.get(peer_id)

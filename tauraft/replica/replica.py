@@ -143,6 +143,7 @@ class Replica:
         self.trials = Trials(machine, me, parts.run_trial or snapshots.run_in_worker)
         self.health = HealthMonitor(self, log, self._boot, channel)
         self.quota_keeper = QuotaKeeper(parts.namespace, raft, machine, clock, parts.memory)
+        recorder.budget_bytes = self.quota_keeper.history_budget_bytes
         self.upkeep = Upkeep(
             me, raft, machine, self.trials, self.quota_keeper, self.health, parts.whereabouts, self.admission.fields, parts.max_voters, parts.forget_after_s,
             parts.max_level,

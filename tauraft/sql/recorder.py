@@ -59,6 +59,7 @@ MAX_CHANGES: Final = 100_000
 # The size of the pending new rows. Old rows were in memory anyway, and a large deletion is what people most want to look
 # up afterwards, so they are limited only by the size of the history.
 MAX_BYTES: Final = 64 << 20
+MIN_BUDGET_BYTES: Final = 32 << 20  # unwritten rows of this size are kept however little memory the node has
 RESUME_NS: Final = 60 * SECOND_NS  # a lasting failure causes one warning and one new file in this time
 ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
 ROWS_A_LOAD: Final = 4_000
@@ -123,6 +124,9 @@ class Recorder:
         self._lock = trio.Lock()
         self._segments = [_Segment()]
         self._changes = self._new_bytes = self._old_bytes = 0  # of the pending entries
+        self._writing_bytes = 0  # of the rows that the worker is writing
+        # Returns how much memory the pending rows and those being written may take together, or None if it is unknown.
+        self.budget_bytes: Callable[[], int | None] = lambda: None
         log = machine.change_log
         self._counted = machine.applied_bytes, log.total_bytes, log.replaced_bytes  # as of the previous entry
         self._known = 0  # up to this revision, history on disk is complete
@@ -185,12 +189,15 @@ class Recorder:
                 frame = frame._replace(changes=[one for one in frame.changes if not one[0].startswith(f"{plugin}/")])
             pending.append(frame)
             self._changes += len(frame.changes)
+        held_bytes = self._new_bytes + self._old_bytes + self._writing_bytes
         if self._old_bytes > self._max_history_bytes:
             self._drop_pending(
                 f"{self._old_bytes >> 20} MiB of rows were replaced, which is more than history can hold"
             )
         elif self._changes > MAX_CHANGES or self._new_bytes > MAX_BYTES:
             self._drop_pending("rows changed faster than they could be recorded")
+        elif held_bytes > MIN_BUDGET_BYTES and held_bytes > (self.budget_bytes() or held_bytes):
+            self._drop_pending("this node has too little memory for the rows that were waiting to be recorded")
         elif self._changes >= FLUSH_CHANGES or self._new_bytes + self._old_bytes >= FLUSH_BYTES:
             self._wake.set()
 
@@ -256,10 +263,13 @@ class Recorder:
     async def _flush(self, *, durable: bool = False) -> None:
         if self._machine.revision < self._known:
             return  # the log is still being applied after a restart
+        self._writing_bytes = self._new_bytes + self._old_bytes
         try:
             await self._write_in_worker(self._take(), durable=durable)
         except Exception as error:
             self._drop_pending(f"it could not be written: {error!r:.200}")
+        finally:
+            self._writing_bytes = 0
 
     async def _write_in_worker(self, batch: _Batch, *, durable: bool = False) -> None:
         try:

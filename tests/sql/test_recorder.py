@@ -384,6 +384,28 @@ def test_large_values_count_too(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) 
     assert on_disk.recorder.gaps >= 1
 
 
+def test_rows_that_are_being_written_count_towards_the_nodes_memory(
+    on_disk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sql, "MIN_BUDGET_BYTES", 0)
+    recorder, session = on_disk.recorder, on_disk.replica.open()
+    recorder.budget_bytes = lambda: 100_000
+    run = recorder._run
+
+    async def run_while_more_arrives(work: Any) -> Any:
+        session.run(Put("during", bytes(60_000)))
+        return await run(work)
+
+    for key in "ab":
+        session.run(Put(key, bytes(60_000)))
+        trio.run(recorder.flush)
+    assert recorder.gaps == 0
+    session.run(Put("c", bytes(60_000)))
+    monkeypatch.setattr(recorder, "_run", run_while_more_arrives)
+    trio.run(recorder.flush)
+    assert recorder.gaps == 1
+
+
 def test_an_upgrade_adds_its_columns(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     replica = Harness(KeyValue, StoreV1, StoreV2, activate=False)
     digests = {(name, version): digest for name, version, digest in replica.registry.supported()}
