@@ -46,6 +46,7 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft.fsm.checks": (),
     "tauraft.fsm.holds": (),
     "tauraft.fsm.turns": (),
+    "tauraft.fsm.wording": ("worded",),
     "tauraft.handle": (),
     "tauraft.holds": (),
     "tauraft.holds.blocking": (),

@@ -48,10 +48,10 @@ class Hit(Command[int | None], fsm=WINDOWS):
     def __post_init__(self) -> None:
         if not 0 < self.seconds <= MAX_SECONDS:
             raise InvalidArgument(
-                f"a window lasts over 0 and at most {MAX_SECONDS:g} s, not {self.seconds}", option="seconds"
+                f"a window must last more than 0 and at most {MAX_SECONDS:g} s, got {self.seconds}", option="seconds"
             )
         if self.amount < 0:
-            raise InvalidArgument(f"amount is {self.amount}; hits cannot be taken back", option="amount")
+            raise InvalidArgument(f"amount must not be negative, got {self.amount}", option="amount")
 
 
 @dataclass(frozen=True, slots=True)

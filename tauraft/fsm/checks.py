@@ -16,6 +16,7 @@ from typing import Annotated, Any, NewType, TypeAlias, Union, get_args, get_orig
 
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm.hints import is_alias
+from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_DURATION_S, MAX_NAME_BYTES, MAX_VALUE_BYTES
 
 Check: TypeAlias = Callable[[Any, str], Any]
@@ -91,7 +92,15 @@ def check_text(text: str, option: str, most: int) -> str:
         raise TypeError(f"{option} must be str, not {type(text).__name__}")
     size = utf8_size(text, option)
     if size > most:
-        raise TooLarge(f"{option} has {size} bytes, at most {most} are allowed; nothing was sent", option=option)
+        raise TooLarge(
+            worded(
+                "{option} has {size} bytes, but the limit is {most}; nothing was sent",
+                option=option,
+                size=size,
+                most=most,
+            ),
+            option=option,
+        )
     return text
 
 
@@ -99,7 +108,7 @@ def check_name(name: str, option: str = "name", most: int = MAX_NAME_BYTES) -> s
     """Check that a name, key or id is a non-empty string of at most ``most`` UTF-8 bytes (512 by default)."""
     name = check_text(name, option, most)
     if not name:
-        raise InvalidArgument(f"{option} is empty; nothing was sent", option=option)
+        raise InvalidArgument(worded("{option} must not be empty; nothing was sent", option=option), option=option)
     return name
 
 
@@ -140,10 +149,18 @@ def check_rate(rate: float, option: str, least: float, most: float) -> float:
 
 def check_seconds(seconds: float, option: str, least: float) -> float:
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        raise TypeError(f"{option} is seconds, not {type(seconds).__name__}")
+        raise TypeError(
+            worded("{option} must be a number of seconds, got {value}", option=option, value=type(seconds).__name__)
+        )
     if not least <= seconds <= MAX_DURATION_S:
         raise InvalidArgument(
-            f"{option}={seconds}: at least {least:g} and at most {MAX_DURATION_S:g} seconds; nothing was sent",
+            worded(
+                "{option} must be between {least:g} and {max_duration_s:g} seconds, got {seconds}; nothing was sent",
+                option=option,
+                seconds=seconds,
+                least=least,
+                max_duration_s=MAX_DURATION_S,
+            ),
             option=option,
         )
     return float(seconds)
@@ -159,7 +176,14 @@ def one_of(literal: Any) -> Check:
             raise TypeError(f"{option} must be str, not {type(value).__name__}")
         if value not in (*others, last):
             raise InvalidArgument(
-                f"{option} is {value!r}; it is {', '.join(others)} or {last}; nothing was sent", option=option
+                worded(
+                    "{option} must be {value2} or {last}, got {value!r}; nothing was sent",
+                    option=option,
+                    value=value,
+                    value2=", ".join(others),
+                    last=last,
+                ),
+                option=option,
             )
         return value
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, TypeVar
 
 from tauraft.fsm import session_ended
 from tauraft.fsm.holds import Grant, IssuesTokens, QueuePosition, WouldWait, portion
+from tauraft.fsm.wording import worded
 from tauraft.types import instant
 
 if TYPE_CHECKING:
@@ -104,7 +105,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         if self._first(name) is None and self._has_room(name, asked):
             return self._grant(name, asked, context)
         if wait_timeout == 0:
-            raise WouldWait("would-wait", f"{self.not_free}; nothing is held, nobody waits")
+            raise WouldWait("would-wait", worded("{not_free}, and this call does not wait", not_free=self.not_free))
         self.waiters[name, context.revision] = asked
         return asked.ticket
 

@@ -36,6 +36,7 @@ from tauraft.fsm import FSM, Message
 from tauraft.fsm.attributes import own_tables, use_table
 from tauraft.fsm.codec import INT_MAX, CodecError
 from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
+from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
 from tauraft.machine import levels
 from tauraft.machine.batch import Batch, decode_batch
@@ -298,7 +299,12 @@ class Machine(SessionRunner):
         known = session.answers.get(sequence) or session.tickets.get(sequence)
         if known is not None:
             if known.hash != hash_ and known.hash:
-                refused = InvalidCommand(f"sequence {sequence} was used for another command")
+                refused = InvalidCommand(
+                    worded(
+                        "this session has already used the sequence number {sequence} for a different command",
+                        sequence=sequence,
+                    )
+                )
                 self._outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, errors.encode(refused)))
             elif isinstance(known, StoredAnswer):
                 self._outcomes.append(Outcome(session_id, sequence, known.kind, known.data))
@@ -469,7 +475,7 @@ class Machine(SessionRunner):
             case SetWall():
                 self._set_wall(message.wall_ns)
             case _:
-                raise InvalidCommand(f"{message.tag} is not a command of the system")
+                raise InvalidCommand(worded("{message_tag} is not a known system command", message_tag=message.tag))
 
     def _note_announced(self, peer_id: str, row: ReplicaRow) -> None:
         self.system.replicas[peer_id] = row

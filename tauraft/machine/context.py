@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import FSM, Command, Message, PastTable, Table, Ticket
+from tauraft.fsm.wording import worded
 from tauraft.names import SYSTEM
 
 if TYPE_CHECKING:
@@ -64,9 +65,9 @@ class CommandContext:
 
     def wait(self, kind: type[Command[R]]) -> Ticket[R]:
         if self.message is None or type(self.message) is not kind:
-            raise TypeError(f"context.wait({kind.__name__}) while another command is handled")
+            raise TypeError(f"context.wait({kind.__name__}) may only be called by the handler of {kind.__name__}")
         if self.session is None:
-            raise TypeError("a command run by a timer has no caller that could wait")
+            raise TypeError("context.wait cannot be used in a command that a timer runs, because it has no caller")
         return Ticket(self.session, self.sequence, self.revision)
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:
@@ -105,7 +106,7 @@ class CommandContext:
 
     def run(self, part: bytes) -> bytes:
         if self.message is None:
-            raise TypeError("parts are run by the handlers of commands")
+            raise TypeError("context.run may only be called by the handler of a command")
         kept = self.fsm, self.message, self._random
         tables = self._machine.tables
         try:
@@ -139,5 +140,5 @@ class AnswerContext:
 
     def at(self, table: Table[K, V], revision: int) -> PastTable[K, V]:
         if self._machine.tables.in_scope:
-            raise InvalidCommand("a query inside a transaction cannot ask for the past")
+            raise InvalidCommand(worded("a query inside a transaction cannot read an earlier revision"))
         return self._machine.change_log.at(table, revision)

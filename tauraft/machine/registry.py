@@ -19,6 +19,7 @@ from tauraft.fsm.flaws import flaws_of
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import encode_message
 from tauraft.fsm.shapes import shape, view_name
+from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ELEMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import levels
 from tauraft.machine.plugin_schemas import after_describing, merged, schema_bytes
@@ -137,7 +138,12 @@ class Registry:
                     count += 1
                     if count > MAX_PARTS or depth > MAX_PART_DEPTH:
                         raise InvalidCommand(
-                            f"a command runs at most {MAX_PARTS} parts, nested {MAX_PART_DEPTH} deep; nothing changed"
+                            worded(
+                                "a command may contain at most {max_parts} other commands, nested at most {max_part_depth} "
+                                "deep; nothing changed",
+                                max_parts=MAX_PARTS,
+                                max_part_depth=MAX_PART_DEPTH,
+                            )
                         )
                     decoded = self.decode(part)
                     waiting.append((decoded, depth + 1))
@@ -247,18 +253,30 @@ class Registry:
             _, codec = self._messages[fsm, tag]
         except KeyError:
             raise InvalidCommand(
-                f"{fsm}/{tag} is no command or query that this process knows; is its plugin installed there?"
+                worded(
+                    "this process does not know the command or query {fsm}/{tag}; check that its plugin is "
+                    "installed here",
+                    fsm=fsm,
+                    tag=tag,
+                )
             ) from None
         except (CodecError, ValueError, TypeError) as error:
-            raise InvalidCommand(f"a command that does not decode: {error}") from error
+            raise InvalidCommand(worded("cannot decode a command: {error}", error=error)) from error
         try:
             message: Message[Any] = codec.unpack(fields)
         except CodecError as error:
-            raise InvalidCommand(f"{fsm}/{tag} does not decode: {error}") from error
+            raise InvalidCommand(worded("cannot decode {fsm}/{tag}: {error}", fsm=fsm, tag=tag, error=error)) from error
         except MemoryError:
             raise
         except BaseException as error:  # ``__post_init__`` is code of the plugin
-            raise InvalidCommand(f"{fsm}/{tag} does not take its fields: {type(error).__name__}") from error
+            raise InvalidCommand(
+                worded(
+                    "cannot decode {fsm}/{tag}: its constructor raised {value}",
+                    fsm=fsm,
+                    tag=tag,
+                    value=type(error).__name__,
+                )
+            ) from error
         return message
 
 

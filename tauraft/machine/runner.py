@@ -20,6 +20,7 @@ from tauraft.fsm.codec import INT_MAX, compile_codec, names_of
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import check_answer, encode_answer
 from tauraft.fsm.tables import TableSet
+from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import levels, quota
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
@@ -95,7 +96,13 @@ class Runner:
         handler = None if fsm is None else fsm.query_handler(type(query))
         if fsm is None or handler is None:
             self.must_have_rows()
-            raise InvalidCommand(f"nobody answers {query.fsm}/{query.tag} on this cluster")
+            raise InvalidCommand(
+                worded(
+                    "no active plugin on this cluster handles the query {query_fsm}/{query_tag}",
+                    query_fsm=query.fsm,
+                    query_tag=query.tag,
+                )
+            )
         suspended = self._why_suspended(query.fsm)
         if suspended is not None:
             raise suspended
@@ -190,7 +197,14 @@ class Runner:
         if active is None:
             return InvalidCommand(f"{fsm}/{tag}: no such plugin is active on this cluster; nothing changed")
         if tag not in active.tags:
-            return InvalidCommand(f"{fsm}/{tag}: version {active.version}, which is active, has none; nothing changed")
+            return InvalidCommand(
+                worded(
+                    "the active version {active_version} of {fsm} has no command or query named {tag}; nothing changed",
+                    fsm=fsm,
+                    tag=tag,
+                    active_version=active.version,
+                )
+            )
         row = self.system.manifest.rows.get(fsm)
         return None if row is None or not row.suspended else self._why_suspended(fsm)
 
@@ -309,7 +323,12 @@ class Runner:
         """
         if self._depth >= MAX_PART_DEPTH or self._parts >= MAX_PARTS:
             raise InvalidCommand(
-                f"a command runs at most {MAX_PARTS} parts, nested {MAX_PART_DEPTH} deep; nothing changed"
+                worded(
+                    "a command may contain at most {max_parts} other commands, nested at most {max_part_depth} "
+                    "deep; nothing changed",
+                    max_parts=MAX_PARTS,
+                    max_part_depth=MAX_PART_DEPTH,
+                )
             )
         inactive = self._why_inactive(payload)
         if inactive is not None:
@@ -320,7 +339,12 @@ class Runner:
         if self._withdraw_handler(message) is not None:
             # Refuse it even if it would be granted at once. If the caller never learned of the grant, nothing could
             # release it.
-            raise InvalidCommand(f"{message.tag} may wait: that is not possible in a transaction; nothing changed")
+            raise InvalidCommand(
+                worded(
+                    "{message_tag} cannot be part of a transaction, because it may have to wait; nothing changed",
+                    message_tag=message.tag,
+                )
+            )
         self._parts += 1
         self._depth += 1
         mark = self._begin()
@@ -328,7 +352,10 @@ class Runner:
             value, _ = self._call(message, session_id, sequence)
             if isinstance(value, Ticket):
                 raise InvalidCommand(
-                    f"{message.tag} would wait: that is not possible in a transaction; nothing changed"
+                    worded(
+                        "{message_tag} would have to wait, which is not possible in a transaction; nothing changed",
+                        message_tag=message.tag,
+                    )
                 )
             answer = self._counted(encode_answer(message, value))
         except BaseException as failure:
@@ -349,8 +376,11 @@ class Runner:
         self._part_bytes += len(answer)
         if self._part_bytes > MAX_ANSWER_BYTES:
             raise TooLarge(
-                f"the parts of this command answer with more than {MAX_ANSWER_BYTES} bytes together; nothing changed: "
-                "ask for less at once"
+                worded(
+                    "the answers of this transaction together exceed {max_answer_bytes} bytes, so nothing "
+                    "changed; request less data at once",
+                    max_answer_bytes=MAX_ANSWER_BYTES,
+                )
             )
         return answer
 
@@ -364,7 +394,13 @@ class Runner:
             fsm = self._fsms.get(message.fsm)
             handler = None if fsm is None else fsm.command_handler(type(message))
             if fsm is None or handler is None:
-                raise InvalidCommand(f"nobody runs {message.fsm}/{message.tag} on this cluster: is its plugin active?")
+                raise InvalidCommand(
+                    worded(
+                        "no active plugin on this cluster handles the command {message_fsm}/{message_tag}",
+                        message_fsm=message.fsm,
+                        message_tag=message.tag,
+                    )
+                )
             may_withdraw = fsm.withdraw_handler(type(message)) is not None
             uses_reserve = type(message) in reserve_commands(type(fsm))
             found = self._handlers[type(message)] = (fsm, handler, may_withdraw, uses_reserve)

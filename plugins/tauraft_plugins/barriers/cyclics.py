@@ -24,6 +24,7 @@ from typing import ClassVar
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import WouldWait
+from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_plugins.barriers.waiting import broken
@@ -81,7 +82,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
         if row.is_broken:
             raise broken(name, row.broken_by)
         if command.patience == 0 and (row.actor or row.arrived + 1 < row.parties):
-            raise WouldWait("would-wait", "not all are there; this one has not arrived")
+            raise WouldWait("would-wait", worded("the other parties have not all arrived, and this call does not wait"))
         ticket = context.wait(Arrive)
         owner = replace(command.who, session=ticket.session)
         self.arrivals[name, ticket.revision] = Arrival(ticket, owner, command.attempt, command.has_action)
@@ -243,8 +244,16 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
         row = self.barriers.get(name) or CyclicRow(command.parties, command.parties, command.on_loss)
         if (row.made_with, row.on_loss) != (command.parties, command.on_loss):
             raise Mismatch(
-                f"the cyclic barrier {name!r} has {row.made_with} parties and on_loss={row.on_loss!r}, not "
-                f"{command.parties} and {command.on_loss!r}; this one has not arrived"
+                worded(
+                    "the cyclic barrier {name!r} exists with {row_made_with} parties and "
+                    "on_loss={row_on_loss!r}, but this call passed {parties} and {on_loss!r}; all parties must "
+                    "pass the same values",
+                    name=name,
+                    row_made_with=row.made_with,
+                    row_on_loss=row.on_loss,
+                    parties=command.parties,
+                    on_loss=command.on_loss,
+                )
             )
         return row
 

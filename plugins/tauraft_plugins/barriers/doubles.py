@@ -24,6 +24,7 @@ from typing import ClassVar
 from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import WouldWait
+from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_plugins.barriers.waiting import broken
@@ -76,11 +77,21 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
         row = self.barriers.get(name) or DoubleRow(command.parties, command.parties, command.on_loss)
         if (row.made_with, row.on_loss) != (command.parties, command.on_loss):
             raise Mismatch(
-                f"the double barrier {name!r} has {row.made_with} parties and on_loss={row.on_loss!r}, not "
-                f"{command.parties} and {command.on_loss!r}; nobody entered"
+                worded(
+                    "the double barrier {name!r} exists with {row_made_with} parties and "
+                    "on_loss={row_on_loss!r}, but this call passed {parties} and {on_loss!r}; all parties must "
+                    "pass the same values",
+                    name=name,
+                    row_made_with=row.made_with,
+                    row_on_loss=row.on_loss,
+                    parties=command.parties,
+                    on_loss=command.on_loss,
+                )
             )
         if command.patience == 0 and (row.inside or row.arrived + 1 < row.parties):
-            raise WouldWait("would-wait", "not all are there; nobody entered")
+            raise WouldWait(
+                "would-wait", worded("the other parties have not all arrived, so this call did not enter the barrier")
+            )
         ticket = context.wait(Enter)
         self.arrivals[name, ticket.revision] = Arrival(
             ticket, replace(command.who, session=ticket.session), command.attempt
@@ -113,14 +124,26 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
         name, place = command.name, command.place
         inside = self.places.get((name, place))
         if inside is None or inside.owner.session != context.session or inside.leaving is not None:
-            raise NotHolder(f"place {place} is not in the double barrier {name!r} (any more); nothing changed")
+            raise NotHolder(
+                worded(
+                    "cannot leave the double barrier {name!r}: party {place} is not inside it, or is already leaving",
+                    place=place,
+                    name=name,
+                )
+            )
         row = self.barriers[name]
         ticket = context.wait(Leave)
         if row.is_broken:
             context.answer(ticket, broken(name, row.broken_by))
             self._depart(name, place, context)
         elif command.patience == 0 and row.leaving + 1 < row.inside:
-            context.answer(ticket, WouldWait("would-wait", "others are still in; this one has left"))
+            context.answer(
+                ticket,
+                WouldWait(
+                    "would-wait",
+                    worded("this party has left the barrier without waiting for the others, which are still inside"),
+                ),
+            )
             self._depart(name, place, context)
         else:
             self.places[name, place] = replace(inside, leaving=ticket)

@@ -12,6 +12,7 @@ from typing import ClassVar
 
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
 from tauraft.fsm.holds import WouldWait
+from tauraft.fsm.wording import worded
 from tauraft_plugins.barriers.waiting import Waiter
 from tauraft_primitives.barriers.messages import GATES, AskGate, CloseGate, GateInfo, OpenGate, PassGate
 
@@ -40,7 +41,7 @@ class Gates(FSM, name=GATES, version=1):
         if command.name in self.open:
             return None
         if command.patience == 0:
-            raise WouldWait("would-wait", "the gate is closed; nobody waits")
+            raise WouldWait("would-wait", worded("the gate is closed, and this call does not wait"))
         ticket = context.wait(PassGate)
         self.waiters[command.name, ticket.revision] = Waiter(ticket, replace(command.who, session=ticket.session))
         return ticket

@@ -13,6 +13,7 @@ from typing import ClassVar
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
 from tauraft.fsm.holds import WouldWait
+from tauraft.fsm.wording import worded
 from tauraft_plugins.barriers.waiting import Waiter, broken
 from tauraft_primitives.barriers.messages import (
     LATCHES,
@@ -50,7 +51,13 @@ class Latches(FSM, name=LATCHES, version=1):
         if latch.left == 0:
             return None
         if command.patience == 0:
-            raise WouldWait("would-wait", f"{latch.left} are left to count; nobody waits")
+            raise WouldWait(
+                "would-wait",
+                worded(
+                    "the latch needs {latch_left} more countdowns to open, and this call does not wait",
+                    latch_left=latch.left,
+                ),
+            )
         ticket = context.wait(AwaitLatch)
         self.latches[command.name] = latch
         self.waiters[command.name, ticket.revision] = Waiter(ticket, replace(command.who, session=ticket.session))
@@ -82,5 +89,13 @@ class Latches(FSM, name=LATCHES, version=1):
     def _latch(self, name: str, count: int) -> LatchRow:
         latch = self.latches.get(name) or LatchRow(count, count)
         if latch.count != count:
-            raise Mismatch(f"the latch {name!r} counts from {latch.count}, not {count}; nothing changed")
+            raise Mismatch(
+                worded(
+                    "the latch {name!r} exists with a count of {latch_count}, but this call passed {count}; pass "
+                    "the same count, or reset the latch",
+                    name=name,
+                    latch_count=latch.count,
+                    count=count,
+                )
+            )
         return latch

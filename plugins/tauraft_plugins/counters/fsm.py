@@ -10,6 +10,7 @@ from typing import ClassVar, Final
 
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context, Table, answers, applies
+from tauraft.fsm.wording import worded
 from tauraft_primitives.counters.messages import COUNTERS, IDS, LEAST, MOST, Add, Count, Reserve, Reset
 
 DROPS_ZEROS: Final = 3  # from this cluster level on, a counter that ``Add`` brings to 0 loses its row
@@ -24,7 +25,13 @@ class Counters(FSM, name=COUNTERS, version=1):
         total = self.counters.get(command.counter, 0) + command.n
         if not LEAST <= total <= MOST:
             raise Refused(
-                "overflow", f"counter {command.counter!r} plus {command.n} does not fit 64 bits; nothing changed"
+                "overflow",
+                worded(
+                    "adding {n} to the counter {counter!r} would overflow a signed 64-bit integer; the counter "
+                    "is unchanged",
+                    counter=command.counter,
+                    n=command.n,
+                ),
             )
         if total or context.level < DROPS_ZEROS:
             self.counters[command.counter] = total
@@ -55,6 +62,13 @@ class Ids(FSM, name=IDS, version=1):
             return self.reserved.pop(command.name, 0)
         last = max(self.reserved.get(command.name, 0), context.id_floor)
         if last + command.n > MOST:
-            raise Refused("overflow", f"ids {command.name!r} has not {command.n} left in 64 bits; nothing changed")
+            raise Refused(
+                "overflow",
+                worded(
+                    "reserving {n} more ids of {name!r} would overflow a signed 64-bit integer; none was reserved",
+                    name=command.name,
+                    n=command.n,
+                ),
+            )
         self.reserved[command.name] = last + command.n
         return last + 1

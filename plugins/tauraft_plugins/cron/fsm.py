@@ -31,6 +31,7 @@ from typing import Any, ClassVar, Final, Literal
 from tauraft.errors import InvalidCommand, NotHolder, Refused
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.wording import worded
 from tauraft.types import NOBODY, Owner, Sample
 from tauraft_plugins.cron.calendar import micros, moment, zone_of
 from tauraft_plugins.cron.due import MAX_CAUGHT_UP, advanced, grace_us, jitter_us, next_undecided, set_back, what_is_due
@@ -203,7 +204,14 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._drop_owed(session, context)
             self._settle_stuck(had, context)
             if ticket is not None:
-                context.answer(ticket, InvalidCommand("nothing is registered any more; nothing is held"))
+                context.answer(
+                    ticket,
+                    InvalidCommand(
+                        worded(
+                            "the wait for a cron tick has ended, because this session no longer has a registered job"
+                        )
+                    ),
+                )
             return
         owner = replace(command.who, session=session)
         if context.level >= _KNOWS_WHO_DECLARED:
@@ -230,9 +238,11 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         session = _session(context)
         runner = self.runners.get(session)
         if runner is None:
-            raise InvalidCommand("this session has registered no jobs; nothing is held")
+            raise InvalidCommand(
+                worded("this session cannot wait for a cron tick, because it has not registered any job")
+            )
         if session in self.waiting:
-            raise InvalidCommand("this session waits for a tick already; nothing is held")
+            raise InvalidCommand(worded("this session is already waiting for a cron tick"))
         if (runner.replica, runner.is_own) != (command.replica, command.is_own):
             self._leave_places(session, runner)
             runner = replace(runner, replica=command.replica, is_own=command.is_own)
@@ -802,7 +812,12 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def _run_of(self, token: int, context: Context) -> Run:
         run = self.runs.get(token)
         if run is None or run.session != context.session:
-            raise NotHolder(f"the run {token} is over, or another process's; nothing changed")
+            raise NotHolder(
+                worded(
+                    "the cron run with token {token} has ended, or belongs to another process; nothing changed",
+                    token=token,
+                )
+            )
         return run
 
     # ---- helpers ----
@@ -810,7 +825,9 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def _known(self, job: str) -> tuple[JobRow, Stand]:
         row = self.jobs.get(job)
         if row is None:
-            raise Refused("unknown-job", f"there is no job {job!r}; nothing changed")
+            raise Refused(
+                "unknown-job", worded("there is no cron job named {job!r}; `tauraft cron list` shows the jobs", job=job)
+            )
         return row, self.stands[job]
 
     def _who(self, context: Context) -> Owner:
@@ -845,7 +862,7 @@ def _without_zone(schedule: Schedule) -> Schedule:
 
 def _session(context: Context) -> int:
     if context.session is None:
-        raise InvalidCommand("ticks are run by sessions; nothing changed")
+        raise InvalidCommand(worded("this cron command needs a session, so a timer cannot send it"))
     return context.session
 
 

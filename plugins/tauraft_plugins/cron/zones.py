@@ -17,6 +17,8 @@ from itertools import pairwise
 from struct import Struct
 from typing import Final
 
+from tauraft.fsm.wording import worded
+
 HEADER: Final = Struct(">4sc15x6L")
 TYPE: Final = Struct(">lbb")  # the UTC offset, the daylight saving flag, and the index of the abbreviation
 # No real zone has more than 310 transitions. The limit bounds the search for a tick, which each transition may extend
@@ -49,23 +51,32 @@ class Zone(tzinfo):
         counts = _counts(rules, place)
         ut_count, standard_count, leap_count, transition_count, type_count, _ = counts
         if leap_count or ut_count not in (0, type_count) or standard_count not in (0, type_count):
-            raise ValueError("they have leap seconds, or marks for other types than there are")
+            raise ValueError(worded("the TZif data has leap seconds, or its indicators do not match its time types"))
         if transition_count > MAX_TRANSITIONS or not 0 < type_count <= 256:
-            raise ValueError(f"they have no types, or more than {MAX_TRANSITIONS} transitions")
+            raise ValueError(
+                worded(
+                    "the TZif data has an invalid number of time types, or more than {max_transitions} transitions",
+                    max_transitions=MAX_TRANSITIONS,
+                )
+            )
         place += HEADER.size
         end = place + _size(counts, 8)
         footer = FOOTER.fullmatch(rules[end:].decode("ascii", "replace"))
         if footer is None:
-            raise ValueError("what holds after the last transition is missing or malformed")
+            raise ValueError(
+                worded(
+                    "the TZif footer, which has the rule for times after the last transition, is missing or malformed"
+                )
+            )
         self._times = Struct(f">{transition_count}q").unpack_from(rules, place)
         if any(later <= earlier for earlier, later in pairwise((-LATEST_S - 1, *self._times, LATEST_S))):
-            raise ValueError("the transitions are not in order")
+            raise ValueError(worded("the transitions in the TZif data are not in ascending order"))
         place += 8 * transition_count
         types = [
             offset_s for offset_s, _, _ in TYPE.iter_unpack(rules[place + transition_count :][: TYPE.size * type_count])
         ]
         if any(number >= type_count for number in rules[place : place + transition_count]):
-            raise ValueError("a transition is to a type that is not there")
+            raise ValueError(worded("a transition in the TZif data refers to a time type that does not exist"))
         if any(abs(offset_s) >= DAY_S for offset_s in types):
             raise ValueError("an offset from UTC is a day or more")
         # The UTC offset before the first transition, and after each transition.
@@ -170,10 +181,10 @@ def _seconds(at: datetime) -> int:
 
 def _counts(rules: bytes, place: int) -> tuple[int, ...]:
     if len(rules) < place + HEADER.size:
-        raise ValueError("they end too early")
+        raise ValueError(worded("the TZif data is truncated"))
     magic, version, *counts = HEADER.unpack_from(rules, place)
     if magic != b"TZif" or version not in (b"2", b"3", b"4"):
-        raise ValueError("they are no TZif file of version 2 to 4")
+        raise ValueError(worded("expected TZif data of version 2 to 4"))
     return tuple(counts)
 
 

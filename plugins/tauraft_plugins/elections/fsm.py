@@ -18,6 +18,7 @@ from typing import ClassVar
 from tauraft.errors import NoCandidate, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import Grant, IssuesTokens, QueuePosition, WouldWait, portion
+from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import Owner, instant
 from tauraft_primitives.elections.messages import (
@@ -80,7 +81,13 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
         if name not in self.terms and name not in self.cooling:
             return self._elect(name, candidate, context)
         if command.patience == 0:
-            raise WouldWait("would-wait", "somebody leads, or the last term was too short; nobody stands")
+            raise WouldWait(
+                "would-wait",
+                worded(
+                    "the election has a leader, or the last leader's min_tenure has not passed, and this call "
+                    "does not wait"
+                ),
+            )
         place = -command.priority, ticket.revision
         self.candidates[name, *place] = candidate
         self.standing_by[name, ticket.session, *place] = None
@@ -223,5 +230,11 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
     def _led_by(self, name: str, token: int, context: Context) -> TermRow:
         term = self.terms.get(name)
         if term is None or (term.token, term.session) != (token, context.session):
-            raise NotHolder(f"token {token} does not lead {name!r} (any more); nothing changed")
+            raise NotHolder(
+                worded(
+                    "token {token} does not belong to the current leader of the election {name!r}; nothing changed",
+                    token=token,
+                    name=name,
+                )
+            )
         return term

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from tauraft.errors import NotHolder
 from tauraft.fsm import FSM, Context, applies
+from tauraft.fsm.wording import worded
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.groups.fsm import Groups
@@ -40,4 +41,9 @@ class Fencing(FSM, name=FENCING, version=1, reads=HOLDERS):
     @applies(CheckHold, uses_reserve=True)
     def check_hold(self, command: CheckHold, context: Context) -> None:
         if not context.is_held(command.token):
-            raise NotHolder(f"token {command.token} holds nothing any more; nothing changed")
+            raise NotHolder(
+                worded(
+                    "the write was refused because fencing token {token} is no longer held; nothing changed",
+                    token=command.token,
+                )
+            )

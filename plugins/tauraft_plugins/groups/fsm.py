@@ -13,6 +13,7 @@ from typing import ClassVar
 from tauraft.errors import MemberExists, NotHolder
 from tauraft.fsm import FSM, Context, Table, answers, applies, session_ended
 from tauraft.fsm.holds import IssuesTokens, portion
+from tauraft.fsm.wording import worded
 from tauraft_primitives.groups.messages import (
     GROUPS,
     MAX_LISTED,
@@ -117,5 +118,13 @@ class Groups(IssuesTokens, FSM, name=GROUPS, version=1):
     def _member(self, group: str, id_: str, token: int, context: Context) -> MemberRow:
         row = self.members.get((group, id_))
         if row is None or (row.token, row.owner.session) != (token, context.session):
-            raise NotHolder(f"token {token} is no member {id_!r} of {group!r} (any more); nothing changed")
+            raise NotHolder(
+                worded(
+                    "token {token} does not belong to the current member {id_!r} of the group {group!r}; nothing "
+                    "changed",
+                    token=token,
+                    id_=id_,
+                    group=group,
+                )
+            )
         return row

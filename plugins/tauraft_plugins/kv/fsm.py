@@ -23,6 +23,7 @@ from typing import Any, ClassVar
 from tauraft.errors import CompareFailed, InvalidCommand, NotHolder, TooLarge
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, portion
+from tauraft.fsm.wording import worded
 from tauraft.limits import PAGE_BYTES
 from tauraft.records import dataclass
 from tauraft.types import Page
@@ -90,11 +91,18 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         row = self.kv.get(command.key)
         previous = None if row is None else row.entry(command.key, context.now_ns)
         if command.if_absent and previous is not None:
-            raise CompareFailed(f"{command.key!r} is there already; nothing changed", entry=previous)
+            raise CompareFailed(
+                worded("the key {key!r} already exists; nothing changed", key=command.key), entry=previous
+            )
         if command.if_revision is not None and (previous.revision if previous else 0) != command.if_revision:
             raise CompareFailed(
-                f"{command.key!r} has revision {previous.revision if previous else 0}, not {command.if_revision}; "
-                "nothing changed",
+                worded(
+                    "expected the key {key!r} to have revision {if_revision}, but it has revision {value}; "
+                    "nothing changed",
+                    key=command.key,
+                    value=previous.revision if previous else 0,
+                    if_revision=command.if_revision,
+                ),
                 entry=previous,
             )
         lease = command.attach
@@ -123,13 +131,20 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         most = count if command.most is None else min(count, max(0, command.most))
         if most > MAX_DELETED:
             raise TooLarge(
-                f"the range holds more than {MAX_DELETED} keys, and nothing was deleted: delete it in parts",
+                worded(
+                    "the range has more than {max_deleted} keys, so nothing was deleted; pass in_parts=True to "
+                    "delete it in batches",
+                    max_deleted=MAX_DELETED,
+                ),
                 option="high",
             )
         rows = list(islice(self.kv.range(command.low, command.high), most))
         if command.most_bytes is not None and sum([len(row.value) for _, row in rows]) > command.most_bytes:
             raise TooLarge(
-                f"the values have more than {command.most_bytes} bytes, and nothing was deleted: delete fewer at once",
+                worded(
+                    "the values to return exceed {most_bytes} bytes, so nothing was deleted; delete fewer keys at once",
+                    most_bytes=command.most_bytes,
+                ),
                 option="most",
             )
         for key, _ in rows:
@@ -185,7 +200,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     @applies(GrantLease, uses_reserve=True)
     def grant(self, command: GrantLease, context: Context) -> LeaseGrant:
         if context.session is None:
-            raise InvalidCommand("a lease belongs to a session, and a timer has none; nothing changed")
+            raise InvalidCommand(worded("a lease needs a session, so a timer cannot acquire one"))
         lease = Lease(context.revision, context.session, int(command.ttl * NANOSECONDS))
         self._hand_over(context.revision, lease, context)
         return LeaseGrant(context.revision, context.revision)
@@ -200,7 +215,9 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     def adopt(self, command: AdoptLease, context: Context) -> LeaseGrant:
         lease = self.leases.get(command.id)
         if lease is None or lease.session != context.session:
-            raise NotHolder(f"lease {command.id} has ended, or is not this session's; nothing changed")
+            raise NotHolder(
+                worded("lease {id} has ended, or belongs to another session; nothing changed", id=command.id)
+            )
         self._hand_over(command.id, replace(lease, ttl_ns=int(command.ttl * NANOSECONDS)), context)
         return LeaseGrant(command.id, lease.token)
 
@@ -290,7 +307,13 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     def _held(self, lease_id: int, token: int, context: Context) -> Lease:
         lease = self.leases.get(lease_id)
         if lease is None or (lease.token, lease.session) != (token, context.session):
-            raise NotHolder(f"token {token} does not hold lease {lease_id} (any more); nothing changed")
+            raise NotHolder(
+                worded(
+                    "token {token} is not the current token of lease {lease_id}; nothing changed",
+                    token=token,
+                    lease_id=lease_id,
+                )
+            )
         return lease
 
     def _hand_over(self, lease_id: int, lease: Lease, context: Context) -> None:

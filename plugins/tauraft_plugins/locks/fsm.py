@@ -29,6 +29,7 @@ from typing import ClassVar
 from tauraft.errors import Deadlock, NotHolder
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import MAX_PRIORITY, Grant, IssuesTokens, QueuePosition, WouldWait, portion
+from tauraft.fsm.wording import worded
 from tauraft.types import Sample, instant
 from tauraft_plugins.locks.deadlock import Edge, find_cycle
 from tauraft_primitives.locks.messages import (
@@ -122,7 +123,13 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
     def renew(self, command: Renew, context: Context) -> None:
         hold = self._held_by(command.name, command.token, context)
         if hold.is_broken:
-            raise NotHolder(f"the lock {command.name!r} was broken: token {command.token} does not hold it any more")
+            raise NotHolder(
+                worded(
+                    "the lock {name!r} was broken (forcibly released), so token {token} no longer holds it",
+                    name=command.name,
+                    token=command.token,
+                )
+            )
         if hold.request.ttl_ns is None:
             return
         expires_ns = context.now_ns + hold.request.ttl_ns
@@ -136,7 +143,11 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
             return None
         if command.token not in (None, hold.token):
             raise NotHolder(
-                f"the lock {command.name!r} has another holder by now, with token {hold.token}; nothing was broken"
+                worded(
+                    "the lock {name!r} was not broken, because it now has another holder, with token {hold_token}",
+                    name=command.name,
+                    hold_token=hold.token,
+                )
             )
         if hold.is_broken:
             return hold.token
@@ -289,7 +300,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         if self._are_free(request.names) and all(self._head(name) is None for name in request.names):
             return self._grant(request, context)
         if is_a_try:
-            raise WouldWait("would-wait", "the lock is not free; nothing is held, nobody waits")
+            raise WouldWait("would-wait", worded("the lock is not available, and this call does not wait"))
         revision = request.ticket.revision
         self.requests[revision] = request
         for name in request.names:
@@ -400,8 +411,11 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         context.answer(
             request.ticket,
             Deadlock(
-                f"deadlock: the holders of {', '.join(map(repr, cycle))} wait for each other, and this was the youngest "
-                "wait; it holds nothing: release what you hold and begin again",
+                worded(
+                    "deadlock: the holders of the locks {value} are waiting for each other. This was the most "
+                    "recent wait, so it was cancelled; release the locks that you hold, and try again",
+                    value=", ".join(map(repr, cycle)),
+                ),
                 cycle=cycle,
             ),
         )
@@ -443,7 +457,13 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
     def _held_by(self, name: str, token: int, context: Context) -> Hold:
         hold = self.holds.get(name)
         if hold is None or (hold.token, hold.session) != (token, context.session):
-            raise NotHolder(f"token {token} does not hold the lock {name!r} (any more); nothing changed")
+            raise NotHolder(
+                worded(
+                    "token {token} does not hold the lock {name!r}, which was released or lost; nothing changed",
+                    token=token,
+                    name=name,
+                )
+            )
         return hold
 
 

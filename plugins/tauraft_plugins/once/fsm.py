@@ -15,6 +15,7 @@ from typing import ClassVar, Literal
 from tauraft.errors import NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, WouldWait, portion
+from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import Owner, instant
 from tauraft_primitives.once.messages import (
@@ -70,7 +71,7 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         if run is None:
             return self._grant(command.name, waiter, context)
         if command.patience == 0:
-            raise WouldWait("would-wait", "somebody runs it; nobody waits")
+            raise WouldWait("would-wait", worded("another caller is running this work, and this call does not wait"))
         self.waiters[command.name, ticket.revision] = waiter
         return ticket
 
@@ -171,5 +172,7 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
     def _running(self, name: str, token: int, context: Context) -> Run:
         run = self.runs.get(name)
         if run is None or run.state != "running" or (run.token, run.owner.session) != (token, context.session):
-            raise NotHolder(f"token {token} does not run {name!r} (any more); nothing changed")
+            raise NotHolder(
+                worded("token {token} no longer has the turn to run {name!r}; nothing changed", token=token, name=name)
+            )
         return run

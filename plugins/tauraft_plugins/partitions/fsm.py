@@ -20,6 +20,7 @@ from typing import ClassVar
 from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, WouldWait
+from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_primitives.partitions.messages import (
@@ -92,7 +93,15 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         if count is None:
             self.counts[name] = command.partitions
         elif count != command.partitions:
-            raise Mismatch(f"{name!r} has {count} partitions, not {command.partitions}; nobody joined")
+            raise Mismatch(
+                worded(
+                    "{name!r} exists with {count} partitions, but this worker passed {partitions}; all workers "
+                    "must pass the same number",
+                    name=name,
+                    count=count,
+                    partitions=command.partitions,
+                )
+            )
         worker = context.new_revision()
         self.workers[name, worker] = Worker(replace(command.who, session=context.session), command.attempt)
         self.by_session[context.session, name, worker] = None
@@ -130,14 +139,23 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         name, worker = command.name, command.worker
         found = self.workers.get((name, worker))
         if found is None or found.owner.session != context.session:
-            raise NotHolder(f"worker {worker} is not one of {name!r} (any more); nothing was taken")
+            raise NotHolder(
+                worded(
+                    "worker {worker} is not a current worker of the partitions {name!r}, so it was not given a "
+                    "partition",
+                    worker=worker,
+                    name=name,
+                )
+            )
         ticket = context.wait(TakePartition)
         taker = Taker(ticket, command.attempt)
         first = next(self.free.under(name, worker), None)
         if first is not None:
             return self._grant(name, first[0][2], worker, taker, context)
         if command.patience == 0:
-            raise WouldWait("would-wait", "nothing more is this worker's at the moment; nobody waits")
+            raise WouldWait(
+                "would-wait", worded("no further partition is available for this worker, and this call does not wait")
+            )
         self.takers[name, worker, ticket.revision] = taker
         return ticket
 
@@ -157,7 +175,12 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         row = self.assigned.get((command.name, command.partition))
         if row is None or not row.holder or (row.token, row.session) != (command.token, context.session):
             raise NotHolder(
-                f"token {command.token} does not hold partition {command.partition} of {command.name!r} (any more)"
+                worded(
+                    "token {token} no longer holds partition {partition} of {name!r}",
+                    token=command.token,
+                    partition=command.partition,
+                    name=command.name,
+                )
             )
         self._let_go(command.name, command.partition, context)
 
@@ -175,7 +198,13 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         if row is None or not row.holder or row.token != command.token or row.target != row.holder:
             return None
         if command.token in self.callers or row.session != context.session:
-            raise NotHolder(f"token {command.token} is not this session's, or waits already")
+            raise NotHolder(
+                worded(
+                    "cannot wait for the partition with token {token} to be reassigned: it belongs to another "
+                    "session, or a call is already waiting",
+                    token=command.token,
+                )
+            )
         ticket = self.callers[command.token] = context.wait(AwaitCall)
         return ticket
 
@@ -295,7 +324,10 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
             del self.by_session[found.owner.session, name, worker]
             for key, taker in list(self.takers.under(name, worker)):
                 del self.takers[key]
-                context.answer(taker.ticket, NotHolder(f"the worker has left {name!r}; nothing was taken"))
+                context.answer(
+                    taker.ticket,
+                    NotHolder(worded("the worker left {name!r} while it was waiting for a partition", name=name)),
+                )
             for (_, partition), row in self._partitions_of(name):
                 if row.holder == worker:
                     self.free[name, self._forget_hold(name, partition, context).target, partition] = None

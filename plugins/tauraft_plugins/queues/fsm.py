@@ -30,6 +30,7 @@ from typing import Any, ClassVar, Final
 from tauraft.errors import InvalidCommand, StaleClaim
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, portion
+from tauraft.fsm.wording import worded
 from tauraft.limits import PAGE_BYTES
 from tauraft.types import Sample
 from tauraft_plugins.queues.rows import Content, Key, Place, Waiter
@@ -546,7 +547,13 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _held(self, token: int, context: Context) -> tuple[Key, ItemRow]:
         found = self._find(token, context)
         if found is None:
-            raise StaleClaim(f"claim {token} is not in force any more: another may have its item; nothing changed")
+            raise StaleClaim(
+                worded(
+                    "the claim with token {token} has ended or expired, so another worker may have the item; "
+                    "nothing changed",
+                    token=token,
+                )
+            )
         return found
 
     def _end_claim(self, row: ItemRow) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from typing import ClassVar
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, withdraws
 from tauraft.fsm.holds import WouldWait
+from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_primitives.rates.messages import RATES, AskRate, RateInfo, Retune, TakeTokens, TokensDue, TryTokens
@@ -68,7 +69,9 @@ class Rates(FSM, name=RATES, version=1):
         if self._first(name) is None and self._take(name, bucket, command.n, context):
             return None
         if command.patience == 0:
-            raise WouldWait("would-wait", "the tokens are not there; nothing was taken, nobody waits")
+            raise WouldWait(
+                "would-wait", worded("the rate limit does not have enough tokens now, and this call does not wait")
+            )
         ticket = context.wait(TakeTokens)
         owner = replace(command.who, session=ticket.session)
         self.waiters[name, ticket.revision] = Waiter(ticket, owner, command.n)
@@ -110,7 +113,13 @@ class Rates(FSM, name=RATES, version=1):
                 context.answer(
                     waiter.ticket,
                     Mismatch(
-                        f"the rate limit {name!r} was retuned to a burst of {command.burst}: {waiter.n} can never be had"
+                        worded(
+                            "cannot acquire {waiter_n} tokens, because the burst of the rate limit {name!r} was lowered "
+                            "to {burst} during the wait",
+                            name=name,
+                            burst=command.burst,
+                            waiter_n=waiter.n,
+                        )
                     ),
                 )
         self._advance(name, context)
@@ -138,11 +147,25 @@ class Rates(FSM, name=RATES, version=1):
             return Bucket(*wanted, wanted, 0, context.revision)
         if wanted not in ((bucket.rate, bucket.burst), bucket.made_with):
             raise Mismatch(
-                f"the rate limit {command.name!r} has rate={bucket.rate:g} and burst={bucket.burst}, not "
-                f"{command.rate:g} and {command.burst}; nothing was taken"
+                worded(
+                    "the rate limit {name!r} exists with rate={bucket_rate:g} and burst={bucket_burst}, but this "
+                    "call passed {rate:g} and {burst}; pass the same values, or change them with retune()",
+                    name=command.name,
+                    bucket_rate=bucket.rate,
+                    bucket_burst=bucket.burst,
+                    rate=command.rate,
+                    burst=command.burst,
+                )
             )
         if command.n > bucket.burst:
-            raise Mismatch(f"the rate limit {command.name!r} holds {bucket.burst}: {command.n} can never be had")
+            raise Mismatch(
+                worded(
+                    "cannot acquire {n} tokens, because the rate limit {name!r} has a burst of only {bucket_burst}",
+                    name=command.name,
+                    bucket_burst=bucket.burst,
+                    n=command.n,
+                )
+            )
         return bucket
 
     def _take(self, name: str, bucket: Bucket, n: int, context: Context) -> bool:

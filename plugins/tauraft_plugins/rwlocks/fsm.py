@@ -19,6 +19,7 @@ from tauraft.errors import Deadlock, NotHolder, UpgradeRefused
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
 from tauraft.fsm.holds import Grant, QueuePosition
 from tauraft.fsm.turns import GivenInTurn
+from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_primitives.rwlocks.messages import (
@@ -76,8 +77,11 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
             )
         if own == "write" and command.patience is None:
             raise Deadlock(
-                f"{command.name!r} is held for writing here, and this would wait for that to end, for ever: use "
-                "downgrade() to read on; what is held stays held",
+                worded(
+                    "this caller already holds {name!r} for writing, so this request would wait forever; call "
+                    "downgrade() to turn the write lock into a read lock",
+                    name=command.name,
+                ),
                 cycle=(command.name,),
             )
         return self._ask(command.name, asked, command.patience, context)
@@ -133,7 +137,14 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
     def _held_by(self, name: str, token: int, context: Context) -> RwHold:
         hold = self.holds.get((name, token))
         if hold is None or hold.session != context.session:
-            raise NotHolder(f"token {token} does not hold {name!r} (any more); nothing changed")
+            raise NotHolder(
+                worded(
+                    "token {token} does not hold the read-write lock {name!r}, which was released or lost; "
+                    "nothing changed",
+                    token=token,
+                    name=name,
+                )
+            )
         return hold
 
     def _grant(self, name: str, asked: RwAsked, context: Context, *, waited: bool = False) -> Grant:

@@ -18,6 +18,7 @@ from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
 from tauraft.fsm.holds import Grant, QueuePosition
 from tauraft.fsm.turns import GivenInTurn
+from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_primitives.semaphores.messages import (
@@ -83,11 +84,22 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
             pool = self.pools[command.name] = Pool(command.permits, command.permits)
         if command.permits not in (pool.permits, pool.made_with):
             raise Mismatch(
-                f"the semaphore {command.name!r} has {pool.permits} permits, not {command.permits}; nothing is held"
+                worded(
+                    "the semaphore {name!r} exists with {pool_permits} permits, but this call passed {permits}; "
+                    "pass the same number, or change it with resize()",
+                    name=command.name,
+                    pool_permits=pool.permits,
+                    permits=command.permits,
+                )
             )
         if command.count > pool.permits:
             raise Mismatch(
-                f"the semaphore {command.name!r} has {pool.permits} permits, {command.count} can never be had; nothing is held"
+                worded(
+                    "cannot acquire {count} permits, because the semaphore {name!r} has only {pool_permits}",
+                    name=command.name,
+                    pool_permits=pool.permits,
+                    count=command.count,
+                )
             )
         owner = replace(command.who, session=ticket.session)
         asked = Asked(ticket, owner, command.count, command.attempt)
@@ -101,7 +113,13 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
     def release(self, command: ReleasePermits, context: Context) -> None:
         hold = self.holds.get((command.name, command.token))
         if hold is None or hold.session != context.session:
-            raise NotHolder(f"token {command.token} holds no permit of {command.name!r} (any more); nothing changed")
+            raise NotHolder(
+                worded(
+                    "token {token} holds no permit of the semaphore {name!r}; nothing changed",
+                    token=command.token,
+                    name=command.name,
+                )
+            )
         self._free(command.name, hold, context)
 
     @applies(GiveBackPermits, uses_reserve=True)
@@ -121,8 +139,13 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
                 context.answer(
                     asked.ticket,
                     Mismatch(
-                        f"the semaphore {command.name!r} was resized to {command.permits} permits, {asked.count} can "
-                        "never be had; nothing is held"
+                        worded(
+                            "cannot acquire {asked_count} permits, because the semaphore {name!r} was resized to "
+                            "{permits} during the wait",
+                            name=command.name,
+                            permits=command.permits,
+                            asked_count=asked.count,
+                        )
                     ),
                 )
         self._advance(command.name, context)

@@ -165,11 +165,11 @@ class Schedule:
         if self.at_us is not None and not 0 <= self.at_us <= LAST_MOMENT_US:
             raise InvalidSpec("the moment lies outside of 1970 to 9999; nothing was sent", option="spec", field="spec")
         if len(self.zone) > MAX_ZONE_BYTES:
-            raise TooLarge("the rules of a time zone have at most 64 KiB; nothing was sent", option="timezone")
+            raise TooLarge("the rules of a time zone must not exceed 64 KiB; nothing was sent", option="timezone")
         if self.zone and self.zone[:4] != b"TZif":
             raise InvalidSpec("zone is no TZif data; nothing was sent", option="timezone", field="timezone")
         if len(self.zone_version) > 32:
-            raise TooLarge("zone_version has at most 32 characters; nothing was sent", option="timezone")
+            raise TooLarge("zone_version must have at most 32 characters; nothing was sent", option="timezone")
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +192,7 @@ class Policy(Checked):
         Checked.__post_init__(self)
         if self.delivery == "at_most_once" and self.retries:
             raise InvalidArgument(
-                "retries run a tick again, and delivery='at_most_once' says that none is; leave one of them out",
+                "retries cannot be used with delivery='at_most_once', which never runs a tick twice; remove one of them",
                 option="retries",
             )
 

@@ -68,12 +68,14 @@ class Compare:
     def __post_init__(self) -> None:
         wanted = {"value": bytes, "exists": bool}.get(self.field, int)
         if type(self.operand) is not wanted:
-            raise TypeError(f"{self.field} is compared with {wanted.__name__}, not {type(self.operand).__name__}")
+            raise TypeError(
+                f"the operand for {self.field} must be {wanted.__name__}, got {type(self.operand).__name__}"
+            )
         if self.field not in ("value", "revision", "version", "created_revision", "exists"):
-            raise InvalidArgument(f"field is {self.field!r}; it is value, revision, version, created_revision or exists",
+            raise InvalidArgument(f"field must be value, revision, version, created_revision or exists, got {self.field!r}",
                                   option="field")  # fmt: skip
         if self.op not in (("==", "!=") if self.field == "exists" else ("==", "!=", "<", "<=", ">", ">=")):
-            raise InvalidArgument(f"{self.field} is not compared by {self.op!r}", option="op")
+            raise InvalidArgument(f"the operator {self.op!r} cannot be used to compare {self.field}", option="op")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -147,7 +149,7 @@ class PutIf(Checked, Command[PutResult], fsm=KV):
         Checked.__post_init__(self)
         if self.if_absent and self.if_revision is not None:
             raise InvalidArgument(
-                "if_absent and if_revision exclude each other; nothing was sent", option="if_revision"
+                "if_absent and if_revision cannot be used together; nothing was sent", option="if_revision"
             )
 
 

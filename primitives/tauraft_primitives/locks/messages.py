@@ -99,7 +99,9 @@ class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
         for name in self.names:
             check_name(name)
         if not self.names or len(set(self.names)) < len(self.names):
-            raise InvalidArgument("names: at least one, and each only once; nothing was sent", option="names")
+            raise InvalidArgument(
+                "names must have at least one name, and no duplicates; nothing was sent", option="names"
+            )
         if len(self.names) > MAX_NAMES:
             raise TooLarge(f"{len(self.names)} names: the limit is {MAX_NAMES}; nothing was sent", option="names")
 

@@ -42,11 +42,11 @@ MIN_VISIBILITY_S: Final = 0.2
 
 def _check_headers(headers: Mapping[str, str], _: str) -> None:
     if not isinstance(headers, Mapping):
-        raise TypeError(f"headers is a mapping of str to str, not {type(headers).__name__}")
+        raise TypeError(f"headers must be a mapping of str to str, got {type(headers).__name__}")
     size = 0
     for name, value in headers.items():
         if not isinstance(name, str) or not isinstance(value, str):
-            raise TypeError(f"headers is a mapping of str to str, not of {type(name).__name__}, {type(value).__name__}")
+            raise TypeError(f"headers must map str to str, got {type(name).__name__} to {type(value).__name__}")
         size += utf8_size(name, "headers") + utf8_size(value, "headers")
     if size > MAX_HEADERS_BYTES:
         raise TooLarge(f"headers of {size} bytes: the limit is {MAX_HEADERS_BYTES}; nothing was sent", option="headers")

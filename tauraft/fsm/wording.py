@@ -1,0 +1,20 @@
+"""Builds the text of an error that may be stored as a command's answer.
+
+Stored answers are part of the replicated state, so all members must produce the same text. Level 3 reworded many of
+them. Until a cluster has reached that level, ``worded`` returns the text that the earlier releases produce.
+
+Only tauraft's own code needs this. A third-party plugin changes its texts with a new version of its state machine.
+"""
+
+from __future__ import annotations
+
+from tauraft.fsm.legacy import BELOW_LEVEL_3
+
+
+def worded(template: str, /, **values: object) -> str:
+    """Return ``template.format(**values)``, or the earlier wording while a command below level 3 is applied."""
+    if BELOW_LEVEL_3.get():
+        from tauraft.fsm.earlier_wording import EARLIER
+
+        template = EARLIER.get(template, template)
+    return template.format(**values)
