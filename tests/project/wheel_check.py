@@ -1,12 +1,14 @@
-"""Is the installed wheel whole? Run by plain Python in an environment that has the wheel and nothing of the tree (.ci/run).
+"""Checks an installed wheel. ``.ci/run`` runs this script in environments that have nothing but the wheel.
 
-Every module imports; types are marked; the command answers; bundled plugins are found by entry point; and a message of
-theirs goes through a log on disk and comes back as it was. Says what it did, or fails.
+It imports every module, runs the command, and uses each dependency for real in a cluster of two nodes. It thereby also
+shows whether the lowest versions that ``pyproject.toml`` allows work.
 """
 
 from __future__ import annotations
 
+import asyncio
 import importlib
+import os
 import pkgutil
 import subprocess
 import sys
@@ -18,7 +20,7 @@ from pathlib import Path
 import tauraft
 
 PACKAGES = ("tauraft", "tauraft_plugins", "tauraft_primitives")
-# By its entry point alone, so pytest is there; all else must do without what the wheel does not ask for.
+# Only pytest loads this module. Every other module must import with the wheel's own dependencies.
 LOADED_BY_PYTEST = frozenset({"tauraft.testing.pytest_plugin"})
 NEED_AN_EXTRA = frozenset(
     {
@@ -58,25 +60,27 @@ def check_command() -> str:
     return told
 
 
-def send_a_message_through_a_log() -> None:
-    from tauraft.core.messages import Entry, EntryKind
-    from tauraft.machine.registry import load_plugins
-    from tauraft.storage.segment_log import SegmentLog
-    from tauraft_primitives.kv.messages import Put
-
-    registry = load_plugins()
+def use_a_cluster(directory: str) -> None:
     assert {point.name for point in metadata.entry_points(group="tauraft")} >= {"kv", "locks"}
-    command = Put("key", b"value")
-    with tempfile.TemporaryDirectory() as directory:
-        log = SegmentLog(directory)
-        log.open()
-        log.append([Entry(1, 1, EntryKind.BATCH, registry.encode(command))])
-        log.close()
-        log = SegmentLog(directory)
-        assert log.open().last_index == 1
-        (entry,) = log.read(1, 2, 1_000_000)
-        log.close()
-    assert registry.decode(entry.data) == command
+    os.environ["TAURAFT_STATE_DIR"] = directory
+
+    def node(name: str) -> tauraft.Cluster:
+        return tauraft.Cluster("/raft/wheel", data_dir=f"{directory}/{name}", preset="local")
+
+    async def use_from_asyncio(addresses: list[str]) -> None:
+        async with tauraft.AsyncClient("/raft/wheel", addresses) as client, client.lock("report"):
+            await client.kv.put("key", b"value")
+
+    with node("a") as first, node("b") as second:
+        asyncio.run(use_from_asyncio(list(second.addresses)))
+        first.cron("0 3 * * *", name="nightly", timezone="Europe/Berlin")(lambda tick: None)
+        assert first.sql("SELECT key FROM kv").rows == (("key",),)
+        first.snapshot()
+        for words in (["members"], ["--json", "status"], ["kv", "get", "key"], ["sql", "SELECT * FROM kv"], ["--help"]):
+            command = [Path(sys.executable).with_name("tauraft"), "-n", "/raft/wheel", "--data-dir", f"{directory}/a"]
+            subprocess.run([*command, *words], check=True, stdout=subprocess.DEVNULL)
+    with node("a") as again:
+        assert again.get("key") == b"value"
 
 
 def main() -> None:
@@ -86,8 +90,9 @@ def main() -> None:
         assert files(package).joinpath("py.typed").is_file(), f"{package} lost its py.typed"
     count = import_everything()
     version = check_command()
-    send_a_message_through_a_log()
-    print(f"{version}: {count} modules import, plugins are found, a log on disk gives back what it was given")
+    with tempfile.TemporaryDirectory() as directory:
+        use_a_cluster(directory)
+    print(f"{version} on Python {sys.version.split()[0]}: {count} modules import, and a cluster works")
 
 
 if __name__ == "__main__":
