@@ -280,10 +280,12 @@ class Administration:
         return quota.usage(self._replica)
 
     async def _resume_plugin(self, arguments: dict[str, Any]) -> Any:
+        """Resume a plugin, and return what it was before: "suspended", "retired" or "running"."""
         must_lead(self._replica)
         name, system = arguments["name"], self._replica.machine.system
         if name not in system.manifest and name not in system.retired:
             raise Refused("no-such-plugin", f"no plugin {name!r} is active on this cluster; nothing was done")
+        was = "retired" if name in system.retired else "suspended" if system.manifest[name].suspended else "running"
         self._replica.propose_system(Resume(name))
 
         def runs() -> bool:
@@ -296,6 +298,7 @@ class Administration:
             10.0,
             f"the request to resume {name} is not committed yet",
         )
+        return was
 
     async def _retire_plugin(self, arguments: dict[str, Any]) -> Any:
         """Retire a plugin, ask every member for a snapshot, and return ``{"index", "writing", "away"}``.

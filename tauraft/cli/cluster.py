@@ -198,8 +198,13 @@ def transfer_leadership(client: Client, member: str | None) -> Output:
 @pass_client
 def resume_plugin(client: Client, name: str) -> Output:
     """Resume a suspended plugin without changing its version."""
-    client.resume_plugin(name)
-    return {"resumed": name}, f"{name} was resumed"
+    was = client.resume_plugin(name)
+    texts = {
+        "suspended": f"{name} was resumed",
+        "retired": f"{name} is no longer retired, and becomes active once all voters have it; see `tauraft status`",
+        "running": f"{name} is not suspended, so nothing had to be done",
+    }
+    return {"resumed": name, "was": was}, texts[was]
 
 
 @click.command("retire-plugin")

@@ -173,12 +173,15 @@ class AsyncAdministration(AsyncPrimitives):
         """
         await self._caller.call("transfer_leadership", {"to": to}, self._caller.timeout + LEADER_WAIT_S)
 
-    async def resume_plugin(self, name: str) -> None:
-        """Resume a suspended plugin unchanged. This is idempotent.
+    async def resume_plugin(self, name: str) -> Literal["suspended", "retired", "running"]:
+        """Resume a suspended plugin unchanged, and return the state that it was in. This is idempotent.
 
-        Use it if the replicas diverged because of a faulty machine, and not because of the plugin's code.
+        Use it if the replicas diverged because of a faulty machine, and not because of the plugin's code. A retired
+        plugin becomes active again, empty, as soon as all voters have it installed.
         """
-        await self._caller.call("resume_plugin", {"name": name}, None)
+        was: Literal["suspended", "retired", "running"] | None
+        was = await self._caller.call("resume_plugin", {"name": name}, None)
+        return was or "suspended"  # a leader of an earlier release does not report it
 
     async def retire_plugin(self, name: str) -> tuple[str, ...]:
         """Remove a plugin and all its rows from the cluster, so that members can start without it. This is idempotent.

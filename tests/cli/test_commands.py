@@ -158,6 +158,7 @@ def test_an_operator_manages_the_members_from_the_command_line(shell: Shell) -> 
     alone = shell.run("--json", "can-stop", "--wait", "600", "--reserve")
     assert (alone.returncode, json.loads(alone.stdout)["is_final"]) == (1, True)
     assert shell.run("resume-plugin", "acme.none").returncode == 1
+    assert shell.json("resume-plugin", "tauraft.kv") == {"resumed": "tauraft.kv", "was": "running"}
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is no disk that is always full")

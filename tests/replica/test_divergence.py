@@ -358,7 +358,7 @@ def test_a_plugin_that_differs_everywhere_is_suspended_and_the_rest_goes_on() ->
             assert all(node.is_running for node in world.nodes)
             leader = await world.wait_for_leader()
             assert leader.replica is not None
-            await leader.administration.call("resume_plugin", {"name": "test.biased"})
+            assert await leader.administration.call("resume_plugin", {"name": "test.biased"}) == "suspended"
             assert await client.submit(Write(0)) == 0, "an operator's word counts"
             with pytest.raises(Refused, match="no plugin"):
                 await leader.administration.call("resume_plugin", {"name": "test.other"})
