@@ -9,7 +9,7 @@ from pathlib import Path
 
 import aetcd
 
-from benchmarks.versus_etcd.servers import ATTEMPT_S, FOUNDERS, NEWCOMER, TIMEOUT_S, Connection, Servers, free_ports
+from benchmarks.versus_etcd.servers import ATTEMPT_S, FOUNDERS, NEWCOMER, TIMEOUT_S, Connection, Servers
 
 # By default, gRPC waits a second or more before it dials a port again that has refused it.
 _OPTIONS = {"grpc.use_local_subchannel_pool": 1, "grpc.enable_http_proxy": 0}
@@ -20,15 +20,13 @@ class EtcdServers(Servers):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        ports = free_ports(2 * (NEWCOMER + 1))
-        self._ports = ports[: NEWCOMER + 1]
-        self._peer_urls = [f"http://127.0.0.1:{port}" for port in ports[NEWCOMER + 1 :]]
+        self._peer_urls = [f"http://127.0.0.1:{port}" for port in self.ports[NEWCOMER + 1 :]]
 
     def command(self, node: int) -> list[str]:
         members = sorted({*FOUNDERS, node})
         return [
             *("etcd", f"--name={node}", f"--data-dir={self.directory / str(node)}", "--logger=zap", "--log-level=warn"),
-            *(f"--{use}-client-urls=http://127.0.0.1:{self._ports[node]}" for use in ("listen", "advertise")),
+            *(f"--{use}-client-urls=http://127.0.0.1:{self.ports[node]}" for use in ("listen", "advertise")),
             *(f"--{use}-peer-urls={self._peer_urls[node]}" for use in ("listen", "initial-advertise")),
             "--initial-cluster=" + ",".join(f"{member}={self._peer_urls[member]}" for member in members),
             f"--initial-cluster-state={'new' if node in FOUNDERS else 'existing'}",
@@ -36,24 +34,24 @@ class EtcdServers(Servers):
 
     @asynccontextmanager
     async def connect(self, first: int) -> AsyncIterator[Connection]:
-        connection = _Connection([self._ports[(first + step) % len(FOUNDERS)] for step in FOUNDERS])
+        connection = _Connection([self.ports[(first + step) % len(FOUNDERS)] for step in FOUNDERS])
         try:
             yield connection
         finally:
             await connection.client.close()
 
     async def leadership(self) -> tuple[int, int] | None:
-        async with _client(self._ports[FOUNDERS[0]], 2.0) as client:
+        async with _client(self.ports[FOUNDERS[0]], 2.0) as client:
             status = await client.status()
         return None if status.leader is None else (int(status.leader.name), status.raft_term)
 
     async def has_key(self, node: int, key: str) -> bool:
-        async with _client(self._ports[node], 2.0) as client:
+        async with _client(self.ports[node], 2.0) as client:
             return await client.get(key.encode(), serializable=True) is not None
 
     async def admit_newcomer(self) -> None:
         async def add() -> object:
-            async with _client(self._ports[FOUNDERS[0]], 10.0) as client:
+            async with _client(self.ports[FOUNDERS[0]], 10.0) as client:
                 return await client.add_member([self._peer_urls[NEWCOMER]])
 
         await self.until(add, poll_s=0.5)  # etcd refuses until its members have been connected for five seconds

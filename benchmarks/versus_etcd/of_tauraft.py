@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from benchmarks.versus_etcd.servers import FOUNDERS, NEWCOMER, Connection, Servers, free_ports
+from benchmarks.versus_etcd.servers import FOUNDERS, NEWCOMER, Connection, Servers
 from tauraft import AsyncClient
 
 NAMESPACE: Final = "/raft/versus"
@@ -19,7 +19,7 @@ class TauraftServers(Servers):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self._addresses = [f"127.0.0.1:{port}" for port in free_ports(NEWCOMER + 1)]
+        self._addresses = [f"127.0.0.1:{port}" for port in self.ports[: NEWCOMER + 1]]
 
     def command(self, node: int) -> list[str]:
         return [

@@ -46,6 +46,7 @@ class Servers(ABC):
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.ports = free_ports(2 * (NEWCOMER + 1))  # the client port of each node, and as many for other uses
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> Servers:
@@ -118,6 +119,10 @@ class Servers(ABC):
                     raise SystemExit(f"node {node} of {self.name} exited with {process.returncode}:\n{log[-2_000:]}")
             await asyncio.sleep(poll_s)
         raise TimeoutError(f"{self.name} did not get ready within {TIMEOUT_S:.0f} s") from failure
+
+    async def is_listening(self, node: int) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self.ports[node])) == 0
 
     async def leader(self) -> tuple[int, int]:
         """Wait for a leader, and return its number and term."""

@@ -62,6 +62,8 @@ async def _start(servers: Servers) -> float:
     acknowledged: list[float] = []
     began = time.monotonic()
     servers.start(*FOUNDERS)
+    for node in FOUNDERS:  # A client that is refused backs off, and that delay would be counted as the servers'.
+        await servers.until(partial(servers.is_listening, node))
     await servers.until(write)
     return acknowledged[0] - began
 
