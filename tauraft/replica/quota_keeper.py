@@ -19,8 +19,8 @@ from tauraft.replica.clock import Clock
 from tauraft.typed import format_size
 
 PROCESS_BYTES: Final = 128 * MIB  # the interpreter, threads, recent changes and network buffers of a node
-# The state may take a quarter of the remaining memory. The reserve adds to it, and a replica briefly holds two states
-# while it installs a snapshot. The rest is for the program in which the node runs.
+# The state may take a quarter of the remaining memory. The reserve adds to it, a snapshot that is being written keeps
+# deleted rows alive, so that there can be two states, and history needs half of one (docs/internals/quota.md).
 MEMORY_PER_STATE_BYTE: Final = 4
 MIN_CAPACITY_BYTES: Final = 8 * MIB
 MAX_AUTOMATIC_BYTES: Final = 2048 * MIB  # a larger state takes long to start and to send, so an operator must choose it
@@ -97,12 +97,9 @@ class QuotaKeeper:
         return {member: capacity_bytes(memory) for member, memory in known.items() if memory is not None}
 
     def history_budget_bytes(self) -> int | None:
-        """Return how much memory history may use for rows that it has not written yet, or None if that is unknown.
-
-        Deleting a whole state with its reserve fits. Emptying and refilling it faster than history is written does not.
-        """
+        """Return how much memory history may use for rows that it has not written yet, or None if that is unknown."""
         memory = self.own_memory()
-        return None if memory is None else capacity_bytes(memory) * 5 // 4
+        return None if memory is None else capacity_bytes(memory) // 2
 
     def _due_report(self, memory: MemoryRow | None) -> list[ReportMemory]:
         peer_id = self._raft.me.peer_id
