@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from tauraft.limits import MIN_SQL_MEMORY_BYTES, SQL_MEMORY_BYTES
+
 # For each type of cgroup file system, the files that limit memory. Above memory.high, the kernel throttles a process.
 _LIMIT_FILES: Final = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
 
@@ -16,6 +18,17 @@ _LIMIT_FILES: Final = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("mem
 def memory_limit_bytes(root: str = "/") -> int | None:
     """Return the lowest limit on this process's memory, or None if none is known. Tests pass another ``root``."""
     return min([*_of_host(), *_of_process(), *_of_cgroups(Path(root))], default=None)
+
+
+def sql_memory_bytes(configured_bytes: int, root: str = "/") -> int:
+    """Return the memory limit for the SQL process. The default is lowered to half of what it shares with the node.
+
+    Resource limits do not count, because they apply to each process separately.
+    """
+    if configured_bytes != SQL_MEMORY_BYTES:
+        return configured_bytes
+    halves = [limit // 2 for limit in (*_of_host(), *_of_cgroups(Path(root)))]
+    return max(min([configured_bytes, *halves]), MIN_SQL_MEMORY_BYTES)
 
 
 def _of_host() -> Iterator[int]:

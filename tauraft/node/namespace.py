@@ -33,6 +33,7 @@ from tauraft.client.connector import WELCOME_TIMEOUT_S, LinkFailed, LinkObserver
 from tauraft.config import ClusterOptions
 from tauraft.core import Member as RaftMember, Role
 from tauraft.discovery.discovery import Discoverer
+from tauraft.engine.memory_limit import sql_memory_bytes
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.errors import DataDirectoryError, PluginMissing, Shutdown, TauraftError, WrongKey
 from tauraft.formation import (
@@ -369,7 +370,7 @@ class Namespace:
             max_level=options.max_level,
             history_directory=None if node.is_in_memory else paths.history,
             history_bytes=options.history_bytes,
-            sql_memory_bytes=options.sql_memory_bytes,
+            sql_memory_bytes=sql_memory_bytes(options.sql_memory_bytes),
             memory=node.memory,
             authority=node.hook_calls.authority(options.namespace),
             engine=node.engine,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tauraft.engine.memory_limit import memory_limit_bytes
+from tauraft.engine.memory_limit import memory_limit_bytes, sql_memory_bytes
 from tauraft.limits import MIB
 
 V2 = "30 24 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw\n"
@@ -52,3 +52,11 @@ def test_resource_limits_apply(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, 
     unlimited = resource.RLIM_INFINITY
     monkeypatch.setattr(resource, "getrlimit", lambda asked: (200 * MIB if asked == kind else unlimited, unlimited))
     assert memory_limit_bytes(str(tmp_path)) == expected
+
+
+@pytest.mark.parametrize(("cgroup", "configured", "expected"), [(800, 1024, 400), (300, 1024, 256), (800, 700, 700)])
+def test_only_the_default_memory_of_sql_is_lowered_to_half_of_the_cgroup(
+    tmp_path: Path, cgroup: int, configured: int, expected: int
+) -> None:
+    limit_with(tmp_path, "0::/\n", V2, {"memory.max": str(cgroup * MIB)})
+    assert sql_memory_bytes(configured * MIB, str(tmp_path)) == expected * MIB
