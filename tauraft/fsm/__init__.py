@@ -213,13 +213,14 @@ class answers(Generic[Q]):
 
 
 def session_ended(handler: Callable[[S, int, Context], R]) -> Callable[[S, int, Context], R]:
-    """Mark a method as the handler that releases everything a session held: ``(self, session, context) -> None``.
+    """Mark a method as the handler that releases everything a session held.
 
-    If a session may hold thousands of items, release about a hundred and return True. The handler is then called again
-    for the rest, after other commands have had a chance to run.
+    The method takes ``(self, session, context)``, and normally returns None. If a session may hold thousands of items,
+    release about a hundred and return True. The handler is then called again for the rest, after other commands have
+    had a chance to run.
 
-    The handler is also called for idle sessions, to find out whether they hold anything. Its changes are then rolled
-    back. If it changes nothing, the session's keepalives need no log entries.
+    The handler is also run as a trial for idle sessions, and its changes are rolled back. If no handler would change
+    anything, the session holds nothing that could expire, so its keepalives need not be written to the log.
     """
     return _mark(handler, "session_ended", None)
 

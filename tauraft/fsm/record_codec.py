@@ -239,8 +239,8 @@ def unconverted_classes(schema: Schema) -> frozenset[type]:
 def _comparer(default: Any) -> Function | None:
     """Return a function that checks whether a packed value has the bytes of ``default``.
 
-    Returns None if it is enough to compare the type and the value. It is not for floats (0.0 == -0.0) and containers
-    ([1] == [True]).
+    Returns None if it is enough to compare the type and the value. That is not enough for floats and containers, where
+    equal values can have different bytes (0.0 == -0.0, [1] == [True]).
     """
     if type(default) in _COMPARED_DIRECTLY:
         return None

@@ -124,7 +124,10 @@ class Activate(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Describe(Command[None], fsm=SYSTEM):
-    """Stores the schema of a plugin's active version, or adds to it (``machine.plugin_schemas``). Needs level 3."""
+    """Stores the schema of a plugin's active version, or merges new fields and enum members into the stored one.
+
+    It is sent only at cluster level 3 and above. See ``machine.plugin_schemas``.
+    """
 
     fsm_name: str
     version: int

@@ -231,9 +231,10 @@ class CommandService:
     # ---- links ----
 
     def connect_local(self, user: LinkUser, peer_id: str = "", presence: str = "") -> Link:
-        """Connect a client in this process.
+        """Connect a client in this process, and return the link on which it sends.
 
-        Messages are not serialized, and ``user`` is called only in the engine's loop.
+        ``user`` is the object that receives the replies. Its methods are called only in the engine's loop, and messages
+        are passed without being serialized.
         """
         end = LocalEnd(self, user, peer_id or self._replica.peer_id, presence)
         self._ends[end] = self._last_end = self._last_end + 1

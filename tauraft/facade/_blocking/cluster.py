@@ -480,8 +480,8 @@ class Node:
     """Runs several namespaces on one data directory, identity and port. Each ``cluster`` is started separately.
 
     If another process already runs the node of this directory, this object is its standby and uses that node.
-    ``data_dir``, ``preset``, ``listen``, ``peers``, ``discovery``, ``encryption_key``, ``key_file``, ``insecure`` and
-    ``plugins`` are as for ``Cluster``.
+    ``data_dir``, ``preset``, ``listen``, ``peers``, ``discovery``, ``encryption_key``, ``key_file``, ``insecure``,
+    ``plugins`` and ``switch_interval`` are as for ``Cluster``.
     """
 
     def __init__(
