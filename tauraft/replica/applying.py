@@ -118,7 +118,7 @@ class Applying:
             events: Sequence[SessionEvent] = ()
             decoded = self._proposer.take_decoded(entry)
             if entry.kind is EntryKind.BATCH:
-                began_ns = self._long.since_ns = self._clock.monotonic_ns()
+                began_ns = self._long.began_ns = self._long.since_ns = self._clock.monotonic_ns()
                 try:
                     outcomes, events = machine.apply(entry, decoded)
                     if machine.change_log.total_bytes - self._hashed_bytes > MAX_UNHASHED_BYTES:

@@ -14,7 +14,7 @@ from tauraft.machine import has_spare_stack
 from tauraft.machine.batch import Item
 from tauraft.machine.whole_stack import run_with_whole_stack
 from tauraft.protocol.system import Open
-from tauraft.replica import applying
+from tauraft.replica import applying, long_apply
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Delete, Put, Write, WriteBatch
 from tests.replica.cluster import Cluster
@@ -94,6 +94,17 @@ def test_a_leader_keeps_leading_while_the_follower_that_it_needs_applies_a_long_
     submit(BATCH)
     cluster.tick(2)
     assert leads == [True] * KEYS
+
+
+def test_a_leader_is_replaced_if_its_handler_keeps_writing_for_too_long(
+    cluster: Cluster, submit: Callable[[Any], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(long_apply, "LONGEST_NS", SECOND_NS)
+    is_replaced = []
+    slow_down(cluster, monkeypatch, "a", lambda: is_replaced.append(cluster["b"].is_leader or cluster["c"].is_leader))
+    submit(BATCH)
+    assert not any(is_replaced[:10])
+    assert is_replaced[-1]
 
 
 def test_a_failure_to_send_stops_the_replica_and_is_not_the_answer_of_the_command(
