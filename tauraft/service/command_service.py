@@ -184,6 +184,7 @@ class CommandService:
         self._ends: dict[ClientEnd, int] = {}
         self._last_end = 0
         self._by_session: dict[int, ClientEnd] = {}  # the newest link of each session
+        self._last_ended: dict[ClientEnd, int] = {}  # the last session that ended while it was attached to each link
         self._pending: dict[Key, _Pending] = {}
         self._tickets: dict[Key, _Pending] = {}
         self._opens: dict[bytes, _Changing] = {}
@@ -340,6 +341,7 @@ class CommandService:
         """
         end.is_closed = True
         self._ends.pop(end, None)
+        self._last_ended.pop(end, None)
         self._watches.forget(end)
         self._requests.forget(end)
         if self.relay is not None:
@@ -676,9 +678,13 @@ class CommandService:
         """Return whether ``end`` is the session's current connection. Close it if the session is not attached.
 
         Callers ignore messages that arrive late on an older connection, because the client sends them again on the
-        newer one and expects the answers there.
+        newer one and expects the answers there. A client may also have sent a message before it learned that its
+        session had ended, which is no violation of the protocol.
         """
         if session not in end.sessions:
+            if self._last_ended.get(end) == session:
+                end.deliver(Gone(session))
+                return False
             end.fail("the client used a session that is not attached to this connection")
         return self._by_session.get(session) is end
 
@@ -911,6 +917,7 @@ class CommandService:
                         self._drop(key)
                 del self._by_session[event.session]
                 end.sessions.discard(event.session)
+                self._last_ended[end] = event.session
             asker = closing.end if closing is not None else None
             if asker is not None:
                 asker.deliver(Closed(event.session))

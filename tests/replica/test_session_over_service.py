@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from hashlib import sha256
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import msgpack
@@ -28,6 +29,7 @@ from tauraft.protocol import (
     Ask,
     Attach,
     Attached,
+    Close,
     Gone,
     Hello,
     KeepAlive,
@@ -711,6 +713,25 @@ def test_a_link_that_uses_a_session_it_has_not_attached_is_closed(peer_id: str) 
             await trio.sleep(1)
             assert thief.closed and "stolen" not in here.replica.counts
             assert await here.do(Add("a")) == 1
+
+    run(story)
+
+
+def test_a_message_that_crosses_the_end_of_its_session_is_no_violation_of_the_protocol() -> None:
+    async def story() -> None:
+        async with world() as here:
+            await attached(here)
+            session, heard, closed = here.session.id, list[ToClient](), list[str]()
+            link = here.service.connect_local(SimpleNamespace(received=heard.append, link_closed=closed.append))
+            link.send(Attach(session, here.session._secret, 0))
+            link.send(Close(session))
+            await trio.sleep(1)
+            link.send(KeepAlive(session, 1))
+            link.send(Submit(session, 99, 99, 0, encode_message(Add("late"))))
+            await trio.sleep(1)
+            assert not closed
+            assert heard[-1] == Gone(session)
+            assert "late" not in here.replica.counts
 
     run(story)
 
