@@ -171,7 +171,8 @@ class Relay:
                 return message.method not in RELAYED_CALLS
             case Ask(consistency="stale"):
                 replica, suspension = self._replica, self._replica.suspension
-                has_state = replica.missing_plugin is None and (suspension is None or suspension.serves_stale)
+                has_rows = replica.missing_plugin is None and not replica.applying.is_loading
+                has_state = has_rows and (suspension is None or suspension.serves_stale)
                 return has_state and message.seen_index <= replica.applied_index
         return False
 

@@ -30,10 +30,11 @@ RETRY_NS: Final = SECOND_NS  # the time after which an ``EndRest`` that has had 
 
 @dataclass(slots=True)
 class _Quiet:
-    """A series of keepalives of one session that arrived on one link, at one revision."""
+    """A series of keepalives of one session that arrived on one link, while the state did not change."""
 
     link: int
     revision: int
+    generation: int  # a snapshot can replace diverged rows without changing the revision
     heard_ns: int
     holds_nothing: bool | None = None  # None until the second keepalive
     rest_serial: int = 0  # the keepalive that asked for a rest, or 0 if a later one went to the log
@@ -63,9 +64,11 @@ class Rests:
         if _lapse_ns(now_ns, session.ttl_ns) < self._due_ns:
             self._has_news.set()
         # The first keepalive on a link is never answered here, because the client resends its commands after it.
-        is_quiet = not is_busy and self._refused.get(session_id) != link
-        if quiet is None or not is_quiet or (quiet.link, quiet.revision) != (link, machine.revision):
-            self._quiet[session_id] = _Quiet(link, machine.revision, now_ns)
+        # Rows that are missing or have diverged cannot show that the session holds nothing.
+        is_quiet = not is_busy and self._refused.get(session_id) != link and not self._replica.applying.is_in_doubt
+        series = link, machine.revision, machine.generation
+        if quiet is None or not is_quiet or (quiet.link, quiet.revision, quiet.generation) != series:
+            self._quiet[session_id] = _Quiet(*series, now_ns)
             return False
         quiet.heard_ns = now_ns
         if (
