@@ -129,8 +129,8 @@ def test_clients_keep_their_sessions_and_each_command_runs_once_there_and_back(f
             await trio.sleep(1.25)
             tasks.cancel_scope.cancel()
             assert not inside.is_past_deadline and not beside.is_past_deadline
+            watched.read()
         assert sums == list(range(1, len(sums) + 1))
-        watched.read()
         assert [frame.revision for frame in watched.seen][: len(revisions)] == revisions
 
     play(story)
