@@ -76,6 +76,8 @@ class SessionRunner(Runner):
         Only the plugins know what a session holds, so their ``@session_ended`` handlers are run and rolled back. The
         result must not be computed while applying an entry, because it may differ if a plugin's rows have diverged.
         """
+        if self.is_discarded:
+            return False  # there are no plugins to ask
         waits = (self._kept(ticket.payload) for ticket in session.tickets.values())
         if not all(wait is not None and wait.only_listens for wait in waits):
             return False

@@ -111,6 +111,15 @@ def test_a_session_holds_nothing_unless_its_end_would_change_something_and_askin
     assert [session.id for session in machine.sessions if machine.holds_nothing(session)] == [holder.id, bystander.id]
 
 
+def test_a_member_that_has_discarded_its_rows_does_not_take_a_holder_for_idle(desk: Harness) -> None:
+    holder = desk.open()
+    holder.run(Take())
+    holder.learn()
+    holder.run(Note("acknowledges the grant"))
+    desk.machine.discard_rows()
+    assert [desk.machine.holds_nothing(session) for session in desk.machine.sessions] == [False]
+
+
 @pytest.mark.parametrize("rank", [Rank.MEMBER, Rank.CLIENT])
 @pytest.mark.parametrize("rest", [None, ("member", 5)])
 def test_a_rest_and_a_rank_survive_encoding(rank: Rank, rest: tuple[str, int] | None) -> None:
