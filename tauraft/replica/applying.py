@@ -207,6 +207,8 @@ class Applying:
         self._snapshots.replace_state(meta, self._machine, self._loaded)
 
     def _loaded(self, missing: PluginMissing | None) -> None:
+        if self.missing_plugin is not None:
+            return  # a later snapshot needed a missing plugin, and the log now begins after that one
         if missing is None:
             self._cluster_clock.saw_in_log(self._machine.now_ns, self._machine.wall_ns)
             self._resume()

@@ -188,6 +188,28 @@ def test_a_newer_snapshot_supersedes_the_one_being_loaded(monkeypatch: pytest.Mo
     run_world(6, story)
 
 
+def test_a_member_stays_stopped_if_a_small_snapshot_needs_a_missing_plugin_during_the_load(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def refuse(*arguments: Any) -> None:
+        raise PluginMissing("it is not installed", package="acme")
+
+    async def story(world: World) -> None:
+        async with scene(world) as it:
+            await it.leave_behind()
+            monkeypatch.setattr("tauraft.replica.snapshot_rows.LARGE_BYTES", 1 << 30)
+            monkeypatch.setattr(it.replica.snapshots, "restore", refuse)
+            with trio.move_on_after(20):
+                await it.leave_behind(b"newer")
+            assert it.replica.missing_plugin is not None
+            await it.writer.submit(Put("meanwhile", b"written"))
+            it.go.set()
+            await trio.sleep(5)
+            assert it.node.is_running and not it.replica.raft.may_lead
+
+    run_world(12, story)
+
+
 def test_diverged_rows_are_replaced_in_the_same_way() -> None:
     async def story(world: World) -> None:
         async with scene(world) as it:
