@@ -27,10 +27,25 @@ def unavailable_reason(replica: Replica) -> str:
         return "waiting: this node is no member any more; it was removed from the cluster and has not been readmitted"
     voters = sorted(membership.voters)
     away = [member for member in voters if member != replica.me and not replica.is_connected(member.peer_id)]
+    blockers = _possible_blockers(replica, [member for member in voters if member not in away])
     if not away:
-        return "waiting: all members are running, but no leader has been elected yet"
+        return f"waiting: all members are running, but no leader has been elected yet{blockers}"
     names = ", ".join(name_of(replica, member) for member in away)
-    return f"waiting: {len(voters) - len(away)} of {len(voters)} members running ({names} not reachable)"
+    return f"waiting: {len(voters) - len(away)} of {len(voters)} members running ({names} not reachable){blockers}"
+
+
+def _possible_blockers(replica: Replica, running: list[Member]) -> str:
+    """Return a clause that names the running voters that lack a plugin, or "" if they cannot be the cause.
+
+    Such a voter never leads. If its log is the longest, it also votes for nobody, because it may hold committed entries
+    that the others lack (SAFETY 27).
+    """
+    rows = replica.machine.system.replicas
+    lacking = [member for member in running if member.peer_id in rows and not replica.upkeep.runs_all(member)]
+    if not lacking or len(running) <= len(replica.raft.membership.voters) // 2:
+        return ""
+    names = ", ".join(name_of(replica, member) for member in lacking)
+    return f"; a voter that lacks a plugin can block the election, so install the missing package on {names}"
 
 
 def name_of(replica: Replica, member: Member) -> str:

@@ -13,6 +13,7 @@ import trio
 from tauraft.administration import report
 from tauraft.errors import InvalidCommand, PluginMissing, Refused, TauraftError
 from tauraft.fsm import FSM, Command, Context, Query, Table, answers, applies
+from tauraft.replica import name_of
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put
 
@@ -215,6 +216,34 @@ def test_a_replica_without_the_version_stops_before_it_persists_on_and_never_lea
         world.observe()
 
     run_world(seed, story)
+
+
+def test_a_voter_that_blocks_the_election_is_named_and_installing_its_package_loses_nothing() -> None:
+    async def story(world: World) -> None:
+        laggard = world.nodes[0]
+        await upgraded_without(world, laggard)
+        laggard.start()
+        await world.wait_until(lambda: laggard.replica is not None and laggard.replica.stopped.is_set())
+        await warned(world.nodes[1:], f"lacks {NAME} version 2")
+        leader = await world.wait_for_leader()
+        other = next(node for node in world.nodes if node not in (laggard, leader))
+        async with world.client(home=leader, ttl_s=600) as client:
+            await client.opened()
+            world.network.set_faults(leader.peer_id, other.peer_id, loss=1.0)
+            assert await client.submit(Add("a")) == 10  # only the leader and the laggard have this entry
+            client.kill()
+        await leader.kill()
+        await trio.sleep(10)
+        assert world.leader is None and other.replica is not None and laggard.replica is not None
+        name = name_of(other.replica, laggard.replica.me)
+        assert other.replica.unavailable_reason.endswith(f"install the missing package on {name}")
+        await restart_with(laggard, BOTH)
+        await is_serving(world, other)
+        async with world.client(home=other) as client:
+            await client.opened()
+            assert await client.submit(Add("a")) == 20
+
+    run_world(0, story)
 
 
 def test_a_replica_that_is_sent_a_snapshot_of_a_version_it_lacks_keeps_it_and_votes_on() -> None:
