@@ -45,6 +45,8 @@ TWINS: Final = (
     ("tauraft.testing.memory_cluster", "tauraft.testing._blocking"),
     *((f"tauraft_primitives.{package}.handle", f"tauraft_primitives.{package}._blocking") for package in _PRIMITIVES),
 )
+# Since Python 3.12, an f-string is several tokens, and its text has a token type of its own.
+_TEXT_TOKENS: Final = (tokenize.STRING, tokenize.COMMENT, getattr(tokenize, "FSTRING_MIDDLE", None))
 _ASYNC_NAME: Final = re.compile(r"\bAsync(?=[A-Z])")
 _WORDS: Final = re.compile(r"\b(async|await) +(?=\S)")
 
@@ -83,7 +85,7 @@ def blocking(
                 edits.append((token.start, token.end, RENAMED[token.string]))
             elif _ASYNC_NAME.match(token.string):
                 edits.append((token.start, token.end, token.string.removeprefix("Async")))
-        elif token.type in (tokenize.STRING, tokenize.COMMENT):
+        elif token.type in _TEXT_TOKENS:
             text = _WORDS.sub("", _ASYNC_NAME.sub("", token.string))
             if text != token.string:
                 edits.append((token.start, token.end, text))

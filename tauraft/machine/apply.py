@@ -367,8 +367,8 @@ class Machine(SessionRunner):
                 return None
             if unknown.__cause__ is not None and not isinstance(unknown.__cause__, CodecError):
                 raise PluginMissing(
-                    f"this process cannot read a command in the log: {unknown}, raised by the message's own code. That "
-                    "code must accept for ever what it accepted once, so it cannot depend on a clock or become "
+                    f"this process cannot read a command in the log: {unknown}. A message's own code "
+                    "must always accept what it has accepted once, so it cannot depend on a clock or become "
                     "stricter; remove the check and start again. Put such checks in the handle or the handler"
                 ) from unknown
             raise PluginMissing(

@@ -27,6 +27,7 @@ from tauraft.storage.log_store import StorageFull
 from tauraft.storage.snapshot_store import SnapshotNotFound, SnapshotReader
 from tauraft.transport.transport import Channel
 
+APPLIED_POLL_S: Final = 0.05
 FULL_PAUSE_S: Final = 10.0
 COMMAND_BYTES: Final = 8 << 10  # this many bytes take as long to apply as one command
 CHANGES_A_COMMAND: Final = 2  # this many changed rows take as long to apply as one command
@@ -152,6 +153,8 @@ class Compaction:
         background.
         """
         with trio.move_on_after(timeout_s):
+            while self._machine.applied_index < index:  # until then, no snapshot could include the entry
+                await trio.sleep(APPLIED_POLL_S)
             while self._log.snapshot.index < index:
                 tried = self._tried
                 self._wanted.set()

@@ -24,6 +24,7 @@ import textwrap
 import threading
 from collections.abc import Iterator
 from contextlib import redirect_stdout
+from itertools import takewhile
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -155,7 +156,7 @@ COMMANDS = [
 @pytest.mark.parametrize(("snippet", "line"), COMMANDS, ids=[f"{s.where} {line}" for s, line in COMMANDS])
 def test_a_command_line_can_be_read(snippet: Snippet, line: str) -> None:
     words = shlex.split(line.removeprefix("$ ").removeprefix("python -m "), comments=True)[1:]
-    words = words[: words.index("|")] if "|" in words else [word for word in words if word != "&"]
+    words = list(takewhile(lambda word: word not in ("|", "&", "&&"), words))
     if words == ["--version"]:
         return
     context = root.make_context("tauraft", words)

@@ -206,7 +206,7 @@ def test_jobs_are_listed_paused_resumed_triggered_and_deleted(memory: MemoryClus
         assert schedules.delete("a") is False
         assert schedules.get("a") is None
         for call in (schedules.pause, schedules.resume, schedules.trigger, schedules.next):
-            with pytest.raises(errors.Refused, match="no job"):
+            with pytest.raises(errors.Refused, match="no cron job"):
                 call("a")
 
 
@@ -469,7 +469,7 @@ def test_a_blocking_cluster_may_be_closed_from_a_function_that_it_runs_and_twice
 def test_a_function_whose_declaration_is_refused_is_not_added() -> None:
     with blocking(MachineHost([])) as cluster:
         for _ in range(2):
-            with pytest.raises(errors.InvalidCommand, match="is its plugin installed"):
+            with pytest.raises(errors.InvalidCommand, match="its plugin is installed"):
                 cluster.cron("@daily", name="job")(lambda tick: None)
 
 

@@ -170,10 +170,15 @@ def test_a_member_comes_back_as_itself_under_a_new_token(host: MachineHost, clus
 
 @pytest.fixture
 def returns(cluster: Primitives, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """What members would do to join again: to be called with ``say``, and not done by itself."""
+    """Holds back the commands with which members would join again. Calling an item sends its command."""
     held: list[Any] = []
-    say = cluster._caller.submit_in_background
-    monkeypatch.setattr(cluster._caller, "submit_in_background", lambda *how: held.append(lambda: say(*how)))
+    caller = cluster._caller
+    submit = caller.submit_in_background
+
+    def hold(*how: Any) -> None:
+        held.append(lambda: caller.post_if_open(lambda _: submit(*how), None))
+
+    monkeypatch.setattr(caller, "submit_in_background", hold)
     return held
 
 

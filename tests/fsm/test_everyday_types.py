@@ -278,7 +278,7 @@ def test_an_answer_is_not_converted_a_second_time():
 def test_the_check_of_a_field_is_found_behind_an_alias(hint):
     rename = record("Rename", ("title", hint), ("count", Annotated[int, "only a note"]), bases=(Checked,))
     assert rename("a", 1).title == "a"
-    with pytest.raises(InvalidArgument, match="title is empty"):
+    with pytest.raises(InvalidArgument, match="title must not be empty"):
         rename("", 1)
 
 

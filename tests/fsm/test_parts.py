@@ -60,7 +60,7 @@ def test_a_refused_part_that_is_forgiven_leaves_nothing_behind(replica: Harness,
 
 def test_a_part_that_would_wait_is_refused(replica: Harness, alice: SessionOf) -> None:
     replica.open().run(Acquire("x"))
-    with pytest.raises(errors.InvalidCommand, match="may wait"):
+    with pytest.raises(errors.InvalidCommand, match="may have to wait"):
         alice.run(run_all(Pin("a", "x"), Acquire("x"))).value  # noqa: B018
     assert replica.query(Read("a")) is None
     assert replica.query(Info("x")).waiters == ()
@@ -89,7 +89,7 @@ def test_nesting_without_end_is_refused_and_stops_nobody(replica: Harness, alice
 
 
 def test_one_command_runs_a_bounded_number_of_parts(replica: Harness, alice: SessionOf) -> None:
-    with pytest.raises(errors.InvalidCommand, match="at most 10000 parts"):
+    with pytest.raises(errors.InvalidCommand, match="at most 10000 other commands"):
         alice.run(run_all(*[Barrier()] * 10_001, forgive=False)).value  # noqa: B018
 
 
@@ -109,7 +109,7 @@ def test_a_query_reads_the_recent_past_but_not_inside_a_transaction(replica: Har
     ]  # fmt: skip
     with pytest.raises(errors.InvalidCommand, match="not reached"):
         replica.query(Read("a", replica.machine.revision + 1))
-    with pytest.raises(errors.InvalidCommand, match="past"):
+    with pytest.raises(errors.InvalidCommand, match="earlier revision"):
         alice.run(run_all(Read("a", first))).value  # noqa: B018
 
 

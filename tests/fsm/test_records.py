@@ -95,7 +95,8 @@ def test_a_class_is_described_as_the_standard_librarys(ours, theirs):
     assert inspect.signature(ours) == inspect.signature(theirs)
     assert str(dataclasses.fields(ours)) == str(dataclasses.fields(theirs))
     assert repr(ours.__dataclass_params__) == repr(theirs.__dataclass_params__)
-    assert vars(ours).keys() - {"__annotations__"} == vars(theirs).keys() - {"__annotations__"}
+    of_annotations = {"__annotations__", "__annotate_func__", "__annotations_cache__"}  # reading them may create these
+    assert vars(ours).keys() - of_annotations == vars(theirs).keys() - of_annotations
     assert (ours.__slots__, ours.__match_args__) == (theirs.__slots__, theirs.__match_args__)
     assert ours.__init__.__qualname__ == theirs.__init__.__qualname__
 

@@ -915,9 +915,9 @@ def test_what_is_asked_of_a_job_that_is_not_there_is_refused() -> None:
     replica = Harness(Cron)
     session = replica.open()
     for command in (Pause("no", True), Trigger("no")):
-        with pytest.raises(errors.Refused, match="no job 'no'"):
+        with pytest.raises(errors.Refused, match="no cron job named 'no'"):
             done(session.run(command))
-    with pytest.raises(errors.Refused, match="no job 'no'"):
+    with pytest.raises(errors.Refused, match="no cron job named 'no'"):
         replica.query(NextTicks("no"))
 
 

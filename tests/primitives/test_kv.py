@@ -373,6 +373,6 @@ def test_a_range_too_large_to_be_deleted_at_once_is_refused_whole(monkeypatch: p
     alice = Harness(KeyValue).open()
     for key in "abc":
         alice.run(Put(key, b""))
-    with pytest.raises(errors.TooLarge, match="in parts"):
+    with pytest.raises(errors.TooLarge, match="in_parts=True"):
         _ = alice.run(DeleteRange("a", "d")).value
     assert [alice.run(DeleteRange(*part)).value for part in ("ac", "cd")] == [2, 1]

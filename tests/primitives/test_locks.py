@@ -192,7 +192,7 @@ def test_an_operator_breaks_the_hold_that_they_saw_and_no_later_one(replica: Har
     alice.run(Release("x", seen))
     assert bob.run(Break("x", "it hangs", token=seen)).value is None
     now = bob.run(Acquire("x")).value.token
-    with pytest.raises(NotHolder, match="another holder by now"):
+    with pytest.raises(NotHolder, match="now has another holder"):
         _ = alice.run(Break("x", "it hangs", token=seen)).value
     assert alice.run(Break("x", "it hangs", token=now)).value == now
 

@@ -57,9 +57,9 @@ def test_waiters_and_deadlines_commit_nothing_while_they_wait() -> None:
             assert set(told) == {"KeepAlive", "entries"}, told
             assert MINUTE_S / TTL_S <= told["entries"] <= renewals + len(clients)
             assert leader.replica.machine.revision - revision <= told["KeepAlive"]
-            for client in clients:
-                assert not client.is_lost
-                client.kill()
+            assert not any(client.is_lost for client in clients)
             nursery.cancel_scope.cancel()
+        for client in clients:
+            client.kill()
 
     run_world(11, story)
