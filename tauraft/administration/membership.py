@@ -134,8 +134,8 @@ class MembershipChanges:
         if objection is not None:
             raise Refused(
                 "quorum-at-risk",
-                f"{refusal}, because {objection.reason}. Wait until `tauraft status` shows healthy members, or accept "
-                "the risk of an outage with --force (force=True)",
+                f"{refusal}, because {objection.reason}. Wait until `tauraft status` shows healthy members, and first "
+                "remove any that are gone for good. To accept the risk of an outage, pass --force (force=True)",
             )
 
     async def _change(self, change: MembershipChange, timeout_s: float = 10.0) -> None:

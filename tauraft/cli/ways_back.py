@@ -297,7 +297,10 @@ def set_aside(target: Target) -> None:
         return {"old_data": new_cluster.set_aside(node, options), "data_dir": node.data_dir}
 
     done = _on_stopped_node(target, namespace, work)
-    where = f"the old data is in {done['old_data']}" if done["old_data"] else f"{done['data_dir']} has none"
+    if done["old_data"]:
+        where = f"the old data is in {done['old_data']}"
+    else:
+        where = f"nothing was moved, because {done['data_dir']} has no data of this namespace"
     target.show(done, f"{namespace}: {where}; the next start joins as a new member")
 
 

@@ -119,8 +119,8 @@ class JoinCluster:
     @property
     def reason(self) -> str:
         return (
-            f"waiting to be admitted to the cluster that {self.via} belongs to; that cluster needs a leader, so more "
-            "than half of its voters must be running"
+            f"the cluster that {self.via} belongs to has not admitted this node yet; that cluster needs a leader, so "
+            "more than half of its voters must be running"
         )
 
 
@@ -197,7 +197,7 @@ def decide(situation: Situation) -> Step:
     if cluster is not None:
         return cluster
     if options.must_join:
-        return Wait(None, "waiting to find the cluster that issued the join token, or to be admitted to it")
+        return Wait(None, "the cluster that issued the join token has not been found or has not admitted this node yet")
     if options.expect is not None:
         return _with_expect(situation, options.expect, own)
     return _without_expect(situation, own)
