@@ -543,7 +543,8 @@ class _Observer(Protocol):
 class FrozenView:
     """A consistent view of all rows at one moment, which stays valid while the tables change. Close it after use.
 
-    The view only saves the old rows of keys that its iteration has not reached yet. It ignores tables created later.
+    The view only saves the old rows of keys that its iteration has not reached yet, and releases each of them when it
+    is reached. It can therefore be iterated only once. It ignores tables created later.
     """
 
     def __init__(self, tables: Sequence[Table[Any, Any]], closed: Callable[[FrozenView], None]) -> None:
@@ -577,10 +578,14 @@ class FrozenView:
             last: Any = ABSENT
             while keys := self._next_keys(now, self._kept[id(table)], last, max_rows):
                 last = self._walked[id(table)] = keys[-1]
-                kept = self._kept[id(table)] or ()
+                kept = self._kept[id(table)] or {}
                 found = []
                 for key in keys:
-                    row = kept[key] if key in kept else now[key]
+                    if key in kept:
+                        row = kept[key]
+                        _replace(kept, key, ABSENT)  # the caller's batch may now be all that keeps the row alive
+                    else:
+                        row = now[key]
                     if row is not ABSENT:
                         found.append((name, key, row))
                 if found:

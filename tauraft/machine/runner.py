@@ -169,6 +169,7 @@ class Runner:
                 continue  # its rows may differ between replicas, and that must not spread to the fenced write
             answer = self._attempt(self.monitor.call, name, "is_held", _vouches, fsm, token)
             if isinstance(answer, Raised):
+                answer.release()
                 continue  # a bug in one plugin must not break the fencing of the others
             self.tables.commit()
             if answer:
@@ -237,7 +238,7 @@ class Runner:
         if isinstance(result, Raised):
             # A failed command always uses one revision, so that where it failed does not affect later revisions.
             self.revision, self.user_commands = first, commands + (not message.declares)
-            return AnswerKind.ERROR, _failure(message, result.error, self.level), False
+            return AnswerKind.ERROR, _failure(message, result.release(), self.level), False
         self._finish_scope(first, session_id)
         return result
 
@@ -279,6 +280,7 @@ class Runner:
             self._undo(mark)
             raised = Raised(error)
         if isinstance(raised.error, RecursionError) and not self._has_whole_stack:
+            raised.release()
             self._has_whole_stack = True
             try:
                 return run_with_whole_stack(lambda: self._attempt(run, *arguments))
@@ -470,7 +472,7 @@ class Runner:
             return None
         self.tables.consist_of(tables)
         self._fsms = fsms
-        return result.error
+        return result.release()
 
     def _take_over(self, name: str, version: int) -> None:
         fresh, old = self.registry.make(name, version), self._fsms.get(name)
@@ -490,11 +492,21 @@ class Runner:
             self.tables.add(table)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Raised:
-    """An exception that a plugin's code raised."""
+    """An exception that a plugin's code raised. Whoever receives this must call ``release``."""
 
     error: BaseException
+
+    def release(self) -> BaseException:
+        """Return the exception, and drop the reference to it.
+
+        Its traceback refers to the frames that hold this object. That cycle would keep the log entry and the handler's
+        local variables, perhaps a list of all rows, in memory until the garbage collector happens to run.
+        """
+        error = self.error
+        del self.error
+        return error
 
 
 def _measure(fsm: FSM, context: AnswerContext) -> list[Sample]:

@@ -383,7 +383,9 @@ class SessionRunner(Runner):
             return self.monitor.call(fsm, "withdraws" if sequence else "session_ended", run)
 
         returned = self._attempt(react)
-        if not isinstance(returned, Raised):
+        if isinstance(returned, Raised):
+            returned.release()
+        else:
             self._finish_scope(0, session)
         self._deliver_effects()
         return returned

@@ -17,6 +17,7 @@ freed, and only then are the new ones loaded (``replace_state``). Meanwhile ``ap
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
@@ -272,10 +273,12 @@ class SnapshotMover:
         view = machine.freeze()
         writer = self._store.begin(SnapshotMeta(view.index, view.term, view.membership))
         row_count, written, hashes = sum(map(len, machine.tables)) + len(machine.sessions), 0, 0
+        gathered: deque[tuple[str, Any, Any]] = deque()
 
-        def add(rows: list[tuple[str, Any, Any]]) -> None:
+        def write_gathered() -> None:
+            # Rows leave the queue as they are encoded, so that those that were deleted meanwhile are freed at once.
             nonlocal written, hashes
-            for encoded in view.encode(rows):
+            for encoded in view.encode(gathered.popleft() for _ in range(len(gathered))):
                 file.add(encoded)
                 written, hashes = written + len(encoded), hashes + hash_rows(encoded)
                 if progress is not None:
@@ -285,15 +288,14 @@ class SnapshotMover:
             file = await self.run_in_worker(lambda: _begin_rows(writer))
             if not still():
                 raise SnapshotNotFound(_ABANDONED)
-            gathered: list[tuple[str, Any, Any]] = []
             since_pause = 0  # counts rows across tables, because most tables are small
             for rows in view.parts(ROWS_A_SLICE):
                 gathered += rows
                 since_pause += len(rows)
-                # Sessions are already encoded, and may be large.
-                if len(gathered) >= ROWS_A_WRITE or rows[0][0] == SESSIONS:
-                    batch, gathered = gathered, []
-                    await self.run_in_worker(lambda batch=batch: add(batch))  # type: ignore[misc]
+                are_sessions = rows[0][0] == SESSIONS  # they are already encoded, and may be large
+                rows.clear()
+                if len(gathered) >= ROWS_A_WRITE or are_sessions:
+                    await self.run_in_worker(write_gathered)
                 elif since_pause >= ROWS_A_SLICE:
                     await trio.lowlevel.checkpoint()
                 else:
@@ -303,7 +305,7 @@ class SnapshotMover:
                     raise SnapshotNotFound(_ABANDONED)
 
             def finish() -> Manifest:
-                add(gathered)
+                write_gathered()
                 if not is_digest(hashes, view.digest):
                     raise SnapshotCorrupt(
                         "the rows written to the snapshot do not match the state's digest; the snapshot was "

@@ -117,6 +117,35 @@ def test_writing_and_loading_need_little_memory_beside_the_rows(
         tracemalloc.stop()
 
 
+def test_rows_that_are_deleted_during_a_snapshot_are_freed_as_they_are_written(
+    mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tauraft.machine.image.SNAPSHOT_WRITE_BYTES", MIB // 4)
+    monkeypatch.setattr(TableWriter, "add", lambda file, encoded: used.append(tracemalloc.get_traced_memory()[0]))
+    replica = filled(0)
+    used: list[int] = []
+
+    def delete_all() -> bool:
+        tables = replica.machine.tables
+        tables.begin()
+        tables.writer = KeyValue.fsm_name
+        replica.fsm(KeyValue).kv.clear()
+        tables.commit()
+        tables.digest()
+        return True
+
+    tracemalloc.start()
+    try:
+        session = replica.open()
+        for number in range(100):
+            session.run(Put(f"large{number}", bytes(100_000)))
+        replica.restore()  # the new machine has the only references to its rows
+        trio.run(mover.take, replica.machine, delete_all)
+    finally:
+        tracemalloc.stop()
+    assert used[0] - used[-1] > 8 * MIB
+
+
 def test_large_sessions_are_written_one_after_the_other(mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = filled(10)
     for _ in range(4):
