@@ -18,10 +18,12 @@ from tauraft.protocol.system import AdaptQuota, ReportMemory
 from tauraft.replica.clock import Clock
 from tauraft.typed import format_size
 
-PROCESS_BYTES: Final = 128 * MIB  # the interpreter, threads, recent changes and network buffers of a node
-# The state may take a quarter of the remaining memory. The reserve adds to it, a snapshot that is being written keeps
-# deleted rows alive, so that there can be two states, and history needs half of one (docs/internals/quota.md).
+# The state may take a quarter of the memory. The rest is for the reserve, and for the deleted rows that a snapshot and
+# history have not written yet (docs/internals/quota.md).
 MEMORY_PER_STATE_BYTE: Final = 4
+# On a small node, the costs that do not depend on the state matter more. The state may take half of what they leave.
+PROCESS_BYTES: Final = 192 * MIB  # the interpreter, thread stacks, recent changes, and log and network buffers
+SPARE_MEMORY_PER_STATE_BYTE: Final = 2
 MIN_CAPACITY_BYTES: Final = 8 * MIB
 MAX_AUTOMATIC_BYTES: Final = 2048 * MIB  # a larger state takes long to start and to send, so an operator must choose it
 CALM_PERCENT: Final = 70  # the log warns again only after the usage has been below this
@@ -33,8 +35,9 @@ _log = get_logger("tauraft.node")
 
 def capacity_bytes(memory: MemoryRow) -> int:
     """Return the size of the largest state that one namespace can safely have on a node with this memory."""
-    share = (memory.limit_bytes - PROCESS_BYTES) // MEMORY_PER_STATE_BYTE // memory.namespaces
-    return max(share // MIB * MIB, MIN_CAPACITY_BYTES)
+    spare_bytes = memory.limit_bytes - PROCESS_BYTES
+    total_bytes = min(memory.limit_bytes // MEMORY_PER_STATE_BYTE, spare_bytes // SPARE_MEMORY_PER_STATE_BYTE)
+    return max(total_bytes // memory.namespaces // MIB * MIB, MIN_CAPACITY_BYTES)
 
 
 class QuotaKeeper:

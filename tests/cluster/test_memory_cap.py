@@ -1,4 +1,4 @@
-"""Three voters with 500 MB each survive being filled to their default quota, restarted, emptied and filled again."""
+"""Three voters with little memory survive being filled to their default quota, restarted, emptied and filled again."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 NAMESPACE = "/raft/capped"
 CAP_BYTES = 500_000_000
+SMALL_CAP_BYTES = 400 << 20  # close to the smallest memory of which the state may take a quarter
 PATIENCE_S = 240.0
 # The limit is set before a new interpreter starts, so that it covers everything that the node ever allocates.
-CAPPED = f"""
+CAPPED = """
 import os, resource, sys
-resource.setrlimit(resource.RLIMIT_DATA, ({CAP_BYTES}, {CAP_BYTES}))
+resource.setrlimit(resource.RLIMIT_DATA, ({cap_bytes}, {cap_bytes}))
 os.execv(sys.executable, [sys.executable, "-m", "tauraft", *sys.argv[1:]])
 """
 
@@ -70,8 +71,9 @@ KINDS = {
 class Voters:
     """Three capped `tauraft up` processes, which keep their ports across restarts."""
 
-    def __init__(self, processes: Processes) -> None:
+    def __init__(self, processes: Processes, cap_bytes: int) -> None:
         self._processes = processes
+        self._script = CAPPED.format(cap_bytes=cap_bytes)
         self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
         self.workers: list[Worker] = []
         self.peak_bytes = 0
@@ -79,7 +81,7 @@ class Voters:
     def start(self) -> None:
         self.workers = [
             self._processes.script(
-                CAPPED, "up", NAMESPACE, "--data-dir", str(self._directory(number)), "--listen", address,
+                self._script, "up", NAMESPACE, "--data-dir", str(self._directory(number)), "--listen", address,
                 "--expect", "3", "--plugin", "tests.cluster.acme_notes:Notes",
                 *[f"--peer={other}" for other in self.addresses if other != address],
             )
@@ -113,11 +115,16 @@ class Voters:
 
 
 @pytest.fixture
-def voters(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Voters]:
+def cap_bytes() -> int:
+    return CAP_BYTES
+
+
+@pytest.fixture
+def voters(processes: Processes, cap_bytes: int, monkeypatch: pytest.MonkeyPatch) -> Iterator[Voters]:
     if not os.path.exists("/proc/self/status"):
         pytest.skip("only Linux applies RLIMIT_DATA to all of a process's memory")
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(processes.state))
-    voters = Voters(processes)
+    voters = Voters(processes, cap_bytes)
     voters.start()
     yield voters
     print(f"the largest resident size of a voter was {voters.peak_bytes // 1_000_000} MB")
@@ -134,7 +141,7 @@ def fill(client: tauraft.Client, data: Data, value_bytes: int) -> None:
             data.add(client, batch, [os.urandom(value_bytes) for _ in range(min(500, 1_000_000 // value_bytes))])
     quota = client.quota()
     assert quota.is_automatic and quota.quota_bytes is not None and quota.tables[0].fsm == data.fsm
-    assert CAP_BYTES / 8 < 0.95 * quota.quota_bytes < quota.used_bytes
+    assert SMALL_CAP_BYTES / 5 < 0.95 * quota.quota_bytes < quota.used_bytes
     assert any("quota" in warning for warning in client.status().warnings)
     with client.lock("taken at the quota"):
         pass
@@ -170,6 +177,7 @@ def test_no_voter_dies_and_a_bystander_keeps_its_lock(voters: Voters, kind: str,
         assert not throughout.lost.is_set() and client.lock("throughout").info().token == throughout.token
 
 
+@pytest.mark.parametrize("cap_bytes", [SMALL_CAP_BYTES, CAP_BYTES])
 def test_a_full_voter_that_was_away_can_replace_its_state_with_another_full_one(voters: Voters) -> None:
     with voters.client() as client:
         fill(client, KINDS["keys"], 100_000)
@@ -181,4 +189,15 @@ def test_a_full_voter_that_was_away_can_replace_its_state_with_another_full_one(
             fill(client, KINDS["keys"], 100_000)
         client.snapshot()
         voters.workers[away].go_on()
+        voters.must_all_reach(client.status().revision)
+
+
+@pytest.mark.parametrize("cap_bytes", [SMALL_CAP_BYTES])
+def test_no_voter_dies_while_a_full_state_is_overwritten(voters: Voters) -> None:
+    with voters.client() as client:
+        fill(client, KINDS["keys"], 100_000)
+        batches = client.quota().used_bytes // 1_010_000
+        # A snapshot reaches the last keys last, so it has to keep their old values for the longest time.
+        for batch in 3 * sorted(range(batches), key=str, reverse=True):
+            add_keys(client, batch, [os.urandom(100_000) for _ in range(10)])
         voters.must_all_reach(client.status().revision)

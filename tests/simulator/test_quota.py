@@ -14,7 +14,7 @@ from tauraft.core import Member, MembershipChange, Step, StepKind
 from tauraft.facade.quota_findings import quota_findings
 from tauraft.limits import KIB, MIB
 from tauraft.machine import MemoryRow
-from tauraft.replica.quota_keeper import PROCESS_BYTES
+from tauraft.replica.quota_keeper import PROCESS_BYTES, capacity_bytes
 from tauraft.simulator.world import World, run_world
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.types import TableUsage
@@ -23,7 +23,7 @@ from tests.machine.test_quota import Hold, Things
 
 
 def memory_for(capacity_mib: int, namespaces: int = 1) -> MemoryRow:
-    return MemoryRow(PROCESS_BYTES + 4 * capacity_mib * MIB, namespaces)
+    return MemoryRow(max(4 * capacity_mib * MIB, PROCESS_BYTES + 2 * capacity_mib * MIB), namespaces)
 
 
 def give_memory(cluster: SimulatedCluster, *memories: MemoryRow) -> None:
@@ -50,6 +50,11 @@ def fill(client: Any, mebibytes: int) -> None:
 
 def of_quota(client: Any) -> list[str]:
     return [warning for warning in client.status().warnings if "quota" in warning]
+
+
+@pytest.mark.parametrize(("memory_mib", "capacity_mib"), [(128, 8), (256, 32), (384, 96), (400, 100), (1024, 256)])
+def test_the_capacity_is_a_quarter_of_the_memory_and_less_on_a_small_node(memory_mib: int, capacity_mib: int) -> None:
+    assert capacity_bytes(MemoryRow(memory_mib * MIB, 1)) == capacity_mib * MIB
 
 
 def test_a_new_cluster_follows_its_smallest_member_until_an_operator_sets_a_size() -> None:
