@@ -106,7 +106,11 @@ class Stopping:
                 for part in parts.values():
                     part._reservations.release(arguments["request_id"])
         if refusal is None:
-            is_reserved = all(verdict["is_reserved"] for verdict in verdicts.values())
+            is_reserved = arguments["request_id"] is not None
+            for part in parts.values() if is_reserved else ():
+                # A learner may stop without the leader's consent, so the leader may not have reserved it. The
+                # reservation keeps it from being made a voter meanwhile.
+                part._reservations.add(arguments["request_id"])
             return verdicts[first] | {"namespaces": sorted(parts), "is_reserved": is_reserved}
         if others:
             return refusal | {"reason": f"in {refusal['namespaces'][0]}, {refusal['reason']}"}

@@ -146,8 +146,8 @@ class GuardedLogStore:
         self._store, self._name = store, name
 
     def __getattr__(self, attribute: str) -> Any:
-        if attribute == "prepare" and not hasattr(self._store, attribute):
-            raise AttributeError(attribute)  # this method is optional
+        if attribute in ("prepare", "bytes_after") and not hasattr(self._store, attribute):
+            raise AttributeError(attribute)  # these methods are optional
         value = self._call(attribute, getattr, self._store, attribute)
         if callable(value):
             value = partial(self._call, attribute, value)

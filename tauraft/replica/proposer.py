@@ -18,7 +18,7 @@ from tauraft.fsm import Message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Batch, Item, Machine, decode_batch, pack_item
-from tauraft.protocol.system import Activate, Announce, Describe, Resume, SetWall, Suspend
+from tauraft.protocol.system import Activate, AdaptQuota, Announce, Describe, ReportMemory, Resume, SetWall, Suspend
 from tauraft.records import dataclass
 from tauraft.replica.clock import Clock, ClusterClock
 from tauraft.replica.pacer import Pacer, Timing
@@ -284,4 +284,4 @@ class Proposer:
 
 
 def _brings_plugins_up(item: Item) -> bool:
-    return isinstance(item.message, (Announce, Activate, Describe, Resume))
+    return isinstance(item.message, (Announce, Activate, Describe, Resume, ReportMemory, AdaptQuota))

@@ -542,7 +542,7 @@ def test_where_the_answer_does_not_come_at_once_there_is_none(shell: Shell, tmp_
     assert one_call.ask_node(str(shell.data_dir), NAMESPACE, "no such call", "test") is None
 
 
-MOVING = ("commit_index", "applied_index", "revision")  # a client's session writes
+MOVING = ("commit_index", "applied_index", "revision", "used_bytes")  # a client's session writes
 
 
 def loaded_by(shell: Shell, *command: str) -> set[str]:

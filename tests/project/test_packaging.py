@@ -37,7 +37,8 @@ def imported_by(source: Path) -> set[str]:
             found |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
             found.add(node.module.partition(".")[0])
-    found -= set(sys.stdlib_module_names) | {Path(package).name for package in PACKAGES}
+    standard = {*sys.stdlib_module_names, "annotationlib"}  # that one is imported only on Python 3.14 and later
+    found -= standard | {Path(package).name for package in PACKAGES}
     return {distribution for name in found for distribution in DISTRIBUTIONS.get(name, [name])}
 
 

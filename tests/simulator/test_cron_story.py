@@ -220,7 +220,7 @@ def test_clocks_ten_years_ahead_and_back_make_no_storm_and_no_standstill() -> No
 @pytest.mark.middle
 def test_each_tick_has_one_row_that_is_over_whoever_leads_and_whoever_dies() -> None:
     story = Story(jobs=4, seconds=45, leader_changes=9)
-    run_world(0, story.play)
+    run_world(2, story.play)
     assert story.changed == 9
     assert story.rows > 150
     assert story.again, "nobody died in the middle of a run: nothing was put to the test"

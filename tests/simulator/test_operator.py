@@ -141,3 +141,8 @@ def test_the_advice_to_remove_a_member_that_has_been_alive_is_harmful() -> None:
     QuorumChecker().removal_advised("a", asked_s=50, last_down_s=50)
     with pytest.raises(HarmfulAdvice):
         QuorumChecker().removal_advised("a", asked_s=50, last_down_s=20)
+
+
+def test_a_learner_that_may_be_stopped_is_not_made_a_voter() -> None:
+    """In this seed, one operator gets permission to stop a new learner, and another then tries to promote it."""
+    play(10068)

@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
+import trio
 
 import tauraft
 from tauraft.core import Member, MembershipChange, Step, StepKind
@@ -55,6 +56,20 @@ def of_quota(client: Any) -> list[str]:
 @pytest.mark.parametrize(("memory_mib", "capacity_mib"), [(128, 8), (256, 32), (384, 96), (400, 100), (1024, 256)])
 def test_the_capacity_is_a_quarter_of_the_memory_and_less_on_a_small_node(memory_mib: int, capacity_mib: int) -> None:
     assert capacity_bytes(MemoryRow(memory_mib * MIB, 1)) == capacity_mib * MIB
+
+
+def test_a_new_cluster_serves_at_once_although_it_first_sets_its_quota() -> None:
+    async def story(world: World) -> None:
+        (node,) = world.nodes
+        node.memory = memory_for(100)
+        world.start_all()
+        await world.wait_for_leader()
+        began_s = trio.current_time()
+        await world.wait_until(lambda: node.replica.upkeep.is_settled)
+        assert node.replica.machine.system.quota.size_bytes == 100 * MIB
+        assert trio.current_time() - began_s < 0.5
+
+    run_world(0, story, replicas=1)
 
 
 def test_a_new_cluster_follows_its_smallest_member_until_an_operator_sets_a_size() -> None:
