@@ -16,7 +16,7 @@ pytestmark = pytest.mark.middle
 @pytest.fixture(autouse=True)
 def memory(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Give the nodes of this process the memory in the returned list."""
-    limit = [528 * MIB]
+    limit = [400 * MIB]
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(processes.state))
     monkeypatch.setattr("tauraft.engine.memory_limit._of_host", lambda: limit)
     return limit
@@ -41,6 +41,6 @@ def test_a_restored_cluster_adapts_its_quota_to_the_new_member(processes: Proces
         backup.write_bytes(b"".join(old.backup()))
     restored = processes.tauraft("new", "restore", str(backup))
     assert restored.returncode == 0, restored.stderr
-    memory[0] = 928 * MIB
+    memory[0] = 800 * MIB
     with tauraft.Cluster("/raft/test", data_dir=processes.directory / "new", preset="local") as new:
         eventually(lambda: new.quota().quota_bytes == 200 * MIB, "the old member's memory no longer counts")
