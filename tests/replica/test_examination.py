@@ -70,7 +70,12 @@ def test_a_disk_that_hangs_does_not_hold_up_the_answer(tmp_path: Path, monkeypat
 
 
 def test_a_slow_disk_gets_only_one_test_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = ManualClock()
-    monkeypatch.setattr(os, "fsync", lambda descriptor: setattr(clock, "now_ns", clock.now_ns + 600_000_000))
+    clock, this_thread = ManualClock(), threading.current_thread()
+
+    def sync_slowly(descriptor: int) -> None:
+        if threading.current_thread() is this_thread:  # the abandoned probe of another test may still be syncing
+            clock.now_ns += 600_000_000
+
+    monkeypatch.setattr(os, "fsync", sync_slowly)
     began_ns = clock.now_ns
     assert facts.sync_ms(str(tmp_path), clock) == (clock.now_ns - began_ns) / 1e6 == 600
