@@ -19,6 +19,7 @@ import trio
 
 from tauraft.addresses import Contacts
 from tauraft.administration.surroundings import Surroundings
+from tauraft.administration.waiting import wait_until
 from tauraft.errors import InvalidArgument, Refused, SplitBrain, Unavailable
 from tauraft.fsm import Message
 from tauraft.machine import choose_floor, levels
@@ -171,11 +172,7 @@ class Healing:
                 if replica.machine.ending is not None:
                     raise Refused("dissolved", "this cluster is dissolved already; nothing was done")
                 replica.propose_system(command)
-                with trio.move_on_after(PROPOSE_AGAIN_S):  # a leader change can lose the proposal
-                    while not is_done():
-                        applied = trio.Event()
-                        replica.when_applied(replica.machine.applied_index + 1, applied.set)
-                        await applied.wait()
+                await wait_until(replica, is_done, PROPOSE_AGAIN_S)  # a leader change can lose the proposal
         if not is_done():
             raise Unavailable(
                 "the decision was proposed, but is not committed yet: check the status, and run this again"

@@ -107,10 +107,11 @@ class Stopping:
                     part._reservations.release(arguments["request_id"])
         if refusal is None:
             is_reserved = arguments["request_id"] is not None
-            for part in parts.values() if is_reserved else ():
+            if is_reserved:
                 # A learner may stop without the leader's consent, so the leader may not have reserved it. The
                 # reservation keeps it from being made a voter meanwhile.
-                part._reservations.add(arguments["request_id"])
+                for part in parts.values():
+                    part._reservations.add(arguments["request_id"])
             return verdicts[first] | {"namespaces": sorted(parts), "is_reserved": is_reserved}
         if others:
             return refusal | {"reason": f"in {refusal['namespaces'][0]}, {refusal['reason']}"}
