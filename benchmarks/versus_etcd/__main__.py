@@ -42,19 +42,19 @@ def main() -> None:
         workloads = partial(measure_small, seconds=chosen.seconds, puts=chosen.puts)
     systems: list[type[Servers]] = [] if chosen.only == "etcd" else [TauraftServers]
     if chosen.only != "tauraft":
-        systems.append(_etcd())
+        systems += _etcd(chosen.state)
     runs = chosen.runs or (3 if chosen.state == "small" else 1)
     print(_table(asyncio.run(_measure(systems, workloads, runs))))
 
 
-def _etcd() -> type[Servers]:
+def _etcd(state: str) -> list[type[Servers]]:
     if shutil.which("etcd") is None:
         raise SystemExit("etcd is not on the PATH; install it (`apt install etcd-server`), or pass --only tauraft")
     if find_spec("aetcd") is None:
         raise SystemExit("etcd's client library is missing; run `uv pip install --group etcd`, or pass --only tauraft")
-    from benchmarks.versus_etcd.of_etcd import EtcdServers
+    from benchmarks.versus_etcd.of_etcd import EtcdServers, EtcdServersWithSnapshot
 
-    return EtcdServers
+    return [EtcdServers, EtcdServersWithSnapshot] if state == "large" else [EtcdServers]
 
 
 async def _measure(

@@ -61,6 +61,15 @@ def _client(port: int, timeout_s: float) -> aetcd.Client:
     return aetcd.Client("127.0.0.1", port, timeout=timeout_s, options=_OPTIONS)
 
 
+class EtcdServersWithSnapshot(EtcdServers):
+    """By default etcd takes a snapshot every 100,000 entries, so it restarts from the log of the whole benchmark."""
+
+    name = "etcd with a snapshot"
+
+    def command(self, node: int) -> list[str]:
+        return [*super().command(node), "--snapshot-count=1000"]
+
+
 class _Connection:
     def __init__(self, ports: list[int]) -> None:
         self._ports = ports
