@@ -50,6 +50,8 @@ class MembershipChanges:
 
     def __init__(self, replica: Replica, around: Surroundings, reservations: Reservations) -> None:
         self._replica, self._around, self._reservations = replica, around, reservations
+        # The members whose removal was requested. If they were made leader, they would only hand leadership back.
+        self._leaving: set[Member] = set()
 
     async def add(self, member: Member, *, is_voter: bool, timeout_s: float) -> None:
         """Add ``member``, replacing any older incarnation of its peer, and wait until this replica has applied the
@@ -204,6 +206,9 @@ class MembershipChanges:
 
     async def remove_server(self, arguments: dict[str, Any]) -> Any:
         """Remove the member that ``peer_id`` names. Do nothing if there is no such member."""
+        self._leaving &= self._replica.raft.membership.all_members()
+        if (named := member_named(self._replica, arguments["peer_id"])) is not None:
+            self._leaving.add(named)
         await self._settle(SETTLE_TIMEOUT_S)  # the change in progress may add or remove this very member
         me, member = self._replica.me, member_named(self._replica, arguments["peer_id"])
         if member is None:
@@ -255,7 +260,7 @@ class MembershipChanges:
     async def _step_down(self) -> LeaderInfo:
         """Transfer leadership to another voter, and return that voter."""
         try:
-            return await transfer_leadership(self._replica, None)
+            return await transfer_leadership(self._replica, None, avoid=self._leaving)
         except Refused as refused:
             raise Refused(
                 "no-successor", f"this member is the leader, and was not removed: {refused}", retry_after=1.0

@@ -18,15 +18,15 @@ MAX_LAG_S: Final = 1.0  # a voter that is not ready yet may take over if it lags
 MAX_ATTEMPTS: Final = 3  # each one holds back all writes for up to an election timeout
 
 
-async def transfer_leadership(replica: Replica, to: str | None) -> LeaderInfo:
+async def transfer_leadership(replica: Replica, to: str | None, avoid: Collection[Member] = ()) -> LeaderInfo:
     """Transfer leadership to the voter named ``to``, or to the fittest one, and return it once it leads.
 
-    Raises ``Refused`` if this replica is still the leader, and ``Unavailable`` if it has stepped down but the wanted
-    member is not known to lead.
+    Other voters are preferred to those in ``avoid``. Raises ``Refused`` if this replica is still the leader, and
+    ``Unavailable`` if it has stepped down but the wanted member is not known to lead.
     """
     must_lead(replica)
     raft = replica.raft
-    target = _target(replica, to)
+    target = _target(replica, to, avoid)
     failed: set[Member] = set()
     with trio.move_on_after(TIMEOUT_S):
         for _ in range(MAX_ATTEMPTS):
@@ -37,7 +37,7 @@ async def transfer_leadership(replica: Replica, to: str | None) -> LeaderInfo:
             await poll_until(replica, lambda: raft.status().transferee is None, TIMEOUT_S)
             if to is None and raft.is_leader:
                 failed.add(target)
-                target = _target(replica, None, failed)
+                target = _target(replica, None, avoid, failed)
         await poll_until(replica, lambda: raft.leader is not None, TIMEOUT_S)
     return _successor(replica, replica.me.peer_id, None if to is None else target.peer_id)
 
@@ -79,7 +79,7 @@ def _successor(replica: Replica, former: str, wanted: str | None) -> LeaderInfo:
     )
 
 
-def _target(replica: Replica, name: str | None, failed: Collection[Member] = ()) -> Member:
+def _target(replica: Replica, name: str | None, avoid: Collection[Member], failed: Collection[Member] = ()) -> Member:
     """Return the voter called ``name``, or the fittest other voter. Raises ``Refused`` if it cannot take over.
 
     The voters in ``failed`` have not taken up an earlier attempt, and are chosen last.
@@ -109,6 +109,12 @@ def _target(replica: Replica, name: str | None, failed: Collection[Member] = ())
 
     def fitness(member: Member) -> tuple[bool, ...]:
         is_healthy = health[member].state is HealthState.HEALTHY
-        return member not in failed, replica.upkeep.runs_all(member), health[member].is_ready, is_healthy
+        return (
+            member not in failed,
+            replica.upkeep.runs_all(member),
+            member not in avoid,
+            health[member].is_ready,
+            is_healthy,
+        )
 
     return max(able, key=lambda member: (fitness(member), progress[member].match))

@@ -488,7 +488,7 @@ class CommandService:
                         f"a retry of the command was refused: {error}; the first attempt may still take effect",
                         outcome="unknown",
                     )
-                pending.end.deliver(Failed(0, *key, errors.encode(told)))
+                pending.end.deliver(Failed(0, *key, errors.encode(told, with_details=True)))
             # An older member may not understand the command yet; the open is retried later.
             for opening in self._opens.values():
                 if opening.item is items[0] and opening.end is not None:
@@ -639,7 +639,7 @@ class CommandService:
             self._propose_open(message.nonce, opening)
 
     def _refuse_session(self, end: ClientEnd, error: errors.TauraftError) -> None:
-        end.deliver(Failed(0, 0, 0, errors.encode(error)))
+        end.deliver(Failed(0, 0, 0, errors.encode(error, with_details=True)))
 
     def _stop_opening(self, nonce: bytes) -> ClientEnd | None:
         """Stop tracking the request to open a session, and return the connection that made it."""
@@ -700,7 +700,7 @@ class CommandService:
             return
         refusal = self._refusal(end, "submit", message.payload)
         if refusal is not None:
-            end.deliver(Failed(0, message.session, message.sequence, errors.encode(refusal)))
+            end.deliver(Failed(0, message.session, message.sequence, errors.encode(refusal, with_details=True)))
             return
         item = Item(
             message.session,
@@ -744,7 +744,7 @@ class CommandService:
     def _refuse_for_now(self, end: ClientEnd, key: Key, error: errors.TauraftError) -> None:
         if self._rests is not None:
             self._rests.command_refused(key[0], self._ends[end])
-        end.deliver(Failed(0, *key, errors.encode(error)))
+        end.deliver(Failed(0, *key, errors.encode(error, with_details=True)))
 
     def _look(self, key: Key, pending: _Pending) -> bool:
         """Answer a command from the applied state if possible. Return True if it still has to be proposed."""

@@ -196,7 +196,7 @@ class Relay:
                 error, about = authority(*asked_by(end, message), f"call:{message.method}"), (message.request, 0, 0)
             case _:
                 return None
-        return None if error is None else Failed(*about, errors.encode(error))
+        return None if error is None else Failed(*about, errors.encode(error, with_details=True))
 
     def _refusal_of(
         self, authority: Authority, end: ClientEnd, verb: str, payload: bytes

@@ -53,7 +53,7 @@ def answer_relay_call(
     """Run one of ``RELAY_CALLS``. ``presences`` returns the sessions of a peer's host, and ``close`` closes one."""
     if end.rank is not Rank.MEMBER or end.is_of_host:
         refused = errors.Refused("not-authorized", f"only another member may call {call.method}; nothing changed")
-        return Failed(call.request, 0, 0, errors.encode(refused))
+        return Failed(call.request, 0, 0, errors.encode(refused, with_details=True))
     match call.arguments:
         case {"presence": str(presence)} if call.method == SET_PRESENCE and len(presence) <= MAX_PRESENCE_LENGTH:
             end.presence = presence

@@ -201,7 +201,7 @@ class Requests:
         return errors.encode(errors.CommandFailed(f"the query's handler raised {type(error).__name__}"))
 
     def fail(self, end: ClientEnd, request: int, error: errors.TauraftError) -> None:
-        end.deliver(Failed(request, 0, 0, errors.encode(error)))
+        end.deliver(Failed(request, 0, 0, errors.encode(error, with_details=True)))
 
     # Calls.
 

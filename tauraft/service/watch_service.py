@@ -245,7 +245,7 @@ class WatchService:
         self._queue(watcher)
 
     def _refuse(self, end: End, number: int, error: errors.TauraftError) -> None:
-        end.deliver(Failed(number, 0, 0, errors.encode(error)))
+        end.deliver(Failed(number, 0, 0, errors.encode(error, with_details=True)))
 
     def _end(self, watcher: _Watcher, error: errors.TauraftError) -> None:
         self._drop(watcher)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tauraft.errors import Refused
+from tauraft.errors import Refused, TauraftError, Unavailable
 from tauraft.names import peer_id_named
 from tauraft.simulator.world import SimulatedNode, World, run_world
 
@@ -91,3 +91,43 @@ def test_a_follower_no_longer_lists_a_member_when_its_removal_returns() -> None:
         assert len(await asked.administration.call("members", {})) == 2
 
     run_world(1, story)
+
+
+@pytest.mark.parametrize("asked", range(3))
+def test_a_refusal_says_when_to_retry_on_every_node(asked: int) -> None:
+    async def story(world: World) -> None:
+        nodes = await started(world)
+        nodes[1].replica.raft.may_lead = False
+        with pytest.raises(Refused, match="is still the leader") as refused:
+            await nodes[asked].administration.call("transfer_leadership", {"to": nodes[1].peer_id})
+        assert refused.value.retry_after == 1.0
+
+    run_world(1, story)
+
+
+@pytest.mark.parametrize("seed", range(10, 14))
+def test_four_of_five_voters_leave_at_once_without_passing_leadership_back_and_forth(seed: int) -> None:
+    async def leave(world: World, node: SimulatedNode) -> None:
+        await trio.sleep(world.random.uniform(0, 0.1))
+        while node.is_running:
+            try:
+                await node.administration.call("remove_server", {"peer_id": node.peer_id})
+            except TauraftError as error:
+                if not isinstance(error, Unavailable) and error.retry_after is None:
+                    raise
+                await trio.sleep(0.1)
+            else:
+                await node.kill()
+
+    async def story(world: World) -> None:
+        *leaving, last = await started(world)
+        term = last.replica.raft.term
+        for node in world.nodes:
+            node.slow_disk(lambda: world.random.uniform(0, 0.06))
+        async with trio.open_nursery() as tasks:
+            for node in leaving:
+                tasks.start_soon(leave, world, node)
+        assert last.replica.raft.membership.voters == {last.replica.me}
+        assert last.replica.raft.term - term <= len(leaving)
+
+    run_world(seed, story, replicas=5)

@@ -444,7 +444,8 @@ class Cluster(Administration):
     def _leave(self) -> None:
         """Remove this member if ``on_close="leave"`` is set, unless that leaves no working quorum.
 
-        The request is repeated if it collides with an election or with the departure of another member.
+        The request is idempotent, and is repeated if it collides with an election or with the departure of another
+        member.
         """
         is_ours = self.options.on_close == "leave" and not self._caller.is_forked
         if not is_ours or self.state not in ("leader", "follower", "learner", "candidate"):
@@ -457,9 +458,11 @@ class Cluster(Administration):
                 return
             except errors.TauraftError as error:
                 left_s = until_s - self._caller.now_ns() / 1e9 - LEAVE_PAUSE_S
-                may_pass = isinstance(error, errors.NotLeader | errors.NoLeader) or error.retry_after is not None
+                may_pass = isinstance(error, errors.Unavailable) or error.retry_after is not None
                 if not may_pass or left_s <= 0:
-                    logger.warning("%s closes as a member after all: %s", self.namespace, error)
+                    logger.warning(
+                        "%s: this node could not leave the cluster, and stays a member: %s", self.namespace, error
+                    )
                     return
             Signal(self._caller.has_stopped).wait(LEAVE_PAUSE_S)
 
