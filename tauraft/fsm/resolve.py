@@ -10,12 +10,13 @@ import types
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextvars import ContextVar
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from enum import Enum
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 from tauraft.fsm.checks import Checked
+from tauraft.fsm.dates import date, datetime, unpatched
 from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import hint_of, is_alias, is_generated, parameters_of
 from tauraft.fsm.schema import (
@@ -109,7 +110,7 @@ def schema_of(hint: Any) -> Schema:
 def _resolve(hint: Any) -> Schema:
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is None and (hint is None or hint is Any or isinstance(hint, type)):
-        known = _KNOWN.get(hint) or _REGISTERED.get(hint)
+        known = _KNOWN.get(unpatched(hint)) or _REGISTERED.get(hint)
         if known is not None:
             return known
     if origin in (typing.Union, types.UnionType):

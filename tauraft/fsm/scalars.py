@@ -15,9 +15,10 @@ The texts of ``CodecError`` can become part of a stored answer, so they change o
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, time, timedelta
 from typing import Any, Final, TypeAlias
 
+from tauraft.fsm.dates import date, datetime
 from tauraft.fsm.packing import INT_MAX, INT_MIN, CodecError
 from tauraft.fsm.schema import Scalar
 from tauraft.limits import MAX_DEPTH
