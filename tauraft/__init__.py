@@ -127,7 +127,7 @@ _EXPORTS: Final = {
     "tauraft_primitives.leases.handle": ("AsyncLease",),
     "tauraft_primitives.queues._blocking": ("Claim", "Queue"),
     "tauraft_primitives.queues.handle": ("AsyncClaim", "AsyncClaiming", "AsyncQueue"),
-    "tauraft_primitives.queues.messages": ("Enqueued", "Item", "QueueStats"),
+    "tauraft_primitives.queues.messages": ("Enqueued", "Item", "ItemChange", "ItemInfo", "QueueStats"),
     "tauraft_primitives.locks._blocking": ("Lock", "LockAll"),
     "tauraft_primitives.locks.handle": ("AsyncLock", "AsyncLockAll"),
     "tauraft_primitives.locks.messages": ("LockBreak", "LockInfo"),

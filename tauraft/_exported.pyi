@@ -151,6 +151,8 @@ from tauraft_primitives.queues.handle import AsyncClaiming as AsyncClaiming
 from tauraft_primitives.queues.handle import AsyncQueue as AsyncQueue
 from tauraft_primitives.queues.messages import Enqueued as Enqueued
 from tauraft_primitives.queues.messages import Item as Item
+from tauraft_primitives.queues.messages import ItemChange as ItemChange
+from tauraft_primitives.queues.messages import ItemInfo as ItemInfo
 from tauraft_primitives.queues.messages import QueueStats as QueueStats
 from tauraft_primitives.locks._blocking import Lock as Lock
 from tauraft_primitives.locks._blocking import LockAll as LockAll

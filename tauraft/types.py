@@ -343,7 +343,7 @@ _MOVED: Final = {
     "locks": ("LockBreak", "LockInfo"),
     "once": ("OnceInfo",),
     "partitions": ("PartitionInfo", "PartitionsInfo"),
-    "queues": ("Enqueued", "Item", "QueueStats"),
+    "queues": ("Enqueued", "Item", "ItemChange", "ItemInfo", "QueueStats"),
     "rates": ("RateInfo",),
     "rwlocks": ("RwLockInfo",),
     "semaphores": ("SemaphoreInfo",),
@@ -378,7 +378,13 @@ if TYPE_CHECKING:
     from tauraft_primitives.locks.messages import LockBreak as LockBreak, LockInfo as LockInfo
     from tauraft_primitives.once.messages import OnceInfo as OnceInfo
     from tauraft_primitives.partitions.messages import PartitionInfo as PartitionInfo, PartitionsInfo as PartitionsInfo
-    from tauraft_primitives.queues.messages import Enqueued as Enqueued, Item as Item, QueueStats as QueueStats
+    from tauraft_primitives.queues.messages import (
+        Enqueued as Enqueued,
+        Item as Item,
+        ItemChange as ItemChange,
+        ItemInfo as ItemInfo,
+        QueueStats as QueueStats,
+    )
     from tauraft_primitives.rates.messages import RateInfo as RateInfo
     from tauraft_primitives.rwlocks.messages import RwLockInfo as RwLockInfo
     from tauraft_primitives.semaphores.messages import SemaphoreInfo as SemaphoreInfo

@@ -352,6 +352,18 @@ def test_items_are_put_seen_and_purged(shell: Shell) -> None:
     assert "no item" in empty.stderr
 
 
+def test_one_item_is_shown_rescheduled_and_cancelled(shell: Shell) -> None:
+    shell.json("queue", "put", "single", "resize", "--id", "1")
+    assert shell.json("queue", "reschedule", "single", "1", "--delay", "10m") == {"id": "1", "previous_state": "ready"}
+    item = shell.json("queue", "get", "single", "1")
+    assert (item["state"], item["value"], item["due_in"] > 300) == ("delayed", "resize", True)
+    assert shell.run("queue", "cancel", "single", "1").stdout == "1 is cancelled\n"
+    assert shell.run("queue", "get", "single", "1").stdout.startswith("1: cancelled, 0 attempts, put ")
+    again, unknown = shell.run("queue", "cancel", "single", "1"), shell.run("queue", "get", "single", "2")
+    assert (again.returncode, "is already cancelled" in again.stderr) == (1, True)
+    assert (unknown.returncode, "has no item '2'" in unknown.stderr) == (1, True)
+
+
 def test_dead_items_are_listed_and_put_again(shell: Shell) -> None:
     assert shell.json("queue", "dead", "jobs") == {"items": []}
     assert shell.json("queue", "redrive", "jobs", "5") == {"redriven": 0}

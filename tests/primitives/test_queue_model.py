@@ -55,6 +55,7 @@ class ModelItem:
     attempts: int = 0
     token: int | None = None
     claimed_by: Any = None  # the reply of the claim
+    is_interrupted: bool = False
     forgotten_at: float = 0.0  # of an acknowledged one: when its id may be put again
 
 
@@ -147,10 +148,12 @@ class QueueAgainstModel(RuleBasedStateMachine):
 
     def give_back(self, item: ModelItem, *, counts: bool = True, delay: float = 0) -> None:
         item.token, item.due = None, None
-        delay *= item.attempts < self.max_attempts  # whoever would claim it next finds it dead
         if not counts:
             item.attempts -= 1
-        if item.expires is not None and item.expires <= self.now:
+        delay *= item.attempts < self.max_attempts  # whoever would claim it next finds it dead
+        if item.is_interrupted:
+            item.state = "purged"
+        elif item.expires is not None and item.expires <= self.now:
             item.state = "expired"
         elif delay:
             item.state, item.due = "delayed", self.now + delay
@@ -226,24 +229,25 @@ class QueueAgainstModel(RuleBasedStateMachine):
         item.forgotten_at = self.now + item.dedupe
 
     @precondition(lambda self: self.tokens)
-    @rule(data=st.data(), how=st.sampled_from(["ack", "ack", "nack", "later", "bury", "give back", "extend"]))
+    @rule(data=st.data(), how=st.sampled_from(["ack", "ack", "nack", "later", "snooze", "bury", "give back", "extend"]))
     def end_claim(self, data: st.DataObject, how: str) -> None:
         token = data.draw(st.sampled_from(self.tokens))
         item = self.held(token)
         assert self.fsm.is_held(token) == (item is not None)
-        delay = self.lasting(4) if how == "later" else 0.0
+        delay = self.lasting(4) if how in ("later", "snooze") else 0.0
         longer = self.lasting(9)
         commands: dict[str, Any] = {
             "ack": Ack(token),
             "nack": Nack(token),
             "later": Nack(token, delay),
+            "snooze": Nack(token, delay, snooze=True),
             "bury": Bury(token, "bad"),
             "give back": GiveBack(token),
             "extend": Extend((token,), longer),
         }
         reply = self.sessions[0].run(commands[how])
         if how == "extend":
-            assert reply.value == ((token,) if item is not None else ())
+            assert reply.value == ((token,) if item is not None and not item.is_interrupted else ())
         elif item is None:
             with pytest.raises(errors.StaleClaim):
                 _ = reply.value
@@ -253,12 +257,12 @@ class QueueAgainstModel(RuleBasedStateMachine):
             return
         if how == "ack":
             self.acknowledge(item)
-        elif how == "bury":
+        elif how == "bury" and not item.is_interrupted:
             self.die(item)
         elif how == "extend":
-            item.due = self.now + longer
+            item.due = item.due if item.is_interrupted else self.now + longer
         else:
-            self.give_back(item, counts=how != "give back", delay=delay)
+            self.give_back(item, counts=how not in ("give back", "snooze"), delay=delay)
         self.settle()
 
     @rule(whole=seconds)
@@ -335,6 +339,32 @@ class QueueAgainstModel(RuleBasedStateMachine):
         assert self.sessions[0].run(Purge("q", dead)).value.count == len(gone)
         for item in gone:
             item.state, item.due = "purged", None
+        self.settle()
+
+    @precondition(lambda self: self.items)
+    @rule(data=st.data(), interrupt=st.booleans())
+    def cancel(self, data: st.DataObject, interrupt: bool) -> None:
+        item = data.draw(st.sampled_from(self.items))  # its id may have been reused since
+        command = Purge("q", id=item.id, if_revision=item.order, interrupt=interrupt)
+        count = self.sessions[0].run(command).value.count
+        assert count == (item.state in ("ready", "delayed", "dead") or (item.state == "claimed" and interrupt))
+        if count and item.state == "claimed":
+            item.is_interrupted = True
+        elif count:
+            item.state, item.due = "purged", None
+        self.settle()
+
+    @precondition(lambda self: self.items)
+    @rule(data=st.data(), whole=st.sampled_from([0, 5]))
+    def reschedule(self, data: st.DataObject, whole: int) -> None:
+        item = data.draw(st.sampled_from(self.items))
+        delay = self.lasting(whole) if whole else 0
+        count = self.sessions[0].run(Redrive("q", 1, id=item.id, if_revision=item.order, delay=delay)).value.count
+        assert count == (item.state in ("ready", "delayed", "dead"))
+        if item.state == "dead":
+            item.attempts, item.put_at, item.order = 0, self.now, self.fsm.items["q", item.id].order
+        if count:
+            item.state, item.due = ("delayed", self.now + delay) if delay else ("ready", None)
         self.settle()
 
     @rule()

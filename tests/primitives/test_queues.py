@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections import Counter as Tally
 from collections.abc import Sequence
 from random import Random
@@ -33,6 +32,7 @@ from tauraft_primitives.queues.messages import (
     Enqueue,
     Extend,
     GiveBack,
+    Item,
     Length,
     Nack,
     Pause,
@@ -687,7 +687,7 @@ def test_pop_peek_and_length(replica: Harness) -> None:
     assert peeked is not None
     assert (peeked.id, peeked.body, peeked.headers, peeked.attempts) == ("empty", b"", {"a": "1", "b": "2"}, 0)
     popped = alice.run(Pop("q")).value
-    assert popped == dataclasses.replace(peeked, attempts=1)
+    assert popped == Item("empty", b"", {"a": "1", "b": "2"}, attempts=1)
     assert replica.query(Length("q")) == 1
 
 

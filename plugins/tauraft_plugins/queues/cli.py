@@ -1,4 +1,4 @@
-"""`tauraft queue put|list|stats|peek|dead|redrive|purge|delete|pause|resume|watch`."""
+"""`tauraft queue put|list|stats|peek|get|cancel|reschedule|dead|redrive|purge|delete|pause|resume|watch`."""
 
 from __future__ import annotations
 
@@ -29,9 +29,12 @@ from tauraft.cli import (
 if TYPE_CHECKING:
     from tauraft import Client
     from tauraft.handle import Frame, State
-    from tauraft_primitives.queues.messages import Item, ItemRow
+    from tauraft_primitives.queues.messages import Item, ItemRow, ItemStatus
 
 PRESENT = ("ready", "delayed", "claimed", "dead")
+if_revision_option = click.option(
+    "--if-revision", type=int, default=None, help="Change the item only if it was put at this revision."
+)
 
 
 @click.group()
@@ -44,7 +47,7 @@ def queue() -> None:
 @click.argument("body")
 @click.option("--id", default=None, help="The item's id. If it already exists, nothing is added.")
 @click.option("--priority", default=0, help="Items with a higher priority are claimed first.")
-@click.option("--delay", default=0.0, help="Seconds before the item can be claimed.")
+@click.option("--delay", default=0.0, type=Seconds(), help="Seconds before the item can be claimed.")
 @click.option("--group", default=None, help="Items of a group are claimed one at a time, in order.")
 @click.option("--ttl", default=None, type=Seconds(), help="Seconds after which an unclaimed item expires.")
 @pass_client
@@ -87,6 +90,72 @@ def peek(client: Client, name: str) -> Output:
     """Print the item that would be claimed next. Exits with 1 if there is none."""
     item = client.queue(name).peek()
     return _shown(item), item.body
+
+
+@queue.command()
+@click.argument("name")
+@click.argument("id_", metavar="ID")
+@pass_client
+def get(client: Client, name: str, id_: str) -> Output:
+    """Show the state of the item ID in the queue NAME, and with --json its body. Exits with 1 if it is unknown."""
+    item = client.queue(name).get(id_)
+    if item is None:
+        raise _not_changed(name, id_, None, None)
+    facts = [item.state if item.reason is None else f"{item.state} ({item.reason})", f"{item.attempts} attempts"]
+    if item.due_in is not None:
+        facts.append(f"{'ready' if item.state == 'delayed' else 'the claim expires'} in {item.due_in:.1f} s")
+    if item.expires_in is not None:
+        facts.append(f"{item.expires_in:.1f} s of its ttl left")
+    facts.append(f"put {item.age:.1f} s ago at revision {item.revision}")
+    shown = {field: value for field, value in asdict(item).items() if field != "body"}
+    body = {} if item.body is None else bytes_to_json(item.body)
+    return shown | body, "\n  ".join([f"{id_}: {', '.join(facts)}", *item.history])
+
+
+@queue.command()
+@click.argument("name")
+@click.argument("id_", metavar="ID")
+@click.option("--interrupt", is_flag=True, help="If the item is claimed, tell its worker to stop, and do not retry it.")
+@if_revision_option
+@pass_client
+def cancel(client: Client, name: str, id_: str, interrupt: bool, if_revision: int | None) -> Output:
+    """Remove the item ID from the queue NAME. Exits with 1 if it is claimed, finished or unknown."""
+    done = client.queue(name).cancel(id_, interrupt=interrupt, if_revision=if_revision)
+    if not done:
+        raise _not_changed(name, id_, done.previous_state, if_revision, "pass --interrupt to cancel it anyway")
+    result = (
+        "will not be retried; its worker may still finish it" if done.previous_state == "claimed" else "is cancelled"
+    )
+    return {"id": id_, "previous_state": done.previous_state}, f"{id_} {result}"
+
+
+@queue.command()
+@click.argument("name")
+@click.argument("id_", metavar="ID")
+@click.option("--delay", default=0.0, type=Seconds(), help="Seconds before the item can be claimed; 0 by default.")
+@if_revision_option
+@pass_client
+def reschedule(client: Client, name: str, id_: str, delay: float, if_revision: int | None) -> Output:
+    """Make the item ID in the queue NAME available now, or after --delay.
+
+    A dead-lettered item is requeued. Exits with 1 if the item is claimed, finished or unknown.
+    """
+    done = client.queue(name).reschedule(id_, delay, if_revision=if_revision)
+    if not done:
+        raise _not_changed(name, id_, done.previous_state, if_revision, "try again when its claim has ended")
+    return {"id": id_, "previous_state": done.previous_state}, f"{id_} is due {f'in {delay:g} s' if delay else 'now'}"
+
+
+def _not_changed(name: str, id_: str, state: ItemStatus | None, revision: int | None, advice: str = "") -> Exception:
+    """Return the error for an item that is unknown, finished or claimed. ``advice`` is for a claimed one."""
+    from tauraft.errors import Refused
+
+    if state is None:
+        condition = "" if revision is None else f" that was put at revision {revision}"
+        return Refused("no-such-item", f"the queue {name!r} has no item {id_!r}{condition}")
+    if state == "claimed":
+        return Refused("item-claimed", f"a worker has claimed the item {id_!r}, so nothing changed; {advice}")
+    return Refused("item-finished", f"the item {id_!r} is already {state}, so nothing changed")
 
 
 @queue.command()
@@ -160,8 +229,9 @@ def watch(target: Target, name: str, since: int | None, require_leader: bool) ->
 
     Bodies and extended claims are not printed. With --json, each line is one object. The first has "event": "state" and
     all current "items". Later lines have one "item" and the event put, due, claimed, returned, acked, dead, redriven,
-    expired or purged. If the requested changes are no longer kept, a resync line has all items again. The watch
-    survives reconnects. To resume it in another run, pass the last revision printed to --since.
+    rescheduled, interrupted, cancelled, expired or purged. If the requested changes are no longer kept, a resync line
+    has all items again. The watch survives reconnects. To resume it in another run, pass the last revision printed to
+    --since.
     """
     from tauraft.handle import check_name
     from tauraft_primitives.queues.messages import ITEMS, items_of
@@ -210,13 +280,17 @@ def what_became(old: ItemRow | None, new: ItemRow | None) -> list[str]:
         was = None
     elif was == "claimed" == new.state and old.token != new.token:
         events.append("returned")
+    elif was == "claimed" == new.state and new.is_cancelled and not old.is_cancelled:
+        return ["interrupted"]
+    elif was in ("ready", "delayed") and new.state == "delayed":
+        return ["rescheduled"]
     if new.state in ("ready", "delayed"):
         if was == "claimed":
             events.append("returned")
         elif was == "delayed" and new.state == "ready":
             events.append("due")
     elif was != new.state or events:
-        events.append(new.state)
+        events.append(new.status)
     return events
 
 
@@ -235,7 +309,7 @@ def _why(event: str, old: ItemRow | None, row: ItemRow) -> str:
 def _row_shown(id_: str, row: ItemRow) -> dict[str, Any]:
     return {
         "id": id_,
-        "state": row.state,
+        "state": row.status,
         "group": row.group,
         "priority": row.priority,
         "attempts": row.attempts,

@@ -15,7 +15,8 @@ it to the first matching request. Each claim gets its own token (``new_revision`
 claims.
 
 An item has at most one timer for its delay or its claim (``at/ORDER``), and one for its ttl (``ttl/ORDER``). A claimed
-item does not expire. If its ttl has passed, it expires when it is returned to the queue.
+item does not expire. If its ttl has passed, it expires when it is returned to the queue. Likewise, a claimed item that
+is cancelled stays with its worker, and is removed when it is returned.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ from tauraft.limits import PAGE_BYTES
 from tauraft.types import Sample
 from tauraft_plugins.queues.rows import Content, Key, Place, Waiter
 from tauraft_primitives.queues.messages import (
+    CANCELLED,
+    ITEMS_BY_ID,
     MAX_PRIORITY,
     QUEUES,
     Ack,
@@ -52,12 +55,14 @@ from tauraft_primitives.queues.messages import (
     Forget,
     GiveBack,
     Item,
+    ItemInfo,
     ItemRow,
     ItemState,
     Length,
     Nack,
     Pause,
     Peek,
+    Peeked,
     Pop,
     Purge,
     QueueRow,
@@ -76,6 +81,7 @@ MAX_SWEPT: Final = 100
 MAX_SWEPT_BEFORE: Final = 1_000  # the batch size below the cluster level ``SWEEPS_LITTLE``
 SWEEPS_LITTLE: Final = 2
 MAX_HISTORY: Final = 8
+SNOOZED: Final = "snoozed"
 MAX_LISTED: Final = 1_000  # dead-lettered items in one answer; their ids, groups and reasons take up to 1.5 MiB
 MAX_ATTEMPTS: Final = "max-attempts"
 DEFAULT_ATTEMPTS: Final = 20  # the default ``max_attempts``, from the cluster level ``LIMITS_ATTEMPTS`` on
@@ -200,8 +206,12 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     @applies(Nack, uses_reserve=True)
     def nack(self, command: Nack, context: Context) -> None:
         key, row = self._held(command.token, context)
-        note = "nack" if command.reason is None else f"nack: {command.reason}"
-        self._offer(key[0], self._return(key, row, context, note=note, delay_ns=_ns(command.delay)), context)
+        kind = SNOOZED if command.snooze else "nack"
+        note = kind if command.reason is None else f"{kind}: {command.reason}"
+        if command.snooze and row.history and row.history[-1].startswith(SNOOZED):
+            row = replace(row, history=row.history[:-1])  # repeated snoozes must not push failures out of the history
+        freed = self._return(key, row, context, note=note, delay_ns=_ns(command.delay), counts=not command.snooze)
+        self._offer(key[0], freed, context)
 
     @applies(GiveBack, uses_reserve=True)
     def give_back(self, command: GiveBack, context: Context) -> None:
@@ -213,7 +223,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         extended = []
         for token in command.tokens:
             found = self._find(token, context)
-            if found is not None:
+            if found is not None and not found[1].is_cancelled:  # the refusal tells the worker to stop
                 key, row = found
                 due_ns = context.now_ns + _ns(command.seconds)
                 self.items[key] = replace(row, due_ns=due_ns)
@@ -224,7 +234,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     @applies(Bury, uses_reserve=True)
     def bury(self, command: Bury, context: Context) -> None:
         key, row = self._held(command.token, context)
-        self._offer(key[0], self._die(key, row, command.reason, context), context)
+        freed = self._return(key, row, context) if row.is_cancelled else self._die(key, row, command.reason, context)
+        self._offer(key[0], freed, context)
 
     @applies(Pop, uses_reserve=True)
     def pop(self, command: Pop, context: Context) -> Item | None:
@@ -288,25 +299,22 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     @applies(Redrive)
     def redrive(self, command: Redrive, context: Context) -> Swept:
         queue = command.queue
+        if command.id is not None:
+            return self._reschedule((queue, command.id), command, context)
         up_to = context.revision if command.up_to is None else command.up_to
         most = _most_swept(context)
         step = list(islice(self.dead.range((queue, command.after + 1), (queue, up_to + 1)), min(command.limit, most)))
         freed: list[Place] = []
-        for (_, order), id_ in step:
-            key, row = (queue, id_), self.items[queue, id_]
-            del self.dead[queue, order]
-            # Requeue the item at the end, because later items of its group may have been claimed by now.
-            again = replace(
-                row, state="ready", order=context.new_revision(), put_ns=context.now_ns, attempts=0, reason=None
-            )
-            freed += self._enter(key, again)
-            self._count(queue, "dead", "ready")
+        for _, id_ in step:
+            freed += self._requeue((queue, id_), self.items[queue, id_], context)
         self._offer(queue, freed, context)
         return _swept(step, len(step), up_to, most)
 
     @applies(Purge, uses_reserve=True)
     def purge(self, command: Purge, context: Context) -> Swept:
         queue = command.queue
+        if command.id is not None:
+            return self._cancel((queue, command.id), command, context)
         up_to = context.revision if command.up_to is None else command.up_to
         if command.everything:
             return self._delete(queue, command.after_id, up_to, context)
@@ -368,12 +376,15 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             yield Sample("tauraft_queue_oldest_seconds", "gauge", age, (("queue", queue),))
 
     @answers(Peek)
-    def peek(self, query: Peek) -> Item | None:
+    def peek(self, query: Peek, context: QueryContext) -> Peeked | None:
+        if query.id is not None:
+            return self._look_up((query.queue, query.id), context)
         place = self._best(query.queue, None)
         if place is None:
             return None
         key = query.queue, self.ready[place]
-        return self._item(key, self.items[key])
+        item = self._item(key, self.items[key])
+        return Peeked(item.id, item.body, item.headers, item.group, item.attempts, item.reason, item.history)
 
     @answers(Length)
     def length(self, query: Length) -> int:
@@ -398,6 +409,47 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             found.append(item)
             after = order
         return DeadItems(tuple(found), None)
+
+    # ---- one item by its id ----
+
+    def _look_up(self, key: Key, context: QueryContext) -> Peeked | None:
+        if context.level < ITEMS_BY_ID:  # otherwise the result would depend on the release of the member that is asked
+            raise InvalidCommand(f"reading an item by its id needs cluster level {ITEMS_BY_ID}")
+        row = self.items.get(key)
+        if row is None:
+            return None
+        return Peeked(key[1], b"", info=_info(key[1], row, self.contents.get(key), context.now_ns))
+
+    def _cancel(self, key: Key, command: Purge, context: Context) -> Swept:
+        row = self.items.get(key)
+        if row is None or command.if_revision not in (None, row.order):
+            return Swept(0, None, context.revision)
+        is_accepted = row.state in COUNTED and (row.state != "claimed" or command.interrupt)
+        if is_accepted and not row.is_cancelled:
+            marked = replace(row, history=(*row.history, CANCELLED)[-MAX_HISTORY:])
+            if row.state == "claimed":
+                # Ending the claim now would release the item's group and its id while the worker is still running.
+                self.items[key] = marked
+            else:
+                self._offer(key[0], self._finish(key, marked, "purged", context), context)
+        return Swept(int(is_accepted), None, context.revision, found=row.status)
+
+    def _reschedule(self, key: Key, command: Redrive, context: Context) -> Swept:
+        row = self.items.get(key)
+        if row is None or command.if_revision not in (None, row.order):
+            return Swept(0, None, context.revision)
+        if row.state not in ("ready", "delayed", "dead"):
+            return Swept(0, None, context.revision, found=row.status)
+        freed = self._requeue(key, row, context) if row.state == "dead" else []
+        waiting, delay_ns = self.items[key], _ns(command.delay)
+        if delay_ns:
+            self.ready.pop(_place(key[0], waiting), None)
+            self._delay(key, waiting, delay_ns, context)
+        elif waiting.state == "delayed":
+            context.cancel(f"at/{waiting.order}")
+            freed = self._make_ready(key, waiting)
+        self._offer(key[0], freed, context)
+        return Swept(1, None, context.revision, found=row.status)
 
     # ---- matching items with claim requests ----
 
@@ -524,6 +576,21 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             self.lanes[queue, row.group, row.order] = id_
         return self._open(key, row) if row.state == "ready" else []
 
+    def _requeue(self, key: Key, row: ItemRow, context: Context) -> list[Place]:
+        """Move a dead-lettered item to the end of the queue, because later items of its group may be claimed by now."""
+        del self.dead[key[0], row.order]
+        again = replace(
+            row, state="ready", order=context.new_revision(), put_ns=context.now_ns, attempts=0, reason=None
+        )
+        freed = self._enter(key, again)
+        self._count(key[0], "dead", "ready")
+        return freed
+
+    def _delay(self, key: Key, row: ItemRow, delay_ns: int, context: Context, **changes: Any) -> None:
+        due_ns = context.now_ns + delay_ns
+        self._change(key, row, "delayed", due_ns=due_ns, **changes)
+        context.schedule(f"at/{row.order}", due_ns, Due(*key, row.order))
+
     def _make_ready(self, key: Key, row: ItemRow, **changes: Any) -> list[Place]:
         return self._open(key, self._change(key, row, "ready", due_ns=None, **changes))
 
@@ -567,19 +634,20 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         self, key: Key, row: ItemRow, context: Context, *, note: str = "", delay_ns: int = 0, counts: bool = True
     ) -> list[Place]:
         """Return a claimed item to its position in the queue. ``counts`` says whether the attempt is counted."""
-        if context.level >= LIMITS_ATTEMPTS and row.attempts >= (self._limit(key[0], context) or MAX_PRIORITY):
+        if row.is_cancelled:
+            return self._finish(key, row, "purged", context)
+        attempts = row.attempts if counts else row.attempts - 1
+        if context.level >= LIMITS_ATTEMPTS and attempts >= (self._limit(key[0], context) or MAX_PRIORITY):
             delay_ns = 0  # the next claim will dead-letter the item, so a delay is pointless
         changes = self._end_claim(row)
         if note:
             changes["history"] = (*row.history, note)[-MAX_HISTORY:]
         if not counts:
-            changes["attempts"] = row.attempts - 1
+            changes["attempts"] = attempts
         if row.expires_ns is not None and row.expires_ns <= context.now_ns:
             return self._finish(key, replace(row, **changes), "expired", context)
         if delay_ns:
-            due_ns = context.now_ns + delay_ns
-            self._change(key, row, "delayed", due_ns=due_ns, **changes)
-            context.schedule(f"at/{row.order}", due_ns, Due(*key, row.order))
+            self._delay(key, row, delay_ns, context, **changes)
             return []
         context.cancel(f"at/{row.order}")
         return self._make_ready(key, row, **changes)
@@ -693,6 +761,27 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _item(self, key: Key, row: ItemRow) -> Item:
         content = self.contents[key]
         return Item(key[1], content.body, dict(content.headers), row.group, row.attempts, row.reason, row.history)
+
+
+def _info(id_: str, row: ItemRow, content: Content | None, now_ns: int) -> ItemInfo:
+    def seconds_until(at_ns: int | None) -> float | None:
+        return None if at_ns is None else max(0, at_ns - now_ns) / NANOSECONDS
+
+    return ItemInfo(
+        id=id_,
+        state=row.status,
+        revision=row.order,
+        body=None if content is None else content.body,
+        headers={} if content is None else dict(content.headers),
+        priority=row.priority,
+        group=row.group,
+        attempts=row.attempts,
+        reason=row.reason,
+        history=row.history,
+        age=max(0, now_ns - row.put_ns) / NANOSECONDS,
+        due_in=seconds_until(row.due_ns),
+        expires_in=seconds_until(row.expires_ns),
+    )
 
 
 def _ns(seconds: float) -> int:

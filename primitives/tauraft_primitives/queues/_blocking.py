@@ -15,8 +15,8 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from types import MappingProxyType, TracebackType
 from typing import Final, Self, TypeAlias
@@ -41,6 +41,7 @@ from tauraft.holds.blocking import ELECTION_S
 from tauraft.limits import MAX_PARTS
 from tauraft.types import Bytes
 from tauraft_primitives.queues.messages import (
+    ITEMS_BY_ID,
     MAX_HEADERS_BYTES,
     MAX_PRIORITY,
     MAX_REASON_BYTES,
@@ -56,6 +57,8 @@ from tauraft_primitives.queues.messages import (
     Extend,
     GiveBack,
     Item,
+    ItemChange,
+    ItemInfo,
     Length,
     Nack,
     Pause,
@@ -130,6 +133,18 @@ class Claim:
         """
         self._end(Nack(self.token, delay, reason))
 
+    def snooze(self, delay: float, *, reason: str | None = None) -> None:
+        """Return the item like ``nack``, but without using up an attempt. Use this when it is too early for the work.
+
+        The item's ``ttl`` keeps running, and later items of its group wait for it. Raises ``StaleClaim`` if the claim
+        has ended. Below cluster level 3 it raises ``InvalidCommand``, and the claim remains valid.
+
+        - ``delay``: Seconds before the item can be claimed again.
+        - ``reason``: A note to add to the item's history.
+        """
+        with _needs_level("snoozing an item"):
+            self._end(Nack(self.token, delay, reason, snooze=True))
+
     def bury(self, reason: str) -> None:
         """Dead-letter the item with this ``reason``, so that it is not delivered again until ``redrive``.
 
@@ -194,9 +209,14 @@ class Claim:
         if self._is_over:
             raise self._stale()
         self._is_over = True
-        self._tenure.end()
+        may_be_unsupported = isinstance(command, Nack) and command.snooze
+        if not may_be_unsupported:
+            self._tenure.end()
         try:
             holder.submit(command)
+        except errors.InvalidCommand:
+            self._is_over = not may_be_unsupported  # the worker can still end the claim in another way
+            raise
         except errors.Refused:
             raise
         except BaseException:
@@ -205,7 +225,10 @@ class Claim:
             holder.submit_soon(command)
             raise
         finally:
-            self._in_hand.ended()
+            if self._is_over:
+                if may_be_unsupported:
+                    self._tenure.end()
+                self._in_hand.ended()
 
     def _stale(self) -> errors.StaleClaim:
         return errors.StaleClaim(
@@ -314,6 +337,47 @@ class Queue:
         wait_timeout = check_patience(timeout)
         return self._claim(self._take(visibility, n, None, wait_timeout), wait_timeout)
 
+    def get(self, id: str) -> ItemInfo | None:
+        """Return the item with this ``id`` in whatever state it is, without claiming it, or None if it is unknown.
+
+        A finished item is known, without its body, until its id is reused or 10,000 later items of any queue have
+        finished. This needs cluster level 3.
+        """
+        query = Peek(self.name, check_name(id, "id"))
+        with _needs_level("reading an item by its id"):
+            found = self._holder.query(query)
+        return None if found is None else found.info
+
+    def cancel(self, id: str, *, interrupt: bool = False, if_revision: int | None = None) -> ItemChange:
+        """Remove a ready, delayed or dead-lettered item. If the result is true, the item is never delivered again.
+
+        The result is false if the item is claimed, finished or unknown, and its ``previous_state`` says which. The id
+        of a removed item can be put again at once, despite ``dedupe_for``. This needs cluster level 3.
+
+        - ``id``: The item's id.
+        - ``interrupt``: Cancel a claimed item too. Its claim can no longer be renewed, which sets the worker's ``lost``
+          signal, and the item is removed when the claim ends. A worker that finishes first can still acknowledge it.
+        - ``if_revision``: The ``revision`` from ``put`` or ``get``. Another item with the same id counts as unknown.
+        """
+        if not isinstance(interrupt, bool):
+            raise TypeError(f"interrupt must be bool, not {type(interrupt).__name__}")
+        command = Purge(self.name, id=check_name(id, "id"), if_revision=if_revision, interrupt=interrupt)
+        return self._change(command, "cancelling an item")
+
+    def reschedule(self, id: str, delay: float = 0, *, if_revision: int | None = None) -> ItemChange:
+        """Make a ready, delayed or dead-lettered item available ``delay`` seconds from now.
+
+        A ready or delayed item keeps its position, its attempts and its ``ttl``. A dead-lettered one goes to the end of
+        the queue with its attempts reset, as with ``redrive``. The result is false if the item is claimed, finished or
+        unknown, and its ``previous_state`` says which. This needs cluster level 3.
+
+        - ``id``: The item's id.
+        - ``delay``: Seconds before the item can be claimed. This replaces any earlier delay.
+        - ``if_revision``: The ``revision`` from ``put`` or ``get``. Another item with the same id counts as unknown.
+        """
+        command = Redrive(self.name, 1, id=check_name(id, "id"), if_revision=if_revision, delay=delay)
+        return self._change(command, "rescheduling an item")
+
     def stats(self) -> QueueStats:
         """Return the number of ready, delayed, claimed and dead-lettered items, and the age of the oldest live one."""
         return self._holder.submit(Stats(self.name))
@@ -414,13 +478,18 @@ class Queue:
         item = self._holder.query(Peek(self.name))
         if item is None:
             raise self._empty()
-        return item
+        return Item(item.id, item.body, item.headers, item.group, item.attempts, item.reason, item.history)
 
     def len(self) -> int:
         """Return the total number of ready, delayed and claimed items."""
         return self._holder.query(Length(self.name))
 
     # ---- helpers ----
+
+    def _change(self, command: Purge | Redrive, action: str) -> ItemChange:
+        with _needs_level(action):
+            swept = self._holder.submit(command)
+        return ItemChange(swept.count > 0, swept.found)
 
     def _take(self, visibility: float, n: int, groups: Sequence[str] | None, wait_timeout: float | None) -> TakeItems:
         if isinstance(groups, str):
@@ -512,6 +581,18 @@ class Queue:
 
     def _empty(self) -> errors.QueueEmpty:
         return errors.QueueEmpty(f"queue {self.name!r} has no item available")
+
+
+@contextmanager
+def _needs_level(action: str) -> Iterator[None]:
+    """Explain the refusal of a cluster with older members, whose own message only names a field that they lack."""
+    try:
+        yield
+    except errors.InvalidCommand as error:
+        raise errors.InvalidCommand(
+            f"{action} needs cluster level {ITEMS_BY_ID}, and this cluster refused it ({error}). The level rises when "
+            "all members have been upgraded; `tauraft status` shows it"
+        ) from None
 
 
 def _traced(command: Enqueue) -> Enqueue:

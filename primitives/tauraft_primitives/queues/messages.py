@@ -17,6 +17,7 @@ from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import (
     Checked,
     Duration,
+    Id,
     Name,
     Seconds,
     Value,
@@ -38,6 +39,10 @@ MAX_CLAIMED_AT_ONCE: Final = 1_000
 MAX_GROUPS: Final = 100
 # A client treats its claim as lost before the cluster ends it, by 0.1 s or by 3 % of a long visibility timeout.
 MIN_VISIBILITY_S: Final = 0.2
+ITEMS_BY_ID: Final = 3  # the cluster level from which one item can be read, cancelled, rescheduled or snoozed
+_BY_ID: Final = {"tauraft_level": ITEMS_BY_ID}
+# The last entry in the history of a cancelled item. A worker's notes always have a prefix, so none can equal this.
+CANCELLED: Final = "cancelled"
 
 
 def _check_headers(headers: Mapping[str, str], _: str) -> None:
@@ -83,6 +88,50 @@ class Item:
     attempts: int = 0
     reason: str | None = None
     history: tuple[str, ...] = ()
+
+
+ItemStatus: TypeAlias = Literal["ready", "delayed", "claimed", "dead", "acked", "cancelled", "expired", "purged"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ItemInfo:
+    """The result of ``queue.get``: one item and its current ``state``.
+
+    - ``revision``: The revision at which the item was put or, if it was dead-lettered, last requeued.
+    - ``body``, ``headers``: None and empty once the item is acked, cancelled, expired or purged.
+    - ``reason``, ``history``: Why it was dead-lettered, and how its latest attempts ended, oldest first.
+    - ``age``: Seconds since ``revision``.
+    - ``due_in``: Seconds until a delayed item becomes ready, or until the claim of a claimed one expires.
+    - ``expires_in``: Seconds that are left of its ``ttl``.
+    """
+
+    id: str
+    state: ItemStatus
+    revision: Revision
+    body: bytes | None
+    headers: Mapping[str, str]
+    priority: int
+    group: str | None
+    attempts: int
+    reason: str | None
+    history: tuple[str, ...]
+    age: float
+    due_in: float | None
+    expires_in: float | None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ItemChange:
+    """The result of ``queue.cancel`` and ``queue.reschedule``. It is true if the call took effect.
+
+    ``previous_state`` is the state in which the call found the item, or None if the queue has no record of it.
+    """
+
+    changed: bool
+    previous_state: ItemStatus | None
+
+    def __bool__(self) -> bool:
+        return self.changed
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -176,11 +225,15 @@ class Ack(Command[None], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Nack(Checked, Command[None], fsm=QUEUES):
-    """Return a claimed item to its position in the queue. It can be claimed again after ``delay`` seconds."""
+    """Return a claimed item to its position in the queue. It can be claimed again after ``delay`` seconds.
+
+    With ``snooze``, the attempt is not counted.
+    """
 
     token: int
     delay: Seconds = 0.0
     reason: Reason | None = None
+    snooze: bool = field(default=False, metadata=_BY_ID)
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,13 +291,15 @@ class Swept:
     """The result of one batch of ``Redrive`` or ``Purge``, which changed ``count`` items.
 
     Pass ``after`` and ``up_to`` to the next command to continue. ``after`` is None after the last batch. A
-    ``Purge`` with ``everything`` continues at ``after_id`` instead.
+    ``Purge`` with ``everything`` continues at ``after_id`` instead. A command with an ``id`` reports in ``found`` the
+    state that this item was in.
     """
 
     count: int
     after: int | None
     up_to: int
     after_id: str | None = None
+    found: ItemStatus | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,12 +307,18 @@ class Redrive(Checked, Command[Swept], fsm=QUEUES):
     """Requeue one batch of at most ``limit`` dead-lettered items.
 
     Only items put after revision ``after`` and up to ``up_to`` are included. None means the current revision.
+
+    With ``id``, reschedule that item instead: if it is ready, delayed or dead-lettered, make it available in ``delay``
+    seconds. With ``if_revision``, an item that was put at another revision is treated as unknown.
     """
 
     queue: Name
     limit: Annotated[int, partial(check_count, most=MAX_PRIORITY), "n"]
     after: int = 0
     up_to: int | None = None
+    id: Name | None = field(default=None, metadata=_BY_ID)
+    if_revision: Id | None = field(default=None, metadata=_BY_ID)
+    delay: Seconds = field(default=0.0, metadata=_BY_ID)
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +329,9 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
 
     ``everything`` deletes the queue: its items in any state, the ids that it remembers as duplicates, and with the last
     batch its settings. These batches go in the order of ids, and begin after ``after_id``.
+
+    With ``id``, cancel that item instead: if it is ready, delayed or dead-lettered or, with ``interrupt``, claimed.
+    With ``if_revision``, an item that was put at another revision is treated as unknown.
     """
 
     queue: Name
@@ -276,6 +340,9 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
     up_to: int | None = None
     everything: bool = False
     after_id: str = ""
+    id: Name | None = field(default=None, metadata=_BY_ID)
+    if_revision: Id | None = field(default=None, metadata=_BY_ID)
+    interrupt: bool = field(default=False, metadata=_BY_ID)
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,10 +353,21 @@ class Stats(Checked, Command[QueueStats], fsm=QUEUES):
 
 
 @dataclass(frozen=True, slots=True)
-class Peek(Checked, Query[Item | None], fsm=QUEUES):
-    """Return the next item without claiming it, or None if there is none."""
+class Peeked(Item):
+    """The answer to ``Peek``. Without ``info``, it is encoded like the ``Item`` that earlier releases expect."""
+
+    info: ItemInfo | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Peek(Checked, Query[Peeked | None], fsm=QUEUES):
+    """Return the next item without claiming it, or None if there is none.
+
+    With ``id``, return that item instead, in any state. It is described by the answer's ``info`` alone.
+    """
 
     queue: Name
+    id: Name | None = field(default=None, metadata=_BY_ID)
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,6 +465,16 @@ class ItemRow:
     reason: str | None = None
     history: tuple[str, ...] = ()
     ended: int | None = None
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether ``cancel`` accepted this item. If it was claimed then, it may still be claimed, or be acked."""
+        return bool(self.history) and self.history[-1] == CANCELLED
+
+    @property
+    def status(self) -> ItemStatus:
+        """The state that users see. Earlier releases watch these rows, so a cancelled item is stored as purged."""
+        return "cancelled" if self.state == "purged" and self.is_cancelled else self.state
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,6 +39,8 @@ async def the_same_awaited(cluster: tauraft.AsyncClient) -> None:
     assert_type(claiming, tauraft.AsyncClaiming)
     job = await claiming
     await job.ack()
+    assert_type(await jobs.get("a"), tauraft.ItemInfo | None)
+    assert_type(await jobs.cancel("a"), tauraft.ItemChange)
     assert_type(await jobs.claim_many(2), list[tauraft.AsyncClaim])
 
 
