@@ -116,7 +116,7 @@ class QuickPython(subprocess.Popen[Any]):
         }  # fmt: skip
         if not can_hatch:
             if self._place:
-                args = [sys.executable, "-m", "tools.quick_python", json.dumps(job | {"is_leader": False})]
+                args = [arguments[0], "-m", "tools.quick_python", json.dumps(job | {"is_leader": False})]
             super()._execute_child(  # type: ignore[misc]
                 args, executable, preexec_fn, close_fds, pass_fds, cwd, env, startupinfo, creationflags, shell, p2cread, p2cwrite,
                 c2pread, c2pwrite, errread, errwrite, *rest,

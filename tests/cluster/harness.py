@@ -46,12 +46,13 @@ class Worker:
         directory: Path,
         log: Path,
         place: Sequence[str] = (),
+        python: str = sys.executable,
     ) -> None:
         self._log = log
         self.begun: dict[str, Any] = {}  # what it was begun with, to begin it again
         with log.open("ab") as errors:
             self.process = QuickPython(
-                [sys.executable, *arguments],
+                [python, *arguments],
                 place=place,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -149,13 +150,14 @@ class Processes:
         self.state.mkdir(mode=0o700)
         self.workers: list[Worker] = []
         self.place: Sequence[str] = ()  # where they run (``QuickPython``); by default here
+        self.python = sys.executable
         paths = [str(ROOT / folder) for folder in ("", "plugins", "primitives", "integrations")]
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("TAURAFT_")}
         self.environment = {**inherited, "TAURAFT_STATE_DIR": str(self.state), "PYTHONPATH": os.pathsep.join(paths)}
 
     def start(self, arguments: Sequence[str], **environment: str) -> Worker:
         log = self.directory / f"process-{len(self.workers)}.err"
-        worker = Worker(arguments, {**self.environment, **environment}, self.directory, log, self.place)
+        worker = Worker(arguments, {**self.environment, **environment}, self.directory, log, self.place, self.python)
         self.workers.append(worker)
         return worker
 

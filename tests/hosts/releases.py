@@ -1,9 +1,12 @@
-"""Updates from one release to the next while applications work: nobody but those in a killed process notices more than a pause.
+"""Rolling upgrades under load. Applications notice only a pause, unless their own process is killed.
 
-``python -m tests.hosts.releases --rounds 100 --seed 1`` runs so many rounds, each with three new members and the seed after the last one's.
-In each the members run a release (``--release``) first, then this tree, then a build whose log entries mean something else. They are
-replaced one after another, by SIGTERM or ``kill -9`` at random moments, and now and then one is set back half-way. See ``callers.py`` for what works
-meanwhile, in the members' processes and in clients. Printed is the longest call; ``--calm`` restarts nothing, to compare with.
+``python -m tests.hosts.releases --rounds 100 --seed 1`` runs that many rounds, each with three new members and the next
+seed. The members first run a release (``--release``), then this tree, and then a build whose log entries mean something
+else. They are replaced one at a time, by SIGTERM or ``kill -9`` at random moments, and some are rolled back halfway.
+``callers.py`` has the workload, which runs in the members' processes and in clients.
+
+Each round prints its longest call. ``--calm`` restarts nothing, for comparison. With ``--python``, given once for each
+interpreter, the upgraded members run on different versions of Python.
 """
 
 from __future__ import annotations
@@ -90,11 +93,12 @@ def calls_in(file: Path) -> list[Call]:
 
 
 class Round:
-    def __init__(self, directory: Path, trees: Trees, seed: int) -> None:
+    def __init__(self, directory: Path, trees: Trees, seed: int, pythons: Sequence[str] = (sys.executable,)) -> None:
         self.random = random.Random(seed)
         directory.mkdir()
         self.hosts = Hosts(directory, MEMBERS + 1)
         self.story: list[str] = []
+        self._pythons = dict(zip(self.hosts.hosts, itertools.cycle(pythons)))
         self._directory, self._trees = directory, trees
         self._members: dict[Host, Worker] = {}
         self._clients: list[Worker] = []
@@ -124,7 +128,10 @@ class Round:
     def _caller(self, host: Host, tree: Path, kind: str, **options: Any) -> Worker:
         name = f"{host.name}-{len(host.workers)}-{tree.name}"
         arguments = ["-m", "tests.hosts.callers", name, str(self._directory / "calls"), kind, json.dumps(options)]
-        started = of_tree(host, tree).start(arguments)
+        processes = of_tree(host, tree)
+        if tree != self._trees.released:
+            processes.python = self._pythons[host]
+        started = processes.start(arguments)
         self._names[started] = name
         return started
 
@@ -284,12 +291,13 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--release", choices=RELEASES[1:], default=RELEASES[-1])
     parser.add_argument("--calm", action="store_true")
+    parser.add_argument("--python", action="append", help="an interpreter that has tauraft's dependencies")
     given = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="tauraft-releases-"))
     trees, failed = make_trees(directory, given.release), 0
     for seed in range(given.seed, given.seed + given.rounds):
         began_s = time.monotonic()
-        here = Round(directory / str(seed), trees, seed)
+        here = Round(directory / str(seed), trees, seed, given.python or [sys.executable])
         try:
             here.begin()
             if given.calm:
