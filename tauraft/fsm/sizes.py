@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 import msgpack
@@ -19,6 +20,7 @@ ROW_BYTES: Final = 256  # a row's place in its table, and the Python objects of 
 FREE_VALUES: Final = 8  # ``ROW_BYTES`` covers this many fields and items in the key, and as many in the row
 VALUE_BYTES: Final = 48  # each further field or item, which is a Python object and a pointer to it
 
+_SHORT_ARRAY: Final = 0x90  # msgpack begins an array of up to 15 items with this byte plus their number
 _PLAIN: Final = (type(None), bool, int, float, str, bytes)
 
 
@@ -32,6 +34,15 @@ def rows_size(keys: Sequence[bytes], rows: Sequence[bytes], is_flat: bool) -> in
     """Return the sum of ``row_size`` over the rows of one table."""
     size = ROW_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, rows))
     return size if is_flat else size + VALUE_BYTES * sum(map(_extra_values, [*keys, *rows]))
+
+
+def extra_size(schema: Schema, encoded: Sequence[bytes]) -> int:
+    """Return how much the fields and items beyond ``FREE_VALUES`` add to the size of these keys, or of these rows."""
+    most = _most_values(schema)
+    if isinstance(schema, Record) and (fields := max(encoded)[0] - _SHORT_ARRAY) <= FREE_VALUES:
+        # A dataclass is stored without its trailing defaults, and its first byte says how many fields are left.
+        most = fields + sum(map(_most_values, schema.parts[:fields]))
+    return 0 if most <= FREE_VALUES else VALUE_BYTES * sum(map(_extra_values, encoded))
 
 
 def is_flat(schema: Schema) -> bool:
@@ -48,6 +59,7 @@ def _extra_values(data: bytes) -> int:
     return max(0, sum(map(len, arrays)) + 2 * sum(map(len, maps)) - FREE_VALUES)
 
 
+@lru_cache(maxsize=4_096)
 def _most_values(schema: Schema) -> float:
     """Return an upper bound on the number of values inside an encoded value of this type, at all depths."""
     match schema:

@@ -20,21 +20,23 @@ Nothing here is thread-safe. Use it only on the engine's event loop.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from gc import is_tracked
 from hashlib import blake2b
-from itertools import islice
+from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, overload
 
 from sortedcontainers import SortedDict
 
 from tauraft.errors import TooLarge
+from tauraft.fsm.batch_encoding import encode_plain
 from tauraft.fsm.codec import ValueCodec, codec_of, pack_bytes
 from tauraft.fsm.packing import is_same
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import MAY_ALTER
-from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, is_flat, row_size, rows_size
+from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, extra_size, is_flat, row_size, rows_size
 from tauraft.fsm.uncollected import untrack, untrack_row
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tauraft.records import dataclass
@@ -47,6 +49,7 @@ DIGEST_BITS: Final = 128
 # ``TableSet.on_progress`` is called after this many rows are written or hashed, which takes about 10 ms.
 PROGRESS_ROWS: Final = 1_000
 BYTES_LIKE_A_ROW: Final = 4_096  # hashing this much of a large row counts as one more row
+MANY_ROWS: Final = 32  # from this many on, rows are checked and encoded faster together than one by one
 MODULUS = 1 << DIGEST_BITS
 _HASHER: Final = blake2b(digest_size=DIGEST_BITS // 8)  # copying a hasher is faster than creating one
 
@@ -140,6 +143,15 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             del self[key]
             return row
 
+        def update(self, other=(), /, **named):
+            """Write many rows. For a ``dict`` of new keys, this is several times as fast as assigning each."""
+            if type(other) is dict and len(other) >= MANY_ROWS:
+                pairs, other = iter(other.items()), ()
+                while batch := dict(islice(pairs, PROGRESS_ROWS)):
+                    if not self._add_plain(batch):
+                        super().update(batch)
+            super().update(other, **named)
+
     def __contains__(self, key: object) -> bool:
         return key in self.rows
 
@@ -179,6 +191,41 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         except RecursionError:
             self._is_torn = True
             raise
+
+    def _add_plain(self, batch: dict[Any, Any]) -> bool:
+        """Add rows as ``__setitem__`` would. Do nothing and return False if any of them needs more than the checks."""
+        keys, rows, tables = list(batch), list(batch.values()), self._set
+        if tables is None or not tables.marks or tables.writer != self.owner or any(map(self.rows.__contains__, keys)):
+            return False
+        encoded_keys, encoded_rows = (
+            encode_plain(self.key_codec.schema, keys),
+            encode_plain(self.row_codec.schema, rows),
+        )
+        if encoded_keys is None or encoded_rows is None:
+            return False
+        try:
+            key_sizes, row_sizes = list(map(len, encoded_keys)), list(map(len, encoded_rows))
+        except UnicodeEncodeError:
+            return False
+        if max(key_sizes) > MAX_KEY_BYTES or max(row_sizes) > MAX_ROW_BYTES:
+            return False
+        for row in filter(is_tracked, rows):
+            untrack(row)  # the collector itself untracks the tuples in a plain row
+        tables.journal += chain.from_iterable(zip(repeat(self), keys, repeat(ABSENT)))
+        for view in tables.views:
+            for key in keys:
+                view.preserve(self, key, ABSENT)
+        encoded_bytes = sum(key_sizes) + sum(row_sizes)
+        tables.size_bound += ROW_BYTES * len(keys) + encoded_bytes * (1 if self.is_flat else 1 + VALUE_BYTES)
+        self.shape += 1
+        try:
+            self.rows.update(batch)
+        except RecursionError:
+            self._is_torn = True
+            raise
+        with suppress(RecursionError):  # as in ``_record``
+            tables.count_progress(len(keys))
+        return True
 
     def __delitem__(self, key: K) -> None:
         old = self.rows[key]
@@ -285,32 +332,36 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
         ``committed`` has the committed row of each key that an open scope has changed.
         """
-        left = count = min(max_rows, len(self.stale))
-        stale, rows, tables = self.stale, self.rows, self._set
-        assert tables is not None
-        encode_key, encode_row = self.key_codec.encode_accepted, self.row_codec.encode_accepted  # checked when set
-        while left:
-            old_keys, old_rows, new_keys, new_rows, work = [], [], [], [], 0
-            while left and work < PROGRESS_ROWS:
-                left -= 1
+        count, stale, rows = min(max_rows, len(self.stale)), self.stale, self.rows
+        for done in range(0, count, PROGRESS_ROWS):
+            old_keys, old_rows, new_keys, new_rows = [], [], [], []
+            for _ in range(min(PROGRESS_ROWS, count - done)):
                 key, old = stale.popitem()
                 new = committed[key] if committed and key in committed else rows.get(key, ABSENT)
-                encoded = encode_key(key)
                 if old is not ABSENT:
-                    old_keys.append(encoded)
-                    old_rows.append(data := encode_row(old))
-                    work += 1 + len(data) // BYTES_LIKE_A_ROW
+                    old_keys.append(key)
+                    old_rows.append(old)
                 if new is not ABSENT:
-                    new_keys.append(encoded)
-                    new_rows.append(data := encode_row(new))
-                    work += 1 + len(data) // BYTES_LIKE_A_ROW
-            for sign, keys, encoded_rows in ((-1, old_keys, old_rows), (1, new_keys, new_rows)):
-                self.digest = (self.digest + sign * rows_hash(self.name, keys, encoded_rows)) % MODULUS
-                self.size_bytes += sign * rows_size(keys, encoded_rows, self.is_flat)
-            tables.rows_until_progress -= work
-            if tables.rows_until_progress <= 0:
-                tables.report_progress()
+                    new_keys.append(key)
+                    new_rows.append(new)
+            self._add_to_totals(-1, old_keys, old_rows)
+            self._add_to_totals(1, new_keys, new_rows)
         return count
+
+    def _add_to_totals(self, sign: int, keys: Sequence[Any], rows: Sequence[Any]) -> None:
+        """Add rows to the digest and the size, or subtract them if ``sign`` is -1."""
+        assert self._set is not None
+        all_keys = _encode_accepted(self.key_codec, keys)
+        for encoded, work in _bounded(_encode_accepted(self.row_codec, rows)):
+            encoded_keys = list(islice(all_keys, len(encoded)))
+            self.digest = (self.digest + sign * rows_hash(self.name, encoded_keys, encoded)) % MODULUS
+            size_bytes = rows_size(encoded_keys, encoded, is_flat=True)
+            if not self.is_flat:
+                size_bytes += extra_size(self.key_codec.schema, encoded_keys) + extra_size(
+                    self.row_codec.schema, encoded
+                )
+            self.size_bytes += sign * size_bytes
+            self._set.count_progress(work)
 
     def size_of(self, key: Any, row: Any) -> int:
         """Return the size of a row that this table has accepted, or 0 for ``ABSENT``."""
@@ -375,6 +426,11 @@ class TableSet:
         for table in self:
             table._set = self
         self._unfolded = {table.name: table for table in self if table.stale}
+
+    def count_progress(self, rows: int) -> None:
+        self.rows_until_progress -= rows
+        if self.rows_until_progress <= 0:
+            self.report_progress()
 
     def report_progress(self) -> None:
         self.rows_until_progress = PROGRESS_ROWS
@@ -504,12 +560,34 @@ class LoadedRows:
         return sum(self.digests.values()) % MODULUS
 
 
+def _encode_accepted(codec: ValueCodec, values: Sequence[Any]) -> Iterator[bytes]:
+    encoded = encode_plain(codec.schema, values) if len(values) >= MANY_ROWS else None
+    return (codec.encode_accepted(value) for value in values) if encoded is None else encoded
+
+
+def _bounded(rows: Iterable[bytes]) -> Iterator[tuple[list[bytes], int]]:
+    """Yield encoded rows in batches of a few MiB at most, each with the number of small rows that take as long to hash."""
+    batch, size = [], 0
+    for row in rows:
+        batch.append(row)
+        size += len(row)
+        if size >= PROGRESS_ROWS * BYTES_LIKE_A_ROW:
+            yield batch, len(batch) + size // BYTES_LIKE_A_ROW
+            batch, size = [], 0
+    if batch:
+        yield batch, len(batch) + size // BYTES_LIKE_A_ROW
+
+
 def _first_changes(journal: Sequence[Any]) -> Iterable[Sequence[Any]]:
     """Return (table, key, original row) for each key in the journal, in the order of each key's first change."""
-    found: dict[tuple[str, Any], Sequence[Any]] = {}
-    for place in range(0, len(journal), 3):
-        found.setdefault((journal[place].name, journal[place + 1]), journal[place : place + 3])
-    return found.values()
+    seen: defaultdict[str, set[Any]] = defaultdict(set)
+    parts, found = iter(journal), []
+    for table, key, old in zip(parts, parts, parts, strict=True):
+        keys = seen[table.name]
+        if key not in keys:
+            keys.add(key)
+            found.append((table, key, old))
+    return found
 
 
 def row_hash(table: str, key: bytes, row: bytes) -> int:
