@@ -134,19 +134,36 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return Enqueued(id_, False, order)
 
     def _enqueue_all(self, command: Enqueue, context: Context) -> Enqueued:
-        """Add several items. This counts and offers them once, and takes half the time of a command for each."""
-        queue, first = command.queue, context.revision
-        places: list[Place] = []
-        for number, body in enumerate((command.body, *command.more)):
-            order = context.new_revision() if number else first
-            id_ = generated_id(order)
-            if (queue, id_) in self.items:
-                raise InvalidCommand(f"the queue already has an item with the id {id_!r}; nothing changed")
-            places += self._add(id_, order, body, command, context)
+        """Add several items. This counts and offers them once, and is much faster than a command for each."""
+        queue, first, bodies = command.queue, context.revision, (command.body, *command.more)
+        orders = {
+            (queue, generated_id(order)): order for order in [first, *[context.new_revision() for _ in bodies[1:]]]
+        }
+        for key in filter(self.items.__contains__, orders):
+            raise InvalidCommand(f"the queue already has an item with the id {key[1]!r}; nothing changed")
+        if command.delay or command.ttl is not None or command.group is not None:
+            places: list[Place] = []
+            for ((_, id_), order), body in zip(orders.items(), bodies, strict=True):
+                places += self._add(id_, order, body, command, context)
+        else:
+            places = self._add_ready(orders, bodies, command, context.now_ns)
         self._count(queue, None, "delayed" if command.delay else "ready", 1 + len(command.more))
         if next(self.waiters.under(queue), None) is not None:
             self._offer(queue, places, context)
         return Enqueued(generated_id(first), False, first)
+
+    def _add_ready(self, orders: dict[Key, int], bodies: Iterable[bytes], command: Enqueue, now_ns: int) -> list[Place]:
+        """Do what ``_add`` does for items without timers or a group, but with one write to each table."""
+        queue, priority, dedupe_ns = command.queue, command.priority, _ns(command.dedupe_for or 0)
+        headers = tuple(sorted(command.headers.items()))
+        self.contents.update({key: Content(body, headers) for key, body in zip(orders, bodies, strict=True)})
+        self.items.update(
+            {key: ItemRow("ready", order, priority, None, now_ns, None, dedupe_ns) for key, order in orders.items()}
+        )
+        self.line.update({(queue, order): id_ for (_, id_), order in orders.items()})
+        ready = {(queue, -priority, order): id_ for (_, id_), order in orders.items()}
+        self.ready.update(ready)
+        return list(ready)
 
     def _add(self, id_: str, order: int, body: bytes, command: Enqueue, context: Context) -> list[Place]:
         """Store a new item with the options of ``command``. The caller must count it and offer it."""
