@@ -224,6 +224,7 @@ class Machine(SessionRunner):
                     break
         self.applied_index, self.applied_term = entry.index, entry.term
         self.applied_bytes += len(entry.data)
+        self._read_parts.clear()
         change_log = self.change_log
         change_log.revision, change_log.now_ns = self.revision, self.now_ns
         if self._reshaped:
@@ -378,7 +379,8 @@ class Machine(SessionRunner):
         if depth < MAX_PART_DEPTH:  # a command that is nested deeper is refused later
             for field in message.encoded_parts:
                 for part in getattr(message, field):
-                    self._read(part, depth + 1)
+                    if (read := self._read(part, depth + 1)) is not None:
+                        self._read_parts[part] = read
         return message
 
     def _is_of_active_plugin(self, payload: bytes) -> bool:

@@ -76,6 +76,7 @@ class Runner:
         self.quota_refusals = 0  # counted by this process, for the metrics
         self.change_log = ChangeLog(self.tables)
         self._parts = self._depth = self._part_bytes = 0
+        self._read_parts: dict[bytes, Message[Any]] = {}  # the parts in the current entry that are already decoded
         self._has_whole_stack = False
         self.monitor = HandlerMonitor()
         self._leaving: FSM | None = None  # the old version of a plugin while the new one takes over
@@ -332,10 +333,12 @@ class Runner:
                     max_part_depth=MAX_PART_DEPTH,
                 )
             )
-        inactive = self._why_inactive(payload)
+        message = self._read_parts.pop(payload, None)  # A handler may modify its lists, so it is used only once.
+        inactive = self._why_inactive(payload, message)
         if inactive is not None:
             raise inactive
-        message = self.registry.decode(payload)
+        if message is None:
+            message = self.registry.decode(payload)
         if isinstance(message, Query):
             return self._counted(encode_answer(message, self.answer(message)))
         if self._withdraw_handler(message) is not None:

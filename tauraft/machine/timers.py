@@ -145,9 +145,11 @@ def _held_back(table: Table[tuple[int, int], TimerRow], clock_ns: int, at_once: 
 
 def _first_with_room(table: Table[tuple[int, int], TimerRow], at_ns: int) -> int:
     """Return the earliest deadline, at or after ``at_ns``, that fewer than ``AT_ONCE`` timers share."""
+    count_before = table.rows.bisect_left
+    earlier: int = count_before((at_ns, 0))
 
     def is_full_until(end_ns: int) -> bool:
-        return table.count((at_ns, 0), (end_ns + 1, 0)) >= AT_ONCE * (end_ns + 1 - at_ns)
+        return bool(count_before((end_ns + 1, 0)) - earlier >= AT_ONCE * (end_ns + 1 - at_ns))
 
     if not is_full_until(at_ns):
         return at_ns
