@@ -34,6 +34,7 @@ from tauraft.client.watch import Frame, RowChange, State, Subscription, WatchReq
 from tauraft.engine import bridge
 from tauraft.engine.background import AsyncCalls, AsyncTasks, Calls, Tasks, check_callback, in_words, must_have_run
 from tauraft.engine.bridge import Work
+from tauraft.engine.ownership import Acquisitions
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_name
 from tauraft.fsm.payloads import decode_answer as decode_part, encode_message as encode_part
@@ -52,7 +53,7 @@ __all__ = [
     "Reminder", "Returned", "RowChange", "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch",
     "With", "Work", "as_bytes", "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl",
     "clean_text", "decode_part", "encode_part", "how_long_since", "in_words", "must_have_run", "never_collect",
-    "parse_seconds",
+    "parse_seconds", "Acquisitions",
 ]  # fmt: skip
 
 R = TypeVar("R")
@@ -193,6 +194,13 @@ class Tenure(Protocol):
 
     def end(self) -> None:
         """Record that the hold was released. It is no longer renewed, and can no longer be lost."""
+
+    def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
+        """Call ``applied`` if any caller of this cluster object submits ``command`` successfully before ``end``.
+
+        This lets a handle learn that its user has ended the hold in a transaction. ``applied`` runs in that caller's
+        thread, and must neither block nor raise. A later call replaces an earlier one.
+        """
 
     def lose(self) -> None:
         """Declare the hold lost now, whatever its deadline, so that the work under it stops."""

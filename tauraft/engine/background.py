@@ -18,7 +18,9 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, closing
 from functools import partial
+from itertools import chain, islice, starmap
 from typing import TYPE_CHECKING, Any, Final
 
 from tauraft.logs import get_logger
@@ -32,6 +34,10 @@ if TYPE_CHECKING:
 _log: Final = get_logger("tauraft.background")
 
 Work = Callable[..., Coroutine[Any, Any, object]]
+
+# Like generator expressions, these iterators run the user's code only when they are consumed.
+_LAZY_ITERATORS: Final = frozenset({map, filter, zip, enumerate, chain, islice, starmap})
+MAX_LAZY_ITEMS: Final = 1_000_000  # a lazy iterator may be endless, so evaluating one stops here
 
 
 def asyncio_loop_here() -> asyncio.AbstractEventLoop | None:
@@ -264,7 +270,7 @@ class AsyncCalls:
 
         def call() -> Any:
             try:
-                return _without_exit(lambda: function(*arguments))
+                return _without_exit(lambda: _evaluated(function(*arguments)))
             finally:
                 close_connections()
 
@@ -282,7 +288,7 @@ async def _result_of(returned: Any) -> Any:
             returned = await run_in_thread(returned.result, abandon_on_cancel=True, library=anyio)
         else:
             returned = await returned
-    return must_have_run(returned)
+    return _evaluated(must_have_run(returned))
 
 
 class Calls:
@@ -302,7 +308,7 @@ class Calls:
         returned = function(*arguments, **options)
         while isinstance(returned, Future):  # the function has submitted its work to an executor
             returned = returned.result()
-        return must_have_run(returned)
+        return _evaluated(must_have_run(returned))
 
     @staticmethod
     def in_background(function: Callable[..., Any], *arguments: Any) -> None:
@@ -334,7 +340,8 @@ def in_words(error: BaseException, most_bytes: int = 4_096) -> str:
 def must_have_run(result: Any) -> Any:
     """Return the result of a user's function, after checking that the call did its work.
 
-    Raises ``TypeError`` if the result is an awaitable or a generator, which nothing would ever run.
+    Raises ``TypeError`` if the result is an awaitable, a generator, or a context manager made from a generator. Its code
+    would run later or never, and not under the hold that protects the call.
     """
     if inspect.isawaitable(result):
         if inspect.iscoroutine(result):
@@ -343,12 +350,47 @@ def must_have_run(result: Any) -> Any:
             f"the function returned a {type(result).__name__}, which is never awaited here, so its work was not done; "
             "pass a plain function, or use an AsyncCluster to run async functions on its event loop"
         )
-    is_generator = inspect.isgenerator(result) and result.gi_code.co_name != "<genexpr>"
-    if is_generator or inspect.isasyncgen(result):
+    if _is_generator(getattr(result, "thing", None) if isinstance(result, closing | aclosing) else result):
         raise TypeError(
             "the function returned a generator, so its body has not run; pass a function that does not use yield"
         )
+    if isinstance(result, AbstractContextManager | AbstractAsyncContextManager) and _is_unstarted(
+        getattr(result, "gen", None)
+    ):
+        raise TypeError(
+            "the function returned a context manager whose body runs only when it is entered, as one from "
+            "@contextmanager does; to hold a lock in that body, put a `with` block inside the function"
+        )
     return result
+
+
+def _is_generator(value: object) -> bool:
+    """Return whether ``value`` comes from a function with ``yield``, or is an async generator expression."""
+    return (inspect.isgenerator(value) and value.gi_code.co_name != "<genexpr>") or inspect.isasyncgen(value)
+
+
+def _is_unstarted(value: object) -> bool:
+    """Return whether ``value`` is a generator whose body has not begun. Python 3.11 cannot tell for an async one."""
+    if inspect.isgenerator(value):
+        return _is_generator(value) and inspect.getgeneratorstate(value) == inspect.GEN_CREATED
+    return inspect.isasyncgen(value) and not getattr(value, "ag_suspended", False)
+
+
+def _evaluated(result: Any) -> Any:
+    """Consume a generator expression or a lazy iterator such as ``map``, and return a generator of its items.
+
+    Its code then runs during the call, under the hold that protects the call. Any other result is returned unchanged.
+    """
+    is_expression = inspect.isgenerator(result) and result.gi_code.co_name == "<genexpr>"
+    if not is_expression and type(result) not in _LAZY_ITERATORS:
+        return result
+    items = list(islice(result, MAX_LAZY_ITEMS + 1))
+    if len(items) > MAX_LAZY_ITEMS:
+        raise TypeError(
+            f"the function returned a lazy iterator with more than {MAX_LAZY_ITEMS:,} items, and the rest would be "
+            "computed after the call has ended; consume it in the function, or return a list"
+        )
+    return (item for item in items)
 
 
 def close_connections() -> None:

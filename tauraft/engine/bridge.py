@@ -24,7 +24,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeAlias, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from tauraft import errors, forks
 from tauraft.engine.background import asyncio_loop_here, close_connections, must_have_run
@@ -289,6 +289,7 @@ def task_number() -> int:
     number = _task_numbers.get(task)
     if number is None:
         number = _task_numbers[task] = next(_numbers)
+        _scopes[number] = task
     return number
 
 
@@ -297,7 +298,22 @@ def thread_number() -> int:
     number: int | None = getattr(_here, "number", None)
     if number is None:
         number = _here.number = next(_numbers)
+        _scopes[number] = _here.life = _ThreadLife()
     return number
+
+
+class _ThreadLife:
+    """An object that exists as long as its thread, because only a thread-local variable refers to it."""
+
+
+def has_ended(scope: int) -> bool:
+    """Return whether the task or thread with this number has finished."""
+    found = _scopes.get(scope)
+    if found is None or isinstance(found, _ThreadLife):
+        return found is None
+    if hasattr(found, "done"):
+        return bool(found.done())
+    return getattr(found.coro, "cr_frame", True) is None  # a trio task
 
 
 def scope_here() -> int:
@@ -318,6 +334,7 @@ def blocks_here() -> list[Any]:
 
 _numbers = count(1)
 _task_numbers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+_scopes: WeakValueDictionary[int, Any] = WeakValueDictionary()  # the task or ``_ThreadLife`` of each number
 
 
 class Completions:

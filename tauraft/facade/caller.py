@@ -81,6 +81,8 @@ class AsyncCaller(CallerCore):
         reply = self._submission(AsyncPending, command, timeout, reminder)
         reply.begin(self._begin)
         answer: R = decode_answer(command, await reply.result())
+        if type(command) in self.expected:
+            self._was_applied(command)
         return answer
 
     async def query(self, query: Query[R], consistency: str, timeout: float | None) -> R:
@@ -103,6 +105,9 @@ class AsyncCaller(CallerCore):
 
     async def transaction(self, commands: Sequence[Command[Any]], timeout: float | None) -> tuple[Any, ...]:
         answers = await self.submit(transaction_of(commands), timeout)
+        for command in commands:
+            if type(command) in self.expected:
+                self._was_applied(command)
         return tuple(decode_answer(command, data) for command, data in zip(commands, answers, strict=True))
 
     async def call(self, method: str, arguments: Mapping[str, Any], timeout: float | None) -> Any:

@@ -147,6 +147,8 @@ class CallerCore(OfThisProcess):
         self._opened: list[Reply] = []
         self._recall_listeners: dict[Any, RecallListener] = {}
         self._plain_ns = int(timeout * 1e9)
+        # The callbacks of ``Tenure.when_applied``, by class first, because not every command can be hashed.
+        self.expected: dict[type[Any], dict[Command[Any], Callable[[], object]]] = {}
 
     # ---- used by handles ----
 
@@ -595,6 +597,11 @@ class CallerCore(OfThisProcess):
             )
 
         return kind(way, ask, self._abandon, None if waits is False else self._taken)
+
+    def _was_applied(self, command: Command[Any]) -> None:
+        applied = self.expected[type(command)].get(command)
+        if applied is not None:
+            applied()
 
     def _question(self, kind: type[P], query: Query[Any], consistency: str, timeout: float | None) -> P:
         way = self._way_in()

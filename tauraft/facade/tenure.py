@@ -61,6 +61,7 @@ class EngineTenure(SignalState):
         self.has_ended = False  # the hold was released
         self._blocks: dict[int, Work] = {}  # by their numbers; empty, it costs the garbage collector nothing
         self._awaits = False
+        self._expected: Command[Any] | None = None  # the command of ``when_applied``
         self._return_hook: Callable[[], object] | None = None
         self._awaited: Submission | None = None  # the command of ``lose_when``: the hold is lost when it is answered
         life.holds_ended.add_hook(self)
@@ -118,6 +119,17 @@ class EngineTenure(SignalState):
             self._caller.recall_listener(self.recall).remove(self.recall)
         if self._awaits:
             self._caller.post_if_open(self._await_no_more, None)
+        if self._expected is not None:
+            self._expect_no_more(self._expected)
+
+    def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
+        if self._expected is not None:
+            self._expect_no_more(self._expected)
+        self._caller.expected.setdefault(type(command), {})[command] = applied
+        self._expected = command
+
+    def _expect_no_more(self, command: Command[Any]) -> None:
+        self._caller.expected[type(command)].pop(command, None)
 
     def lose(self) -> None:
         self._caller.post_if_open(lambda _: self._lose(), None)  # if the caller is closed, it is lost already

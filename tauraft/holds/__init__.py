@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from types import FrameType, TracebackType
 from typing import Any, Final, Generic, Literal, Self, TypeVar, overload
@@ -229,6 +230,8 @@ class AsyncHold:
     nothing. ``holds`` is the query behind ``verify``. ``ended(hold)`` is called when the hold is over, possibly more
     than once.
 
+    ``async with hold:`` releases the hold on exit. Entering the block raises ``LockLost`` if the hold is already over.
+
     A subclass may use ``_holder``, ``_tenure``, ``_what``, ``_release``, ``_holds``, ``_ended`` and ``_is_released``,
     and may call or override ``_drop``, ``_end`` and ``_lost``.
     """
@@ -334,6 +337,10 @@ class AsyncHold:
             raise
 
     async def __aenter__(self) -> Self:
+        with suppress(errors.ForkedProcess):  # a forked child is told when it leaves the block
+            if self._tenure.is_lost or self._is_released:
+                self._end()
+                raise self._lost()
         return self
 
     async def __aexit__(
@@ -393,7 +400,8 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
 
     Several tasks or threads may be inside the same object at once. If a hold is lost, the block raises ``LockLost``
     when it ends. With ``on_loss="cancel"``, a body that runs in an event loop is also cancelled at once. With
-    ``"signal"``, it goes on and can look at ``hold.lost``.
+    ``"signal"``, it goes on and can look at ``hold.lost``. If a hold is lost before the body begins, the body does not
+    run.
 
     A subclass implements ``_take`` and ``_parts``. It may extend ``_exit`` to act after the release.
     """
@@ -428,9 +436,14 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
         frame = sys._getframe(1)
         try:
             held = await self._take()
-            guard = None
+            holds, guard = self._parts(held), None
+            for hold in holds:
+                if hold._tenure.is_lost and not hold._is_released:
+                    entered, held, lost = Entered(frame, AsyncHere.scope(), held, None), None, hold._lost()
+                    await self._exit(entered, type(lost), lost, None)
+                    raise lost
             if self._on_loss == "cancel":
-                guard = AsyncLossGuard(*(hold._tenure for hold in self._parts(held)))
+                guard = AsyncLossGuard(*[hold._tenure for hold in holds])
             self._entered[Entered(frame, AsyncHere.scope(), held, guard)] = None
             if guard is not None:
                 guard.__enter__()

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from types import FrameType, TracebackType
 from typing import Any, Final, Generic, Literal, Self, TypeVar, overload
@@ -230,6 +231,8 @@ class Hold:
     nothing. ``holds`` is the query behind ``verify``. ``ended(hold)`` is called when the hold is over, possibly more
     than once.
 
+    ``with hold:`` releases the hold on exit. Entering the block raises ``LockLost`` if the hold is already over.
+
     A subclass may use ``_holder``, ``_tenure``, ``_what``, ``_release``, ``_holds``, ``_ended`` and ``_is_released``,
     and may call or override ``_drop``, ``_end`` and ``_lost``.
     """
@@ -335,6 +338,10 @@ class Hold:
             raise
 
     def __enter__(self) -> Self:
+        with suppress(errors.ForkedProcess):  # a forked child is told when it leaves the block
+            if self._tenure.is_lost or self._is_released:
+                self._end()
+                raise self._lost()
         return self
 
     def __exit__(
@@ -394,7 +401,8 @@ class HoldBlock(With, Generic[H]):
 
     Several tasks or threads may be inside the same object at once. If a hold is lost, the block raises ``LockLost``
     when it ends. With ``on_loss="cancel"``, a body that runs in an event loop is also cancelled at once. With
-    ``"signal"``, it goes on and can look at ``hold.lost``.
+    ``"signal"``, it goes on and can look at ``hold.lost``. If a hold is lost before the body begins, the body does not
+    run.
 
     A subclass implements ``_take`` and ``_parts``. It may extend ``_exit`` to act after the release.
     """
@@ -429,9 +437,14 @@ class HoldBlock(With, Generic[H]):
         frame = sys._getframe(1)
         try:
             held = self._take()
-            guard = None
+            holds, guard = self._parts(held), None
+            for hold in holds:
+                if hold._tenure.is_lost and not hold._is_released:
+                    entered, held, lost = Entered(frame, Here.scope(), held, None), None, hold._lost()
+                    self._exit(entered, type(lost), lost, None)
+                    raise lost
             if self._on_loss == "cancel":
-                guard = LossGuard(*(hold._tenure for hold in self._parts(held)))
+                guard = LossGuard(*[hold._tenure for hold in holds])
             self._entered[Entered(frame, Here.scope(), held, guard)] = None
             if guard is not None:
                 guard.__enter__()

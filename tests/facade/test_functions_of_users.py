@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import io
+import itertools
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial, wraps
 from typing import Any
@@ -112,6 +115,50 @@ def test_a_blocking_cluster_refuses_what_its_call_does_not_run(kind: str) -> Non
             cluster.lock("l")(function)()
         assert cluster.once("o").info().state == "idle"
     assert not work.ran
+
+
+@contextlib.contextmanager
+def managed(*given: Any) -> Iterator[None]:
+    yield
+
+
+@contextlib.asynccontextmanager
+async def managed_in_a_loop(*given: Any) -> AsyncIterator[None]:
+    yield
+
+
+@pytest.mark.parametrize(
+    "function", [managed, managed_in_a_loop, lambda *given: contextlib.closing(Work().generator())]
+)
+def test_a_context_manager_whose_body_has_not_run_is_refused(function: Callable[..., Any]) -> None:
+    async def story() -> None:
+        async with AsyncMemoryCluster() as cluster:
+            for call in (cluster.lock("l")(function), partial(cluster.election("e").run, function)):
+                with pytest.raises(TypeError, match="returned a"):
+                    await call()
+
+    asyncio.run(story())
+    with MemoryCluster() as cluster:
+        for call in (cluster.lock("l")(function), partial(cluster.election("e").run, function)):
+            with pytest.raises(TypeError, match="returned a"):
+                call()
+        assert not cluster.lock("l").locked()
+
+
+def test_a_lazy_iterator_is_evaluated_under_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tauraft.engine.background.MAX_LAZY_ITEMS", 2)
+    with MemoryCluster() as cluster:
+        lock = cluster.lock("l")
+        assert list(lock(lambda: (lock.locked() for _ in range(2)))()) == [True, True]
+        assert next(lock(lambda: map(tauraft.Lock.locked, [lock]))()) is True
+        with pytest.raises(TypeError, match="more than 2 items"):
+            lock(lambda: map(str, itertools.count()))()
+
+
+def test_a_finished_result_is_returned_even_if_it_can_be_entered_or_iterated() -> None:
+    with MemoryCluster() as cluster:
+        for result in (io.StringIO("text"), contextlib.ExitStack(), iter([1]), threading.Lock()):
+            assert cluster.lock("l")(lambda one: one)(result) is result
 
 
 def test_work_that_a_function_passes_on_to_an_executor_is_waited_for() -> None:

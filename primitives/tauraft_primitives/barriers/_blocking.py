@@ -17,7 +17,15 @@ from typing import Self
 from tauraft import errors
 from tauraft.fsm import Command
 from tauraft.fsm.checks import check_count
-from tauraft.handle import Here, Holder, check_callback, check_name, check_patience, must_have_run
+from tauraft.handle import (
+    Acquisitions,
+    Here,
+    Holder,
+    check_callback,
+    check_name,
+    check_patience,
+    must_have_run,
+)
 from tauraft.holds.blocking import next_attempt, wait_for
 from tauraft_primitives.barriers.messages import (
     MAX_COUNT,
@@ -145,8 +153,8 @@ class DoubleBarrier:
         self._parties = check_count(parties, "parties", MAX_PARTIES)
         self._on_loss = check_on_loss(on_loss, "on_loss")
         self._holder = holder
-        self._places: list[tuple[object, int]] = []  # (task or thread, its place in the barrier)
-        self._blocks: dict[FrameType, int | None] = {}  # the place of each ``with`` block, by its stack frame
+        self._places: Acquisitions[int] = Acquisitions()  # the place of each party that is inside
+        self._blocks: dict[FrameType, int] = {}  # the place of each ``with`` block, by its stack frame
 
     def enter(self, timeout: float | None = None) -> None:
         """Enter the barrier, and wait until all parties have entered.
@@ -156,13 +164,17 @@ class DoubleBarrier:
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
-        wait_timeout = check_patience(timeout)
+        self._enter(check_patience(timeout), lambda place: None)
+
+    def _enter(self, wait_timeout: float | None, note: Callable[[int], object]) -> None:
         attempt = next_attempt()
         scope = Here.scope()
+        self._places.begin(scope)
         command = Enter(self.name, self._parties, self._on_loss, self._holder.whoami(), wait_timeout, attempt)
 
         def entered(found: Entered) -> None:
-            self._places.append((scope, found.place))
+            note(found.place)
+            self._places.add(found.place, scope)
 
         wait_for(self._holder, command, wait_timeout, GiveBackPlace(self.name, attempt), entered)
 
@@ -172,24 +184,29 @@ class DoubleBarrier:
         Raises ``BrokenBarrier`` if one of them was lost, and ``NotHolder`` if this task or thread has not entered.
         Whether the call returns or raises, this party has left and the others no longer wait for it.
 
+        Either call may be wrapped in ``asyncio.wait_for``: a task may also leave for the task that started it, or for a
+        task or thread that entered through this handle and has finished.
+
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
-        self._leave(self._mine(), check_patience(timeout))
+        wait_timeout = check_patience(timeout)
+        self._leave(self._mine(), wait_timeout)
 
     def _leave(self, place: int | None, wait_timeout: float | None) -> None:
-        if place is None:
+        if place is None or place not in self._places:
             self._holder.now()  # raises ``ForkedProcess`` in a forked child
             raise errors.NotHolder(
                 f"double barrier {self.name!r} was not entered in this task or thread; call enter() before leave()"
             )
         try:
+            self._places.add(place, Here.scope())  # so that the next caller finds another party's place
             wait_for(self._holder, Leave(self.name, place, wait_timeout), wait_timeout)
         except BaseException as error:
             if not isinstance(error, errors.Refused | errors.WaitTimeout):
                 self._holder.submit_soon(Depart(self.name, place))
-            self._forget(place)
+            self._places.discard(place)
             raise
-        self._forget(place)
+        self._places.discard(place)
 
     def info(self) -> BarrierInfo:
         """Return the number of parties, and how many of them are inside or waiting to enter."""
@@ -197,25 +214,27 @@ class DoubleBarrier:
         return BarrierInfo(self.name, self._parties, 0, 0, False) if found is None else found
 
     def __enter__(self) -> Self:
-        before = len(self._places)
         frame = sys._getframe(1)
+        places: list[int] = []
         try:
-            self.enter()
-            self._blocks[frame] = self._mine()
+            self._enter(None, places.append)
+            self._blocks[frame] = places[0]
             return self
         except BaseException:
-            if len(self._places) > before:
-                self._depart(self._mine())
+            for place in places:
+                self._depart(place)
             raise
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        place = None
         try:
+            place = self._left_here()
             if kind is None:
-                self._leave(self._left_here(), None)
+                self._leave(place, None)
         finally:
-            self._depart(self._left_here())
+            self._depart(self._left_here() if place is None else place)
             self._blocks.pop(sys._getframe(1), None)
 
     def _left_here(self) -> int | None:
@@ -228,16 +247,12 @@ class DoubleBarrier:
 
     def _depart(self, place: int | None) -> None:
         """Leave the barrier without waiting for the other parties."""
-        if place is not None and any(place == entered for _, entered in self._places):
+        if place is not None and place in self._places:
             self._holder.submit_soon(Depart(self.name, place))
-            self._forget(place)
+            self._places.discard(place)
 
     def _mine(self) -> int | None:
-        scope = Here.scope()
-        return next((place for where, place in reversed(self._places) if where == scope), None)
-
-    def _forget(self, place: int) -> None:
-        self._places[:] = [entry for entry in self._places if entry[1] != place]
+        return self._places.own(Here.scope()) or self._places.orphan()
 
 
 class CyclicBarrier:

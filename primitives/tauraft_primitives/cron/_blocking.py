@@ -408,6 +408,7 @@ class Cron(BackgroundWork):
         error: Exception | None = None
         try:
             with LossGuard(tenure), tracing.running(assigned.job, tick.scheduled_at.isoformat(), assigned.attempt):
+                tick.check()  # the confirmation of the start may have taken longer than the job's timeout
                 Calls.in_background(self._functions[assigned.job], tick)
         except Exception as raised:
             error = raised

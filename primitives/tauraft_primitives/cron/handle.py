@@ -407,6 +407,7 @@ class AsyncCron(AsyncBackgroundWork):
         error: Exception | None = None
         try:
             with AsyncLossGuard(tenure), tracing.running(assigned.job, tick.scheduled_at.isoformat(), assigned.attempt):
+                tick.check()  # the confirmation of the start may have taken longer than the job's timeout
                 await AsyncCalls.in_background(self._functions[assigned.job], tick)
         except Exception as raised:
             error = raised

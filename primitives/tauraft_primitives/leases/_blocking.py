@@ -13,6 +13,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
@@ -35,7 +36,8 @@ from tauraft_primitives.kv.messages import (
 class Lease:
     """A lease that is renewed in the background, as returned by ``cluster.lease(10)``.
 
-    Used with ``with``, it is revoked when the block exits. Tasks and threads may share it.
+    Used with ``with``, it is revoked when the block exits. Entering the block raises ``LockLost`` if the lease has
+    already ended. Tasks and threads may share it.
     """
 
     def __init__(self, holder: Holder, grant: LeaseGrant, ttl: float, tenure: Tenure) -> None:
@@ -119,6 +121,10 @@ class Lease:
             raise
 
     def __enter__(self) -> Self:
+        with suppress(errors.ForkedProcess):  # a forked child is told when it leaves the block
+            if self._tenure.is_lost or self._is_over:
+                self._end()
+                raise self._lost()
         return self
 
     def __exit__(

@@ -12,6 +12,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
@@ -34,7 +35,8 @@ from tauraft_primitives.kv.messages import (
 class AsyncLease:
     """A lease that is renewed in the background, as returned by ``await cluster.lease(10)``.
 
-    Used with ``async with``, it is revoked when the block exits. Tasks and threads may share it.
+    Used with ``async with``, it is revoked when the block exits. Entering the block raises ``LockLost`` if the lease has
+    already ended. Tasks and threads may share it.
     """
 
     def __init__(self, holder: AsyncHolder, grant: LeaseGrant, ttl: float, tenure: Tenure) -> None:
@@ -118,6 +120,10 @@ class AsyncLease:
             raise
 
     async def __aenter__(self) -> Self:
+        with suppress(errors.ForkedProcess):  # a forked child is told when it leaves the block
+            if self._tenure.is_lost or self._is_over:
+                self._end()
+                raise self._lost()
         return self
 
     async def __aexit__(

@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.handle import Calls, Here, Holder, Recall, check_patience, never_collect
+from tauraft.handle import Acquisitions, Calls, Here, Holder, Recall, check_patience, never_collect
 from tauraft.holds.blocking import (
     Acquirable,
     Hold,
@@ -78,7 +78,7 @@ class Lock(Acquirable[Hold]):
         self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)
         never_collect(self._command)
         self._reentrant = reentrant
-        self._held: dict[Hold, object] = {}  # each hold, and the task or thread that acquired it
+        self._held: Acquisitions[Hold] = Acquisitions()
 
     def acquire(self, timeout: float | None = None, blocking: bool = True) -> Hold:
         """Acquire the lock, and return the hold, which has the fencing token.
@@ -91,18 +91,22 @@ class Lock(Acquirable[Hold]):
         - ``blocking``: False is the same as ``timeout=0``.
         """
         wait_timeout = self._wait_timeout(timeout)
-        return self._enter_again() or self._enter_anew(wait_timeout if blocking else 0.0)
+        here = Here.scope()
+        self._held.begin(here)
+        return self._enter_again(here) or self._enter_anew(wait_timeout if blocking else 0.0, here)
 
     def release(self) -> None:
         """Release the hold that the current task or thread most recently acquired through this handle.
 
-        Raises ``NotHolder`` if there is none.
+        Either call may be wrapped in ``asyncio.wait_for`` or ``shield``: a task may also release the hold of the task
+        that started it, or of a task or thread that has finished. A reentrant lock may be released through any
+        reentrant handle for its name. Raises ``NotHolder`` if there is no such hold.
         """
-        scope = Here.scope()
-        for hold, where in reversed(list(self._held.items())):
-            if where == scope:
-                hold.release()
-                return
+        here = Here.scope()
+        hold = self._held.own(here) or self._shared_hold(*self._held.owners(here)) or self._held.orphan()
+        if hold is not None:
+            hold.release()
+            return
         self._holder.now()  # raises ``ForkedProcess`` in a forked child
         raise errors.NotHolder(
             f"lock {self.name!r} was not acquired in this thread or task; to release it from another one, call "
@@ -152,15 +156,15 @@ class Lock(Acquirable[Hold]):
 
         return cast(F, call)
 
-    def _enter_anew(self, wait_timeout: float | None) -> Hold:
-        attempt, here = next_attempt(), Here.scope()
+    def _enter_anew(self, wait_timeout: float | None, here: int) -> Hold:
+        attempt = next_attempt()
         command = replace(self._command, who=self._holder.whoami(), patience=wait_timeout, party=here, attempt=attempt)
 
         def build(grant: Grant, started: float) -> Hold:
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, self._forget)
-            self._held[hold] = here
+            self._held.add(hold, here)
             if self._reentrant is not None:
-                _reentrant.setdefault(self._holder, {})[self._key()] = hold
+                _reentrant.setdefault(self._holder, {})[self._key(here)] = hold
             return hold
 
         return acquire_hold(
@@ -175,18 +179,23 @@ class Lock(Acquirable[Hold]):
             renewals=lambda grant: [Renew(self.name, grant.token)],
         )
 
-    def _key(self) -> tuple[str, str, object]:
+    def _key(self, scope: int) -> tuple[str, str, object]:
         kind = self._reentrant or ""
-        return self.name, kind, None if kind == "session" else Here.scope()
+        return self.name, kind, None if kind == "session" else scope
 
-    def _enter_again(self) -> Hold | None:
+    def _shared_hold(self, *scopes: int) -> Hold | None:
+        """Return the reentrant hold of the first of ``scopes`` that has one, whichever handle acquired it."""
+        known = _reentrant.get(self._holder, {})
+        return next(filter(None, (known.get(self._key(scope)) for scope in scopes)), None)
+
+    def _enter_again(self, here: int) -> Hold | None:
         if self._reentrant is None:
             return None
-        hold = _reentrant.get(self._holder, {}).get(self._key())
+        hold = self._shared_hold(here)
         return hold if hold is not None and hold.reenter() else None
 
     def _forget(self, hold: Hold) -> None:
-        self._held.pop(hold, None)
+        self._held.discard(hold)
         known = _reentrant.get(self._holder, {})
         for key in [key for key, other in known.items() if other is hold]:
             del known[key]

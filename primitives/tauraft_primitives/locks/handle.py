@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.handle import AsyncCalls, AsyncHere, AsyncHolder, Recall, check_patience, never_collect
+from tauraft.handle import Acquisitions, AsyncCalls, AsyncHere, AsyncHolder, Recall, check_patience, never_collect
 from tauraft.holds import (
     AsyncAcquirable,
     AsyncHold,
@@ -77,7 +77,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)
         never_collect(self._command)
         self._reentrant = reentrant
-        self._held: dict[AsyncHold, object] = {}  # each hold, and the task or thread that acquired it
+        self._held: Acquisitions[AsyncHold] = Acquisitions()
 
     async def acquire(self, timeout: float | None = None, blocking: bool = True) -> AsyncHold:
         """Acquire the lock, and return the hold, which has the fencing token.
@@ -90,18 +90,22 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         - ``blocking``: False is the same as ``timeout=0``.
         """
         wait_timeout = self._wait_timeout(timeout)
-        return self._enter_again() or await self._enter_anew(wait_timeout if blocking else 0.0)
+        here = AsyncHere.scope()
+        self._held.begin(here)
+        return self._enter_again(here) or await self._enter_anew(wait_timeout if blocking else 0.0, here)
 
     async def release(self) -> None:
         """Release the hold that the current task or thread most recently acquired through this handle.
 
-        Raises ``NotHolder`` if there is none.
+        Either call may be wrapped in ``asyncio.wait_for`` or ``shield``: a task may also release the hold of the task
+        that started it, or of a task or thread that has finished. A reentrant lock may be released through any
+        reentrant handle for its name. Raises ``NotHolder`` if there is no such hold.
         """
-        scope = AsyncHere.scope()
-        for hold, where in reversed(list(self._held.items())):
-            if where == scope:
-                await hold.release()
-                return
+        here = AsyncHere.scope()
+        hold = self._held.own(here) or self._shared_hold(*self._held.owners(here)) or self._held.orphan()
+        if hold is not None:
+            await hold.release()
+            return
         self._holder.now()  # raises ``ForkedProcess`` in a forked child
         raise errors.NotHolder(
             f"lock {self.name!r} was not acquired in this thread or task; to release it from another one, call "
@@ -151,15 +155,15 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
 
         return cast(F, call)
 
-    async def _enter_anew(self, wait_timeout: float | None) -> AsyncHold:
-        attempt, here = next_attempt(), AsyncHere.scope()
+    async def _enter_anew(self, wait_timeout: float | None, here: int) -> AsyncHold:
+        attempt = next_attempt()
         command = replace(self._command, who=self._holder.whoami(), patience=wait_timeout, party=here, attempt=attempt)
 
         def build(grant: Grant, started: float) -> AsyncHold:
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, self._forget)
-            self._held[hold] = here
+            self._held.add(hold, here)
             if self._reentrant is not None:
-                _reentrant.setdefault(self._holder, {})[self._key()] = hold
+                _reentrant.setdefault(self._holder, {})[self._key(here)] = hold
             return hold
 
         return await acquire_hold(
@@ -174,18 +178,23 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
             renewals=lambda grant: [Renew(self.name, grant.token)],
         )
 
-    def _key(self) -> tuple[str, str, object]:
+    def _key(self, scope: int) -> tuple[str, str, object]:
         kind = self._reentrant or ""
-        return self.name, kind, None if kind == "session" else AsyncHere.scope()
+        return self.name, kind, None if kind == "session" else scope
 
-    def _enter_again(self) -> AsyncHold | None:
+    def _shared_hold(self, *scopes: int) -> AsyncHold | None:
+        """Return the reentrant hold of the first of ``scopes`` that has one, whichever handle acquired it."""
+        known = _reentrant.get(self._holder, {})
+        return next(filter(None, (known.get(self._key(scope)) for scope in scopes)), None)
+
+    def _enter_again(self, here: int) -> AsyncHold | None:
         if self._reentrant is None:
             return None
-        hold = _reentrant.get(self._holder, {}).get(self._key())
+        hold = self._shared_hold(here)
         return hold if hold is not None and hold.reenter() else None
 
     def _forget(self, hold: AsyncHold) -> None:
-        self._held.pop(hold, None)
+        self._held.discard(hold)
         known = _reentrant.get(self._holder, {})
         for key in [key for key, other in known.items() if other is hold]:
             del known[key]

@@ -46,7 +46,8 @@ class Partition(Hold):
 
     When the partition is reassigned or the session is lost, ``lost`` is set and ``check`` raises. Used with ``async
     with``, the partition is released when the block exits. On a reassignment, a coroutine is cancelled, while blocking
-    code must check ``lost`` or call ``check`` itself. The block then exits without an error.
+    code must check ``lost`` or call ``check`` itself. The block then exits without an error. Entering the block raises
+    ``LockLost`` if the partition was already released or the session was lost.
     """
 
     partition: int
@@ -72,6 +73,10 @@ class Partition(Hold):
             raise
 
     def __enter__(self) -> Self:
+        # A partition that is only being reassigned may be entered, because nobody else gets it before the block exits.
+        if self._is_released or not self._is_kept():
+            self._end()
+            raise self._lost()
         self._guard = LossGuard(self._tenure)
         try:
             self._guard.__enter__()

@@ -45,7 +45,8 @@ class AsyncPartition(AsyncHold):
 
     When the partition is reassigned or the session is lost, ``lost`` is set and ``check`` raises. Used with ``async
     with``, the partition is released when the block exits. On a reassignment, a coroutine is cancelled, while blocking
-    code must check ``lost`` or call ``check`` itself. The block then exits without an error.
+    code must check ``lost`` or call ``check`` itself. The block then exits without an error. Entering the block raises
+    ``LockLost`` if the partition was already released or the session was lost.
     """
 
     partition: int
@@ -71,6 +72,10 @@ class AsyncPartition(AsyncHold):
             raise
 
     async def __aenter__(self) -> Self:
+        # A partition that is only being reassigned may be entered, because nobody else gets it before the block exits.
+        if self._is_released or not self._is_kept():
+            self._end()
+            raise self._lost()
         self._guard = AsyncLossGuard(self._tenure)
         try:
             self._guard.__enter__()

@@ -92,7 +92,8 @@ class AsyncClaim:
     Inside ``async with``, the claim is renewed automatically. When the block exits normally, the item is acknowledged,
     unless a transaction in the block already did that (``tauraft.commands.Ack``). If the block raises, the item is
     returned to the queue (``nack``) with a delay, so that it does not hold up other items. The delay starts at one
-    second and doubles with each attempt, up to ten minutes.
+    second and doubles with each attempt, up to ten minutes. Entering the block raises ``StaleClaim`` if the claim has
+    already ended or may have expired.
     """
 
     def __init__(self, queue: AsyncQueue, claimed: Claimed, tenure: Tenure, visibility: float) -> None:
@@ -169,11 +170,20 @@ class AsyncClaim:
         self._tenure.renew_by(Extend((self.token,), self._visibility))
 
     async def __aenter__(self) -> Self:
-        if not self._is_over:
-            self._is_in_block = True
-            self._renew()
-            self._work = tracing.Work(self._queue.name, self.id, self.headers, self.attempts)
+        self.check()
+        self._is_in_block = True
+        self._renew()
+        self._tenure.when_applied(Ack(self.token), self._was_acked)
+        self._work = tracing.Work(self._queue.name, self.id, self.headers, self.attempts)
         return self
+
+    def _was_acked(self) -> None:
+        """End the claim, because the block has acknowledged the item with a command of its own.
+
+        The cluster may be unable to confirm that later: a new item with the same id replaces the record of this one.
+        """
+        self._is_over = True
+        self._tenure.end()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -181,6 +191,7 @@ class AsyncClaim:
         if self._work is not None:
             self._work.ended(error)
         if self._is_over:
+            self._in_hand.ended()
             return None  # the claim was ended inside the block
         if kind is None:
             await self._ack_unless_done()
@@ -198,6 +209,7 @@ class AsyncClaim:
         try:
             await self.ack()
         except errors.StaleClaim:
+            # Another cluster object may have acknowledged it, or a transaction whose answer did not arrive.
             if await self._queue._holder.query(AckedBy(self._queue.name, self.id)) != self.token:
                 raise
 

@@ -82,6 +82,8 @@ class Caller(CallerCore):
         reply = self._submission(Pending, command, timeout, reminder)
         reply.begin(self._begin)
         answer: R = decode_answer(command, reply.result())
+        if type(command) in self.expected:
+            self._was_applied(command)
         return answer
 
     def query(self, query: Query[R], consistency: str, timeout: float | None) -> R:
@@ -104,6 +106,9 @@ class Caller(CallerCore):
 
     def transaction(self, commands: Sequence[Command[Any]], timeout: float | None) -> tuple[Any, ...]:
         answers = self.submit(transaction_of(commands), timeout)
+        for command in commands:
+            if type(command) in self.expected:
+                self._was_applied(command)
         return tuple(decode_answer(command, data) for command, data in zip(commands, answers, strict=True))
 
     def call(self, method: str, arguments: Mapping[str, Any], timeout: float | None) -> Any:

@@ -1,0 +1,225 @@
+"""Who may release through a handle, and blocks that are entered on something that is already over."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+from typing import Any
+
+import anyio
+import pytest
+
+from tauraft import errors
+from tauraft.commands import Ack, Enqueue
+from tauraft.testing import AsyncMemoryCluster, MemoryCluster
+
+Story = Callable[[AsyncMemoryCluster], Awaitable[None]]
+
+
+def in_both_loops(story: Story) -> Callable[[str], None]:
+    @pytest.mark.parametrize("backend", ["asyncio", "trio"])
+    def test(backend: str) -> None:
+        async def main() -> None:
+            async with AsyncMemoryCluster() as cluster:
+                with anyio.fail_after(60):
+                    await story(cluster)
+
+        anyio.run(main, backend=backend)
+
+    return test
+
+
+async def in_a_helper_task(call: Callable[[], Awaitable[Any]]) -> None:
+    """Run ``call`` as ``asyncio.shield`` does, and ``asyncio.wait_for`` in Python 3.11."""
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(call)
+
+
+@pytest.fixture
+def cluster() -> Iterator[MemoryCluster]:
+    with MemoryCluster() as cluster:
+        yield cluster
+
+
+# ---- releasing through a handle ----
+
+
+@in_both_loops
+async def test_a_lock_is_released_whichever_step_runs_in_a_helper_task(cluster: AsyncMemoryCluster) -> None:
+    async def directly(call: Callable[[], Awaitable[Any]]) -> None:
+        await call()
+
+    for lock in (cluster.lock("x"), cluster.lock("x", reentrant="task"), cluster.lock("x", reentrant="session")):
+        for acquiring in (directly, in_a_helper_task):
+            for releasing in (directly, in_a_helper_task):
+                await acquiring(lock.acquire)
+                await releasing(lock.release)
+                assert not await lock.locked()
+                with pytest.raises(errors.NotHolder):
+                    await lock.release()
+
+
+@in_both_loops
+async def test_nested_reentrant_handles_each_release_one_level(cluster: AsyncMemoryCluster) -> None:
+    outer, inner, innermost = (cluster.lock("x", reentrant="task") for _ in range(3))
+    for lock in (outer, inner, innermost):
+        await lock.acquire()
+    await in_a_helper_task(innermost.release)
+    await inner.release()
+    assert await outer.locked()
+    await outer.release()
+    assert not await outer.locked()
+
+
+@in_both_loops
+async def test_the_hold_of_a_running_task_is_not_released_by_another(cluster: AsyncMemoryCluster) -> None:
+    lock = cluster.lock("x")
+
+    async def fail_to_acquire_and_release() -> None:
+        assert await lock.try_acquire() is None
+        with pytest.raises(errors.NotHolder):
+            await lock.release()
+
+    async def hold(task_status: Any) -> None:
+        await lock.acquire()
+        await in_a_helper_task(fail_to_acquire_and_release)
+        task_status.started()
+        await anyio.sleep_forever()
+
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(hold)
+        with pytest.raises(errors.NotHolder):
+            await lock.release()
+        assert await lock.locked()
+        tasks.cancel_scope.cancel()
+
+
+@in_both_loops
+async def test_the_late_release_of_a_lost_hold_leaves_the_next_one_alone(cluster: AsyncMemoryCluster) -> None:
+    lock = cluster.lock("x", ttl=5, renew=False)
+    await in_a_helper_task(lock.acquire)
+    cluster.advance(6)
+    await in_a_helper_task(lock.acquire)
+    with pytest.raises(errors.NotHolder):
+        await lock.release()
+    assert await lock.locked()
+    await lock.release()
+    assert not await lock.locked()
+
+
+def test_a_thread_releases_only_for_itself_or_for_one_that_has_finished(cluster: MemoryCluster) -> None:
+    lock = cluster.lock("x")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lock.acquire).result()
+        with pytest.raises(errors.NotHolder):
+            lock.release()
+    lock.release()
+    assert not lock.locked()
+
+
+def test_each_thread_releases_its_level_of_a_lock_that_the_session_holds(cluster: MemoryCluster) -> None:
+    lock = cluster.lock("x", reentrant="session")
+    lock.acquire()
+    thread = threading.Thread(target=lambda: (lock.acquire(), lock.release()))
+    thread.start()
+    thread.join()
+    lock.release()
+    assert not lock.locked()
+
+
+def test_parties_that_share_a_barrier_may_wrap_each_step_in_wait_for() -> None:
+    async def main() -> None:
+        async with AsyncMemoryCluster() as cluster:
+            barrier = cluster.double_barrier("b", 3)
+
+            async def party(wraps_enter: bool) -> None:
+                await (asyncio.shield(barrier.enter()) if wraps_enter else barrier.enter())
+                await asyncio.wait_for(asyncio.shield(barrier.leave()), 60)
+
+            await asyncio.gather(party(True), party(False), party(True))
+            assert (await barrier.info()).arrived == 0
+
+    asyncio.run(main())
+
+
+# ---- entering a block on something that is over ----
+
+HOLDS: dict[str, Callable[[Any], Any]] = {
+    "lock": lambda cluster: cluster.lock("x").acquire(),
+    "permit": lambda cluster: cluster.semaphore("x", 1).acquire(),
+    "read lock": lambda cluster: cluster.rwlock("x").read.acquire(),
+    "term": lambda cluster: cluster.election("x").campaign(),
+    "membership": lambda cluster: cluster.group("x").join(),
+    "lease": lambda cluster: cluster.lease(5),
+    "claim": lambda cluster: cluster.queue("x").claim(),
+}
+
+
+@pytest.mark.parametrize("kind", HOLDS)
+def test_a_block_is_not_entered_on_what_was_released_or_lost(cluster: MemoryCluster, kind: str) -> None:
+    cluster.queue("x").put_many([b"", b""])
+    with HOLDS[kind](cluster) as released:
+        pass
+    lost = HOLDS[kind](cluster)
+    lost._tenure.lose()
+    assert lost.lost.wait(60)
+    for over in (released, lost):
+        with pytest.raises((errors.LockLost, errors.StaleClaim)), over:
+            pytest.fail("the body ran")
+
+
+@in_both_loops
+async def test_an_async_block_is_not_entered_on_what_has_expired(cluster: AsyncMemoryCluster) -> None:
+    await cluster.queue("x").put(b"")
+    claim, hold = await cluster.queue("x").claim(visibility=5), await cluster.lock("x", ttl=5, renew=False).acquire()
+    cluster.advance(6)
+    async with AsyncExitStack() as stack:
+        with pytest.raises(errors.StaleClaim):
+            await stack.enter_async_context(claim)
+        with pytest.raises(errors.LockLost):
+            await stack.enter_async_context(hold)
+
+
+def test_a_partition_is_not_entered_after_its_worker_has_left(cluster: MemoryCluster) -> None:
+    with cluster.partitioner("x", 1) as worker:
+        partition = worker.next()
+    with pytest.raises(errors.LockLost), partition:
+        pytest.fail("the body ran")
+
+
+def test_a_body_does_not_begin_if_its_hold_is_lost_right_after_the_grant(cluster: MemoryCluster) -> None:
+    def lose(term: Any) -> None:
+        term._tenure.lose()
+        assert term.lost.wait(60)
+
+    with pytest.raises(errors.LeadershipLost), cluster.election("x", on_elected=lose).leadership():
+        pytest.fail("the body ran")
+
+
+@pytest.mark.parametrize("in_a_transaction", [True, False])
+def test_a_block_that_acknowledges_its_item_may_use_the_id_again(
+    cluster: MemoryCluster, in_a_transaction: bool
+) -> None:
+    queue = cluster.queue("x")
+    queue.put(b"first", id="same")
+    with queue.claim() as job:
+        if in_a_transaction:
+            cluster.transaction(Ack(job.token), Enqueue("x", b"second", "same"))
+        else:
+            cluster.submit(Ack(job.token))
+            queue.put(b"second", id="same")
+    assert queue.pop().body == b"second"
+    assert not any(cluster._caller.expected.values())
+
+
+def test_the_acknowledgement_of_a_later_item_with_the_same_id_does_not_count(cluster: MemoryCluster) -> None:
+    queue = cluster.queue("x")
+    queue.put(b"first", id="same")
+    with pytest.raises(errors.StaleClaim), queue.claim():
+        queue.delete()
+        queue.put(b"second", id="same")
+        with queue.claim() as later:
+            cluster.transaction(Ack(later.token))
