@@ -228,13 +228,15 @@ class DoubleBarrier:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        place = None
         try:
-            place = self._left_here()
             if kind is None:
-                self._leave(place, None)
+                self._leave(self._left_here(), None)
+            else:
+                self._depart(self._left_here())
+        except BaseException:
+            self._depart(self._blocks.get(sys._getframe(1)))  # Ctrl-C may have come before anything was sent
+            raise
         finally:
-            self._depart(self._left_here() if place is None else place)
             self._blocks.pop(sys._getframe(1), None)
 
     def _left_here(self) -> int | None:
