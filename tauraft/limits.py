@@ -146,6 +146,18 @@ RAISED_BY: Final = 1 << 40
 # Sessions in the whole cluster. Each takes 3 KB on every replica and is renewed three times per TTL. With a TTL of 10
 # s, that is 3,300 renewals a second.
 MAX_SESSIONS: Final = 10_000
+# How long the cluster stores the answer to a request with an id (docs/internals/detached-sessions.md). That covers a
+# failover and several retries. Changing this or the next five limits needs a new cluster level.
+REQUEST_ID_NS: Final = 120 * SECOND_NS
+# Stored request ids. One session or rank can use half of them, which allows it 546 such requests a second.
+MAX_REQUEST_IDS: Final = 131_072
+# Answers up to this size, such as any lock's token, are always stored. Larger ones share ``MAX_KEPT_ANSWER_BYTES``.
+SMALL_ANSWER_BYTES: Final = 256
+MAX_KEPT_ANSWER_BYTES: Final = 32 * MIB
+# Waiting commands of one detached session, and the attempts that may wait for one of them at once.
+MAX_DETACHED_WAITS: Final = 256
+MAX_ATTEMPTS: Final = 8
+MAX_REQUEST_ID_BYTES: Final = 128
 # Client commands that one replica holds until they are answered. Queries have a separate quota of the same size. A
 # client may use as much of the quota as it leaves free: the first client gets half, and the next half of the rest.
 MAX_PENDING: Final = 65_536

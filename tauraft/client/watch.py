@@ -83,6 +83,7 @@ class WatchRequest:
     since: int | None
     with_state: bool
     requires_leader: bool = False
+    watcher: str = ""  # Names the caller for which a gateway watches (``protocol.delegation.watcher_suffix``).
 
     @property
     def start(self) -> WatchStart:
@@ -185,7 +186,8 @@ class Subscription:
             start, (cluster_id, since) = WatchStart.CURSOR, cursor
         link.send(
             Watch(
-                self.number, request.table.full, request.low, request.high, start, cluster_id, since, self._credit
+                self.number, request.table.full + request.watcher, request.low, request.high, start, cluster_id, since,
+                self._credit,
             )
         )  # fmt: skip
 

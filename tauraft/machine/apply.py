@@ -41,12 +41,14 @@ from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
 from tauraft.machine import levels
 from tauraft.machine.batch import Batch, decode_batch
 from tauraft.machine.change_log import RevisionChanges
+from tauraft.machine.delegation_runner import DelegationRunner
 from tauraft.machine.divergence import Parts, digest_of, pack_parts
 from tauraft.machine.image import MachineView, PreparedState, read_image
 from tauraft.machine.plugin_schemas import after_describing
 from tauraft.machine.registry import Registry
+from tauraft.machine.request_ledger import RequestLedger
 from tauraft.machine.runner import NO_QUOTA
-from tauraft.machine.session_runner import NO_SESSION, SessionRunner, wait_timer_key
+from tauraft.machine.session_runner import NO_SESSION
 from tauraft.machine.sessions import (
     OpenTicket,
     Outcome,
@@ -68,7 +70,7 @@ from tauraft.machine.tables import (
 from tauraft.machine.timers import MAX_FIRED_PER_ENTRY, TIMER_TABLES
 from tauraft.machine.unknown import AWAITED, Unknown
 from tauraft.names import SYSTEM
-from tauraft.protocol import TRY_NS, AnswerKind
+from tauraft.protocol import AnswerKind, delegation
 from tauraft.protocol.system import (
     MESSAGES,
     Activate,
@@ -101,7 +103,7 @@ _ACTIVATES = Activate.tag.encode()  # an ``Activate`` has these bytes in its pay
 _DESCRIBES = Describe.tag.encode()
 
 
-class Machine(SessionRunner):
+class Machine(DelegationRunner):
     """Holds the replicated state of one namespace, and applies committed log entries to it."""
 
     def __init__(self, registry: Registry) -> None:
@@ -120,7 +122,7 @@ class Machine(SessionRunner):
         self.on_watched_index: Callable[[], object] = lambda: None
         self.applied_bytes = 0  # the total size of the applied entries, which estimates the size of their changes
         self.changed_rows = 0  # by the applied entries, in total
-        for message in MESSAGES:
+        for message in (*MESSAGES, *delegation.MESSAGES):
             registry.add_message(message)
 
     # For the replica.
@@ -214,6 +216,8 @@ class Machine(SessionRunner):
         self.tables.writer = SYSTEM
         if self.timers.is_any_due(self.now_ns, self.wall_ns):
             self._fire_timers()
+        if self.requests.records:
+            self.requests.remove_expired(self.now_ns)
         for place, (session, sequence, acked_below, wait_ns, payload, *kept) in enumerate(batch.items):
             message = messages[place]
             if session:
@@ -332,21 +336,14 @@ class Machine(SessionRunner):
             except InvalidCommand as unknown:
                 self._store(session, sequence, AnswerKind.ERROR, errors.encode(unknown), hash_, None)
                 return
+        if message.fsm == SYSTEM and isinstance(message, delegation.DelegatedCommand):
+            self._run_delegated(session, sequence, hash_, message)
+            return
         kind, data, undo = self._execute(message, session_id, sequence)
         if kind is None:
             # Store the ticket's revision. The handler may have allocated later revisions since.
             session.wait(sequence, OpenTicket(payload, hash_, self._context.revision))
-            withdraw = Withdraw(session_id, sequence, 0, True)
-            if wait_ns == TRY_NS:
-                self._deliver_effects()
-                self._run_of_system(withdraw)
-            elif wait_ns:
-                self._in_own_scope(
-                    lambda: self.timers.schedule(
-                        SYSTEM, wait_timer_key(session_id, sequence), min(self.now_ns + wait_ns, INT_MAX),
-                        self.registry.encode(withdraw), False,
-                    )
-                )  # fmt: skip
+            self._limit_wait(session_id, sequence, wait_ns)
         else:
             self._store(
                 session, sequence, kind, data, hash_, payload if undo else None, message.fsm, self._context.revision
@@ -747,6 +744,7 @@ class Machine(SessionRunner):
         self._fsms, self.is_discarded = state.fsms, False
         self._handlers.clear()
         self.sessions.replace(state.sessions)
+        self.requests = state.requests or RequestLedger()
         self.revision, self.now_ns, self.wall_ns = state.revision, state.now_ns, state.wall_ns
         self.user_commands, self.timers.order = state.user_commands, state.order
         self.level = self.system.level

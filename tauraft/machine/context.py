@@ -116,6 +116,44 @@ class CommandContext:
             tables.writer = self.fsm
 
 
+class SessionlessContext(CommandContext):
+    """The context of a command whose caller has no session (docs/internals/detached-sessions.md).
+
+    ``readers`` lists the plugins that have read ``session``. Only they can have granted something to that session.
+    """
+
+    __slots__ = ("_session", "readers")
+
+    def __init__(self, machine: Runner) -> None:
+        self.readers: dict[str, None] = {}
+        super().__init__(machine)
+
+    def replacing(self, usual: CommandContext) -> SessionlessContext:
+        """Prepare this context for one command of the entry that ``usual`` describes, and return it."""
+        self.index, self.now_ns, self.wall_ns, self.proposer = usual.index, usual.now_ns, usual.wall_ns, usual.proposer
+        self.readers.clear()
+        return self
+
+    @property
+    def session(self) -> int | None:
+        self.readers[self.fsm] = None
+        return self._session
+
+    @session.setter
+    def session(self, session: int | None) -> None:
+        self._session = session
+
+    def wait(self, kind: type[Command[R]]) -> Ticket[R]:
+        raise needs_session(kind)
+
+
+def needs_session(command: Message[Any] | type[Message[Any]]) -> Refused:
+    return Refused(
+        "needs-session",
+        f"{command.fsm}/{command.tag} may wait or hold something, so it needs a session; nothing changed",
+    )
+
+
 class AnswerContext:
     """Implements ``tauraft.fsm.QueryContext`` for one query."""
 

@@ -21,6 +21,7 @@ from tauraft.fsm import FSM, Table
 from tauraft.fsm.loading import RowLoader, batches
 from tauraft.fsm.tables import MODULUS, LoadedRows, rows_hash
 from tauraft.limits import SNAPSHOT_WRITE_BYTES
+from tauraft.machine.request_ledger import KEY_BYTES, Record, RequestLedger, in_batches
 from tauraft.machine.sessions import Session
 from tauraft.machine.unknown import Unknown
 from tauraft.names import SYSTEM
@@ -31,7 +32,8 @@ if TYPE_CHECKING:
     from tauraft.machine.apply import Machine
 
 SNAPSHOT_FORMAT = 1
-SESSIONS = "tauraft.system/sessions"  # the table name of sessions among the rows of a snapshot
+# The table name of sessions and request ids among the rows of a snapshot. The lengths of their keys differ.
+SESSIONS = "tauraft.system/sessions"
 
 
 class Header(NamedTuple):
@@ -75,6 +77,7 @@ class PreparedState:
     wall_ns: int
     order: int
     user_commands: int
+    requests: RequestLedger | None = None
 
 
 class MachineView:
@@ -96,15 +99,19 @@ class MachineView:
         }
         self._tables = machine.tables.freeze()
         self._sessions = machine.sessions.freeze()
+        self._requests = list(machine.requests.records.values())  # records are immutable
 
     def parts(self, max_rows: int) -> Iterator[list[tuple[str, Any, Any]]]:
         """Yield the state in batches of at most ``max_rows`` rows. Call this on the engine's loop.
 
-        Table rows come first, as unencoded (table, key, row) tuples. Sessions follow as (SESSIONS, id, blob).
+        Table rows come first, as unencoded (table, key, row) tuples. Sessions and request ids follow as (SESSIONS, key,
+        blob).
         """
         yield from self._tables.rows(max_rows)
         for rows in self._sessions.slices(max_rows):
             yield [(SESSIONS, session_id.to_bytes(8, "big"), blob) for session_id, blob in rows]
+        for records in in_batches(self._requests, max_rows):
+            yield [(SESSIONS, key, blob) for key, blob in records]
 
     def encode(self, part: Iterable[tuple[str, Any, Any]]) -> Iterator[list[tuple[str, bytes, bytes]]]:
         """Yield the rows encoded, in batches of about ``SNAPSHOT_WRITE_BYTES`` at most.
@@ -166,6 +173,7 @@ class ImageReader:
         self._known = {table.name for table in tables}
         self._loader = RowLoader(tables)
         self._sessions: list[Session] = []
+        self._requests: list[Record] = []
         self._hashes_left_out = 0
         self._undecoded: list[tuple[Unknown, str, Sequence[bytes], Sequence[bytes]]] = []
 
@@ -175,7 +183,11 @@ class ImageReader:
             fsm = self._fsms.get(owner)
             with self._naming_failure(table, fsm):
                 if table == SESSIONS:
-                    self._sessions += map(Session.decode, values)
+                    for key, value in zip(keys, values, strict=True):
+                        if len(key) == KEY_BYTES:
+                            self._requests.append(Record.decode(key, value))
+                        else:
+                            self._sessions.append(Session.decode(value))
                 elif owner in self._registry.left_out:
                     self._hashes_left_out += rows_hash(table, keys, values)
                 elif isinstance(fsm, Unknown):
@@ -197,6 +209,7 @@ class ImageReader:
         return PreparedState(
             self._meta, self._fsms, self._plugins_tables(), loaded, self._sessions,
             header.revision, header.now_ns, header.wall_ns, header.order, header.user_commands,
+            RequestLedger(self._requests),
         )  # fmt: skip
 
     def _plugins_tables(self) -> list[Table[Any, Any]]:

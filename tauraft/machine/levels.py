@@ -32,6 +32,7 @@ KEEPS_TICKETS: Final = 3  # withdrawing an answer passes the original ticket, no
 SHARES_HEALTH: Final = 3  # a member that announces this level sends health frames, whatever the cluster's level
 HAS_QUOTA: Final = 3  # the commands ``SetQuota``, ``AdaptQuota`` and ``ReportMemory``
 RESTS_SESSIONS: Final = 3  # the commands ``Rest`` and ``EndRest``
+DELEGATES: Final = 3  # the commands in ``protocol.delegation``: detached sessions and request ids
 NEWEST: Final = 3
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

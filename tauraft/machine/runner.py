@@ -42,7 +42,7 @@ NO_QUOTA: Final = INT_MAX
 R = TypeVar("R")
 F = TypeVar("F", bound=FSM)
 # The result of a command: (None: it waits | kind, encoded answer, may be withdrawn).
-_Result: TypeAlias = tuple[AnswerKind | None, bytes, bool]
+Result: TypeAlias = tuple[AnswerKind | None, bytes, bool]
 # What a rollback restores besides the tables: the number of open scopes, the number of pending answers, the revision,
 # the timer counter and the count of user commands.
 _Mark: TypeAlias = tuple[int, int, int, int, int]
@@ -221,16 +221,18 @@ class Runner:
 
     # Commands.
 
-    def _execute(self, message: Message[Any], session_id: int | None, sequence: int) -> _Result:
+    def _execute(
+        self, message: Message[Any], session_id: int | None, sequence: int, run: Callable[..., Result] | None = None
+    ) -> Result:
         """Run one command in its own scope, which is committed on success and rolled back if the handler raises.
 
         A session's command is also rolled back if the quota refuses it. A timer's command never is, because nobody
-        could send it again.
+        could send it again. ``run`` replaces ``_run_command``.
         """
         first, commands = self.revision + 1, self.user_commands
         effects, order = len(self._effects), self.timers.order
         try:
-            result = self._attempt(self._run_command, message, session_id, sequence)
+            result = self._attempt(run or self._run_command, message, session_id, sequence)
         except MemoryError as error:
             blame(error, (message.fsm, message.tag))  # it may also come from encoding what the handler returned
             raise
@@ -253,7 +255,7 @@ class Runner:
         self.quota_refusals += 1
         return Raised(refused)
 
-    def _run_command(self, message: Message[Any], session_id: int | None, sequence: int) -> _Result:
+    def _run_command(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
         self._parts = self._depth = self._part_bytes = 0
         self._uses_reserve = True
         if type(message) is Transaction:

@@ -7,7 +7,7 @@ commands run, and ``runner`` runs the plugins' code.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -29,7 +29,7 @@ from tauraft.machine.sessions import Outcome, Session, SessionEvent, StoredAnswe
 from tauraft.machine.tables import MissedCall
 from tauraft.machine.unknown import Unknown
 from tauraft.names import SYSTEM
-from tauraft.protocol import AnswerKind
+from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.system import EndRest, ExpireSession, Open, Rest, Withdraw
 
 # A session with more waiting commands than this is ended in batches. One batch takes about 5 ms, and the next follows
@@ -83,24 +83,30 @@ class SessionRunner(Runner):
             return False
         if any(answer.undo is not None for answer in session.answers.values()):
             return False
-        mark = self._begin()
         try:
-            for name, fsm in self._fsms.items():
-                if self._why_suspended(name) is not None:
-                    return False
-                self.tables.writer = name
-                self._context.enter(name, None, 0, self.revision, None)
-                for handler in fsm.session_ended_handlers():
-                    has_more = self.monitor.call(name, "session_ended", handler, fsm, session.id, self._context)
-                    if has_more is True or self.tables.journal or self._effects:
-                        return False
+            return not self._would_release(self._fsms.values(), session.id)
         except MemoryError:
             raise
         except BaseException:  # the error is reported when the session really ends
             return False
+
+    def _would_release(self, fsms: Iterable[FSM], session_id: int) -> bool:
+        """Run these plugins' ``@session_ended`` handlers, roll them back, and return whether they changed anything."""
+        mark, before = self._begin(), (len(self.tables.journal), len(self._effects))
+        try:
+            for fsm in fsms:
+                name = fsm.fsm_name
+                if self._why_suspended(name) is not None:
+                    return True
+                self.tables.writer = name
+                self._context.enter(name, None, 0, self.revision, None)
+                for handler in fsm.session_ended_handlers():
+                    has_more = self.monitor.call(name, "session_ended", handler, fsm, session_id, self._context)
+                    if has_more is True or (len(self.tables.journal), len(self._effects)) != before:
+                        return True
         finally:
             self._undo(mark)
-        return True
+        return False
 
     def _store(
         self,
@@ -118,9 +124,27 @@ class SessionRunner(Runner):
         If the answer can be withdrawn, ``undo`` is the command's payload and ``ticket_revision`` is its ticket's.
         """
         revision = ticket_revision if undo is not None and self.level >= levels.KEEPS_TICKETS else self.revision
-        session.answer(sequence, StoredAnswer(kind, data, hash_, revision, undo))
+        answer = StoredAnswer(kind, data, hash_, revision, undo)
         self.checkpoints.answered(fsm, errors.without_details(data) if kind is AnswerKind.ERROR else data)
-        self._outcomes.append(Outcome(session.id, sequence, kind, data))
+        if session.shared_waits is None:
+            session.answer(sequence, answer)
+            self._outcomes.append(Outcome(session.id, sequence, kind, data))
+        else:
+            self._hand_over(session, sequence, answer)
+
+    def _hand_over(self, session: Session, sequence: int, stored: StoredAnswer) -> None:
+        """Pass the answer to a command of a detached session on to its attempts. See ``DelegationRunner``."""
+        raise NotImplementedError
+
+    def _limit_wait(self, session_id: int, sequence: int, wait_ns: int) -> None:
+        """Withdraw a waiting command after ``wait_ns``: at once if that is ``TRY_NS``, and never if it is 0."""
+        withdraw = Withdraw(session_id, sequence, 0, True)
+        if wait_ns == TRY_NS:
+            self._deliver_effects()
+            self._withdraw(withdraw)
+        elif wait_ns:
+            key, at_ns = wait_timer_key(session_id, sequence), min(self.now_ns + wait_ns, INT_MAX)
+            self._in_own_scope(lambda: self.timers.schedule(SYSTEM, key, at_ns, self.registry.encode(withdraw), False))
 
     def _deliver_effects(self) -> None:
         """Store the answers to waiting commands in their sessions, and report them to the replica (SAFETY 3)."""
@@ -212,7 +236,8 @@ class SessionRunner(Runner):
         # The latest first, so that no wait is granted something just before it is withdrawn.
         for sequence in sorted(session.tickets, reverse=True)[:MAX_WAITS_ENDED]:
             ticket = session.end_wait(sequence)
-            assert ticket is not None
+            if ticket is None:
+                continue  # withdrawing another command has answered it
             self._in_own_scope(partial(self.timers.cancel, SYSTEM, wait_timer_key(session.id, sequence)))
             self._undo_grant(session.id, sequence, ticket.payload, ticket.revision, has_ended=True)
         self._go_on_later(session)
@@ -252,6 +277,8 @@ class SessionRunner(Runner):
         wait_timers = [wait_timer_key(session_id, sequence) for sequence in session.tickets]
         self.sessions.remove(session_id)
         self._in_own_scope(lambda: [self.timers.cancel(SYSTEM, key) for key in [f"session/{session_id}", *wait_timers]])
+        for attempt in pending.get(SYSTEM, ()):  # if the session is a gateway's
+            self._undo_grant(session_id, *attempt, has_ended=True)
         has_more = False
         for name in sorted(self._fsms, key=lambda name: (self._fsms[name].teardown, name)):
             fsm = self._fsms[name]

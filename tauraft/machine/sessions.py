@@ -25,11 +25,12 @@ import msgpack
 
 from tauraft.keys import Rank
 from tauraft.limits import SNAPSHOT_WRITE_BYTES
+from tauraft.machine.request_ledger import Request
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
 from tauraft.records import dataclass
 
-_BEFORE_RANK: Final = 10  # the number of encoded session fields before the optional ones, the rank and the rest
+_BEFORE_RANK: Final = 10  # the number of encoded session fields before the optional ones, such as the rank
 
 
 def payload_hash(payload: bytes) -> bytes:
@@ -90,6 +91,14 @@ class OpenTicket:
 
 
 @dataclass(slots=True)
+class SharedWait:
+    """An unanswered command of a detached session. Each attempt is the (session, sequence) of a gateway's command."""
+
+    request: Request | None
+    attempts: list[tuple[int, int]]
+
+
+@dataclass(slots=True)
 class Session:
     id: int
     nonce: bytes
@@ -105,6 +114,8 @@ class Session:
     # The member that may have answered keepalives without the log, and the serial number of the keepalive that allowed
     # it. This stays set after the rest has ended, until a later keepalive is applied (SAFETY 48).
     rest: tuple[str, int] | None = None
+    # By sequence number. It is None unless the session is detached (docs/internals/detached-sessions.md).
+    shared_waits: dict[int, SharedWait] | None = None
     acknowledged: Acknowledged = field(default_factory=Acknowledged)
     answers: dict[int, StoredAnswer] = field(default_factory=dict)
     tickets: dict[int, OpenTicket] = field(default_factory=dict)
@@ -159,8 +170,7 @@ class Session:
                 self.pid,
                 self.label,
                 self.presence,
-                *([] if self.rank is Rank.MEMBER and self.rest is None else [self.rank.value]),
-                *(self.rest or ()),
+                *self._optional_fields(),
                 self.acknowledged.floor,
                 self.acknowledged.kept,
                 [[s, int(a.kind), a.data, a.hash, a.revision, a.undo] for s, a in self.answers.items()],
@@ -169,11 +179,25 @@ class Session:
         )
         return packed
 
+    def _optional_fields(self) -> list[Any]:
+        """Return the fields that earlier releases lack, as far as they are in use. A detached session never rests."""
+        if self.shared_waits is not None:
+            return [self.rank.value, [[s, w.request, w.attempts] for s, w in self.shared_waits.items()]]
+        return [] if self.rank is Rank.MEMBER and self.rest is None else [self.rank.value, *(self.rest or ())]
+
     @classmethod
     def decode(cls, data: bytes) -> Session:
         *plain, floor, kept, answers, tickets = msgpack.unpackb(data, strict_map_key=True)
-        rank, *rest = plain[_BEFORE_RANK:] or [Rank.MEMBER]
-        session = cls(*plain[:_BEFORE_RANK], rank=Rank(rank), rest=(rest[0], rest[1]) if rest else None)  # type: ignore[misc]
+        rank, *optional = plain[_BEFORE_RANK:] or [Rank.MEMBER]
+        session = cls(*plain[:_BEFORE_RANK], rank=Rank(rank))  # type: ignore[misc]
+        match optional:
+            case [peer_id, serial]:
+                session.rest = peer_id, serial
+            case [waits]:
+                session.shared_waits = {
+                    sequence: SharedWait(request and Request(*request), list(map(tuple, attempts)))
+                    for sequence, request, attempts in waits
+                }
         session.acknowledged = Acknowledged(floor, kept)
         for sequence, kind, *rest in answers:
             session.answer(sequence, StoredAnswer(AnswerKind(kind), *rest))
@@ -213,10 +237,11 @@ class Sessions:
         return session
 
     def may_attach(self, session_id: int, secret: bytes, peer_id: str) -> bool:
-        """Return whether the session exists, was opened by ``peer_id``, and has this secret (SAFETY 34)."""
+        """Return whether ``peer_id`` opened the session with this secret, and not as a detached one (SAFETY 34)."""
         found = self._by_id.get(session_id)
         return (
             found is not None
+            and found.shared_waits is None
             and found.peer_id == peer_id
             and compare_digest(found.secret_hash, sha256(secret).digest())
         )

@@ -1,6 +1,6 @@
 """A replica: the code that runs the Raft core and manages its log, snapshots and membership."""
 
-from tauraft.replica.authority import Authority, refusal, refused_to
+from tauraft.replica.authority import Authority, refusal, refused_to, refused_to_delegate, watch_refusal
 from tauraft.replica.clock import Clock
 from tauraft.replica.coalescer import Coalescer
 from tauraft.replica.health import HealthState, MemberHealth, spare_voters
@@ -19,4 +19,5 @@ from tauraft.replica.upkeep import Whereabouts
 __all__ = [
     "Authority", "Clock", "Coalescer", "HealthState", "LeaderInfo", "MemberHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason",
+    "refused_to_delegate", "watch_refusal",
 ]  # fmt: skip

@@ -12,6 +12,8 @@ from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
 from tauraft.keys import Rank
 from tauraft.limits import MAX_COMMAND_BYTES
 from tauraft.machine import Item, Machine, decode_fields, levels
+from tauraft.names import SYSTEM
+from tauraft.protocol import delegation
 from tauraft.protocol.system import UNATTENDED
 from tauraft.replica.authority import Authority, refusal, refused_to
 
@@ -49,11 +51,15 @@ class Admission:
             )
         self._check_fields(item.payload)
         if message.by_operator:
-            self._must_be_operators(item, message)
+            self._must_be_operators(item, message, message)
+        if message.fsm == SYSTEM:
+            self._check_level(message)
         for part, decoded in self._registry.check_parts(message) if message.encoded_parts else ():
             self._check_fields(part)
             if decoded.by_operator:
-                self._must_be_operators(item, decoded)
+                self._must_be_operators(item, message, decoded)
+            if decoded.fsm == SYSTEM:
+                self._check_level(decoded)
         # A large message is decoded again when it is applied, so that its values are not in memory twice until then.
         is_kept = not item.session or len(item.payload) <= LARGE_BYTES
         return Item(
@@ -80,13 +86,24 @@ class Admission:
                 raise forbidden
         return admitted
 
-    def _must_be_operators(self, item: Item, message: Message[Any]) -> None:
+    def _must_be_operators(self, item: Item, whole: Message[Any], message: Message[Any]) -> None:
+        """Raise ``Refused`` unless the sender of ``whole`` is an operator. ``message`` is ``whole`` or a part of it."""
         session = self._machine.sessions.get(item.session)
         # A new leader may not have applied the session's opening yet. The forwarding replica has then checked the
         # session.
-        refused = None if session is None else refused_to(session.rank, f"{message.fsm}/{message.tag}")
+        rank = None if session is None else session.rank
+        if isinstance(whole, delegation.RunFor):
+            rank = whole.rank  # The machine refuses the command unless the session is a member's.
+        refused = None if rank is None else refused_to(rank, f"{message.fsm}/{message.tag}")
         if refused is not None:
             raise refused
+
+    def _check_level(self, message: Message[Any]) -> None:
+        if self._machine.level < levels.DELEGATES and isinstance(message, delegation.MESSAGES):
+            raise InvalidCommand(
+                f"commands for other callers need cluster level {levels.DELEGATES}, but this cluster is at level "
+                f"{self._machine.level}; nothing changed. Upgrade all members first"
+            )
 
     def _check_fields(self, payload: bytes) -> None:
         """Reject a command with a field that a member on an older release cannot read, now or after a rollback.

@@ -15,6 +15,7 @@ from tauraft.fsm import Message
 from tauraft.keys import Rank
 from tauraft.limits import MAX_PART_DEPTH
 from tauraft.names import SYSTEM
+from tauraft.protocol.delegation import Delegated, actions_of, split_watcher
 
 Authority: TypeAlias = Callable[
     [str, Rank, str], Refused | None
@@ -32,6 +33,26 @@ def refused_to(rank: Rank, what: str) -> Refused | None:
     )
 
 
+def refused_to_delegate(rank: Rank) -> Refused | None:
+    """Return a ``Refused`` error unless a client of this ``rank`` may act for another caller (SAFETY 49)."""
+    if rank is Rank.MEMBER:
+        return None
+    return Refused(
+        "not-authorized",
+        f"acting for another caller needs a member's key, but this process has a key of rank {rank.word}; nothing changed",
+    )
+
+
+def watch_refusal(authority: Authority | None, peer_id: str, rank: Rank, table: str) -> Refused | None:
+    """Return a ``Refused`` error unless the client, or the caller that ``table`` names, may watch that table."""
+    table, caller = split_watcher(table)
+    if caller is None:
+        return None if authority is None else authority(peer_id, rank, f"watch:{table}")
+    if authority is None:
+        return refused_to_delegate(rank)
+    return refused_to_delegate(rank) or authority(*caller, "commands") or authority(*caller, f"watch:{table}")
+
+
 def refusal(
     authority: Authority,
     decode: Callable[[bytes], Message[Any]],
@@ -43,7 +64,8 @@ def refusal(
 ) -> Refused | None:
     """Ask the plugins to authorize the message in ``payload``. Return a ``Refused`` error, or None if it is allowed.
 
-    Commands nested in the message, such as the parts of a transaction, are checked too.
+    Commands nested in the message, such as the parts of a transaction, are checked too. If the message acts for
+    another caller, the plugins are asked about that caller instead.
     """
     if depth > MAX_PART_DEPTH:
         return None  # validation rejects it later, because it is nested too deeply
@@ -56,5 +78,12 @@ def refusal(
         found = authority(peer_id, rank, f"{verb}:{message.fsm}/{message.tag}")
         if found is not None:
             return found
+    elif isinstance(message, Delegated):
+        if (found := refused_to_delegate(rank)) is not None:
+            return found
+        peer_id, rank = message.peer_id, message.rank
+        for action in actions_of(message):
+            if (found := authority(peer_id, rank, action)) is not None:
+                return found
     inner = (refusal(authority, decode, peer_id, rank, verb, part, depth + 1) for part in parts)
     return next(filter(None, inner), None)

@@ -272,7 +272,8 @@ class SnapshotMover:
             raise SnapshotNotFound(_ABANDONED)
         view = machine.freeze()
         writer = self._store.begin(SnapshotMeta(view.index, view.term, view.membership))
-        row_count, written, hashes = sum(map(len, machine.tables)) + len(machine.sessions), 0, 0
+        row_count = sum(map(len, machine.tables)) + len(machine.sessions) + len(machine.requests.records)
+        written = hashes = 0
         gathered: deque[tuple[str, Any, Any]] = deque()
 
         def write_gathered() -> None:

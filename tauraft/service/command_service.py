@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -77,7 +78,8 @@ from tauraft.protocol import (
     system as system,
 )
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
-from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal
+from tauraft.protocol.delegation import split_watcher
+from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
 from tauraft.service.client_ends import ClientEnd, LocalEnd, StreamEnd
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.reason_teller import ReasonTeller
@@ -822,11 +824,11 @@ class CommandService:
     # ---- their watches and other requests ----
 
     def _watch(self, end: ClientEnd, watch: Watch) -> None:
-        refusal = None if self._authority is None else self._authority(end.peer_id, end.rank, f"watch:{watch.table}")
+        refusal = watch_refusal(self._authority, end.peer_id, end.rank, watch.table)
         if refusal is not None:
             self._requests.fail(end, watch.watch, refusal)
         else:
-            self._watches.watch(end, watch)
+            self._watches.watch(end, replace(watch, table=split_watcher(watch.table)[0]))
 
     def _call(self, end: ClientEnd, call: Call) -> None:
         if call.method in RELAY_CALLS and self.relay is not None:

@@ -23,7 +23,7 @@ from tauraft.fsm import Message
 from tauraft.keys import Rank
 from tauraft.limits import MAX_HELD_BYTES
 from tauraft.protocol import Ask, Call, Failed, Hello, Open, Response, Submit, ToReplica, Watch, encode
-from tauraft.replica import Authority, Replica, refusal
+from tauraft.replica import Authority, Replica, refusal, watch_refusal
 from tauraft.service.client_ends import ClientEnd, LocalEnd
 from tauraft.service.relay_calls import answer_relay_call
 from tauraft.service.relay_route import RelayRoute
@@ -191,7 +191,7 @@ class Relay:
             case Ask():
                 error, about = self._refusal_of(authority, end, "query", message.payload), (message.request, 0, 0)
             case Watch():
-                error, about = authority(end.peer_id, end.rank, f"watch:{message.table}"), (message.watch, 0, 0)
+                error, about = watch_refusal(authority, end.peer_id, end.rank, message.table), (message.watch, 0, 0)
             case Call():
                 error, about = authority(*asked_by(end, message), f"call:{message.method}"), (message.request, 0, 0)
             case _:

@@ -21,9 +21,11 @@ from tauraft.fsm.payloads import encode_answer
 from tauraft.keys import Rank
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_PENDING, MAX_PENDING_BYTES
 from tauraft.machine import PluginErrors
+from tauraft.names import SYSTEM
 from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, Failed, Response
+from tauraft.protocol.delegation import AskFor, DelegatedQuery
 from tauraft.records import transient
-from tauraft.replica import Authority, ServedReplica, refusal, refused_to
+from tauraft.replica import Authority, ServedReplica, refusal, refused_to, refused_to_delegate
 from tauraft.service.client_ends import ClientEnd
 from tauraft.service.shares import Shares, too_many
 from tauraft.service.sql_turns import SqlTurns
@@ -176,12 +178,21 @@ class Requests:
             self.fail(end, ask.request, future)
             return
         try:
-            query = replica.decode(ask.payload)
+            query, rank = replica.decode(ask.payload), end.rank
+            if query.fsm == SYSTEM and isinstance(query, DelegatedQuery):
+                if (refused := refused_to_delegate(rank)) is not None:
+                    raise refused
+                if not isinstance(query, AskFor):  # ``ask`` has authorized it, which is all that it asks
+                    end.deliver(Response(ask.request, index, encode_answer(query, None)))
+                    return
+                if len(query.queries) != 1:
+                    raise errors.InvalidCommand(f"AskFor takes one query, got {len(query.queries)}")
+                rank, query = query.rank, replica.decode(query.queries[0])
             if not isinstance(query, Query):
                 raise errors.InvalidCommand(
                     f"expected a Query, got the command {type(query).__name__}; send it with submit()"
                 )
-            refused = refused_to(end.rank, f"{query.fsm}/{query.tag}") if query.by_operator else None
+            refused = refused_to(rank, f"{query.fsm}/{query.tag}") if query.by_operator else None
             if refused is not None:
                 raise refused
             now_ns = replica.now_of_reads_ns(ask.seen_now_ns)

@@ -392,8 +392,10 @@ class World:
             if replica is None:
                 continue
             machine = replica.machine
-            # The tables' digests cover only rows, but the sessions must be equal too.
-            books = hashlib.sha256(b"".join([session.encode() for session in machine.sessions])).digest()[:16]
+            # The tables' digests cover only rows, but the sessions and request ids must be equal too.
+            encoded = [session.encode() for session in machine.sessions]
+            encoded += [record.key + record.encode() for record in machine.requests.records.values()]
+            books = hashlib.sha256(b"".join(encoded)).digest()[:16]
             machine.tables.fold(machine.tables.stale_rows)
             rows = sum([table.digest for table in machine.tables if table.owner not in self.fickle])
             state = rows ^ int.from_bytes(books, "big")

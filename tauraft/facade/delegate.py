@@ -1,0 +1,268 @@
+"""Lets a gateway, such as the HTTP server, use a cluster for a caller that has no connection of its own.
+
+Every request is authorized with the caller's peer id and rank. The caller may have a detached session, which any member
+serves, and may give each command an id, so that a retry takes effect once. This module only validates and wraps the
+requests. docs/internals/detached-sessions.md explains what the cluster does with them.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from tauraft import errors
+from tauraft.client.watch import Frame, State, Subscription, WatchRequest, watch_request
+from tauraft.engine.bridge import AsyncPending
+from tauraft.facade.caller_core import CallerCore, transaction_of
+from tauraft.fsm import Command, Query, TableName
+from tauraft.fsm.checks import check_seconds, check_text
+from tauraft.fsm.codec import INT_MAX
+from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.handle import AsyncWatch, check_timeout
+from tauraft.keys import Rank
+from tauraft.limits import MAX_NAME_BYTES, MAX_REQUEST_ID_BYTES, MAX_SESSION_TTL_S, MIN_SESSION_TTL_S, SECOND_NS
+from tauraft.protocol.delegation import (
+    SESSION_GONE,
+    WAIT_TIMED_OUT,
+    AskFor,
+    AuthorizeFor,
+    CloseFor,
+    DelegatedCommand,
+    DelegatedQuery,
+    KeepAliveFor,
+    OpenFor,
+    RunFor,
+    watcher_suffix,
+)
+from tauraft.types import Consistency
+
+if TYPE_CHECKING:
+    from tauraft.facade._blocking.primitives import Primitives
+    from tauraft.facade.primitives import AsyncPrimitives
+
+R = TypeVar("R")
+K = TypeVar("K")
+V = TypeVar("V")
+
+SECRET_BYTES: Final = 32
+_CREDENTIAL: Final = re.compile(r"([1-9][0-9]{0,18})\.([A-Za-z0-9_-]{43})")
+
+
+@dataclass(frozen=True, slots=True)
+class SessionGrant:
+    """A detached session. ``id`` is public, and ``credential`` is the secret with which the session is used.
+
+    The caller may rely on the session for ``ttl`` seconds from when it sent the request, less a margin for clock drift.
+    """
+
+    id: int
+    credential: str = field(repr=False)
+    ttl: float
+
+
+class Delegate:
+    """Acts for one caller. It is cheap to create, and can be awaited in any asyncio or trio loop.
+
+    Args:
+        cluster: A started cluster object, sync or async, that has a member's key.
+        peer: The caller's name for ``tauraft_authorize``. It must be the same at every member, because it is the scope
+            of the request ids that have no session.
+        rank: The rank of the key that the caller has proven.
+    """
+
+    __slots__ = ("_caller", "peer", "rank")
+
+    def __init__(self, cluster: AsyncPrimitives | Primitives, peer: str, rank: Rank) -> None:
+        if not rank.includes(Rank.CLIENT):
+            raise errors.Refused("not-authorized", "a join token cannot be used to send requests; nothing changed")
+        check_text(peer, "peer", most=MAX_NAME_BYTES)
+        self._caller: CallerCore = cluster._caller
+        self.peer, self.rank = peer, rank
+
+    async def submit(
+        self,
+        command: Command[R],
+        *,
+        session: str | None = None,
+        request_id: str | None = None,
+        wait: float = 0.0,
+        timeout: float | None = None,
+    ) -> R:
+        """Run ``command`` and return its answer.
+
+        Cancel this call if the caller disconnects. That withdraws its wait or grant, unless a retry shares it.
+
+        Args:
+            command: The command. With a ``request_id``, every retry must build an equal one.
+            session: The credential of a detached session. Commands that wait or hold something need one.
+            request_id: The caller's id for this request. A retry within 120 s of the answer gets the same answer.
+            wait: How many seconds the command may wait, for a lock for example, before it raises ``WaitTimeout``.
+            timeout: How many seconds the cluster may take beyond that. The default is the cluster object's timeout.
+
+        Raises:
+            SessionLost: The detached session has ended, or the credential is wrong.
+            Unavailable: There was no answer. The caller may retry with the same id at any member.
+        """
+        if not isinstance(command, Command):
+            raise TypeError(f"submit takes a Command, not {type(command).__name__}")
+        if request_id is not None:
+            check_text(request_id, "request_id", most=MAX_REQUEST_ID_BYTES)
+            if not request_id:
+                raise errors.InvalidArgument("request_id must not be empty; nothing was sent", option="request_id")
+        wait = check_seconds(wait, "wait", 0.0)
+        session_id, secret = (0, b"") if session is None else _parse(session)
+        commands = (encode_message(command),)
+        wrapped = RunFor(self.peer, self.rank, commands, session_id, secret, request_id or "", int(wait * SECOND_NS))
+        answer: R = decode_answer(command, await self._send(wrapped, timeout, wait))
+        return answer
+
+    async def transaction(
+        self,
+        *commands: Command[Any],
+        session: str | None = None,
+        request_id: str | None = None,
+        timeout: float | None = None,
+    ) -> tuple[Any, ...]:
+        """Run ``commands`` atomically and return their answers. The other arguments are those of ``submit``."""
+        answers = await self.submit(transaction_of(commands), session=session, request_id=request_id, timeout=timeout)
+        return tuple(decode_answer(command, data) for command, data in zip(commands, answers, strict=True))
+
+    async def query(
+        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None
+    ) -> R:
+        """Run a read-only query and return its answer."""
+        if not isinstance(query, Query):
+            raise TypeError(f"query takes a Query, not {type(query).__name__}")
+        data = await self._ask(AskFor(self.peer, self.rank, (encode_message(query),)), consistency, timeout)
+        answer: R = decode_answer(query, data)
+        return answer
+
+    async def authorize(self, action: str) -> None:
+        """Raise ``Refused`` unless ``tauraft_authorize`` lets the caller perform ``action``, such as "call:status"."""
+        await self._ask(AuthorizeFor(self.peer, self.rank, action), "stale", None)
+
+    def watch(
+        self,
+        table: TableName[K, V],
+        *,
+        key: K | None = None,
+        low: K | None = None,
+        high: K | None = None,
+        since_revision: int | None = None,
+        with_state: bool = False,
+    ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
+        """Watch the rows of ``table``. The arguments are those of the cluster object's ``watch``."""
+        request = watch_request(
+            table, key=key, low=low, high=high, since_revision=since_revision, with_state=with_state
+        )
+        request = replace(request, watcher=watcher_suffix(self.peer, self.rank))
+        return AsyncWatch(_WatchOpener(self._caller), request, lambda frame: (frame,))
+
+    async def open_session(
+        self, ttl: float = 15.0, label: str | None = None, *, secret: bytes | None = None
+    ) -> SessionGrant:
+        """Open a detached session that ends ``ttl`` seconds after its last keepalive.
+
+        ``secret`` is random by default, so a retry opens another session. A call with the same 32 unguessable bytes
+        returns the same session for as long as that lives.
+        """
+        ttl = check_seconds(ttl, "ttl", MIN_SESSION_TTL_S)
+        if ttl > MAX_SESSION_TTL_S:
+            raise errors.InvalidArgument(
+                f"ttl must be from {MIN_SESSION_TTL_S:g} to {MAX_SESSION_TTL_S:g} s, got {ttl:g} s; nothing was sent",
+                option="ttl",
+            )
+        if label is not None:
+            check_text(label, "label", most=MAX_NAME_BYTES)
+        if secret is None:
+            secret = self._caller.engine.entropy(SECRET_BYTES)
+        elif len(secret) != SECRET_BYTES:
+            raise errors.InvalidArgument(
+                f"secret must have {SECRET_BYTES} bytes, got {len(secret)}; nothing was sent", option="secret"
+            )
+        command = OpenFor(self.peer, self.rank, sha256(secret).digest(), round(ttl * SECOND_NS), label)
+        session_id = decode_answer(command, await self._send(command))
+        return SessionGrant(session_id, f"{session_id}.{urlsafe_b64encode(secret).decode().rstrip('=')}", ttl)
+
+    async def keep_alive(self, session: str) -> SessionGrant:
+        """Renew the session with this credential. Raises ``SessionLost`` if it has ended."""
+        command = KeepAliveFor(self.peer, self.rank, *_parse(session))
+        return SessionGrant(command.session, session, decode_answer(command, await self._send(command)) / SECOND_NS)
+
+    async def close_session(self, session: str) -> bool:
+        """End the session with this credential, which releases all that it holds. Return False if there is none."""
+        try:
+            await self._send(CloseFor(self.peer, self.rank, *_parse(session)))
+        except errors.SessionLost:
+            return False
+        return True
+
+    async def _send(self, command: DelegatedCommand, timeout: float | None = None, wait: float = 0.0) -> bytes:
+        caller = self._caller
+        seconds = wait + (check_timeout(timeout) or caller.timeout)
+        try:
+            reply = caller._submission(AsyncPending, command, seconds, None)
+            reply.begin(caller._begin)
+            data: bytes = await reply.result()
+        except (errors.SessionLost, errors.WaitTimeout) as error:  # of the gateway's session, not of the caller's
+            raise errors.Unavailable(
+                "this member got no answer from the cluster in time; the request may have taken effect",
+                outcome="unknown",
+            ) from error
+        except errors.Refused as error:
+            if error.code == WAIT_TIMED_OUT:
+                raise errors.WaitTimeout(str(error)) from None
+            if error.code == SESSION_GONE:
+                # An earlier attempt may have run while the session was alive.
+                is_retry = isinstance(command, RunFor) and command.request_id
+                raise errors.SessionLost(str(error), outcome="unknown" if is_retry else "not-applied") from None
+            raise
+        return data
+
+    async def _ask(self, query: DelegatedQuery, consistency: str, timeout: float | None) -> bytes:
+        caller = self._caller
+        try:
+            reply = caller._question(AsyncPending, query, consistency, check_timeout(timeout))
+            reply.begin(caller._begin)
+            data: bytes = await reply.result()
+        except errors.SessionLost as error:  # of the gateway's session
+            raise errors.Unavailable("this member lost contact with the cluster", outcome="not-applied") from error
+        return data
+
+
+class _WatchOpener:
+    """Opens an async watch through a cluster object that may be sync."""
+
+    def __init__(self, caller: CallerCore) -> None:
+        self._caller = caller
+        self.now, self.close_watch = caller.now, caller.close_watch
+
+    @property
+    def is_forked(self) -> bool:
+        return self._caller.is_forked
+
+    async def open_watch(self, request: WatchRequest) -> Subscription:
+        caller = self._caller
+        subscription, reply = caller._subscription(AsyncPending, request)
+        try:
+            reply.begin(caller._begin)
+            await reply.comes_within(caller.timeout)
+            caller._must_be_watching(reply)
+        except BaseException:
+            caller.close_watch(subscription)
+            raise
+        return subscription
+
+
+def _parse(credential: str) -> tuple[int, bytes]:
+    """Return the session id and the secret in a credential. The error does not quote it, because it may be valid."""
+    found = _CREDENTIAL.fullmatch(credential)
+    if found is None or int(found[1]) > INT_MAX:
+        raise errors.InvalidArgument(
+            "session must be the credential that opening a session returned, not its id; nothing was sent",
+            option="session",
+        )
+    return int(found[1]), urlsafe_b64decode(found[2] + "=")

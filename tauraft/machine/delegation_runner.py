@@ -1,0 +1,327 @@
+"""Applies the commands that a gateway sends for its callers: detached sessions, request ids and shared waits.
+
+Two sessions take part. The *gateway's* session carries an *attempt*, and receives its answer. The caller's command runs
+in the caller's *detached* session, or in none. One command may have several attempts, because its caller may retry it
+through any gateway. docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from hmac import compare_digest
+from typing import Any
+
+from tauraft import errors
+from tauraft.errors import InvalidCommand, Overloaded, Refused, TauraftError
+from tauraft.fsm import Message
+from tauraft.fsm.codec import names_of
+from tauraft.fsm.payloads import encode_answer
+from tauraft.keys import Rank
+from tauraft.limits import (
+    MAX_ATTEMPTS,
+    MAX_DETACHED_WAITS,
+    MAX_REQUEST_IDS,
+    MAX_SESSION_BYTES,
+    MAX_SESSIONS,
+    REQUEST_ID_NS,
+    SECOND_NS,
+)
+from tauraft.machine.context import SessionlessContext, needs_session
+from tauraft.machine.registry import Registry
+from tauraft.machine.request_ledger import Request, RequestLedger
+from tauraft.machine.runner import Result
+from tauraft.machine.session_runner import SessionRunner
+from tauraft.machine.sessions import OpenTicket, Outcome, Session, SharedWait, StoredAnswer
+from tauraft.names import SYSTEM
+from tauraft.protocol import TRY_NS, AnswerKind
+from tauraft.protocol.delegation import (
+    SESSION_GONE,
+    WAIT_TIMED_OUT,
+    Attempt,
+    CloseFor,
+    DelegatedCommand,
+    KeepAliveFor,
+    OpenFor,
+    RunFor,
+)
+from tauraft.protocol.system import Open, Withdraw
+
+_Answer = tuple[AnswerKind, bytes]
+
+
+class DelegationRunner(SessionRunner):
+    """The base class of ``Machine`` that runs commands for the callers of gateways."""
+
+    def __init__(self, registry: Registry) -> None:
+        super().__init__(registry)
+        self.requests = RequestLedger()
+        self._sessionless = SessionlessContext(self)
+
+    def _run_delegated(self, gateway: Session, sequence: int, hash_: bytes, command: DelegatedCommand) -> None:
+        """Run a gateway's command, and store its answer in the gateway's session unless it waits."""
+        answer: _Answer | None
+        try:
+            if gateway.rank is not Rank.MEMBER:
+                raise Refused("not-authorized", "acting for another caller needs a member's key; nothing changed")
+            if isinstance(command, RunFor):
+                answer = self._run_for(command, gateway, sequence, hash_)
+            else:
+                answer = AnswerKind.VALUE, encode_answer(command, self._change_session(command))
+        except TauraftError as error:  # the errors of handlers are answers already, and do not come here
+            answer = AnswerKind.ERROR, errors.encode(error)
+        if answer is not None:
+            self._reply(gateway, sequence, hash_, answer)
+        self._deliver_effects()
+
+    # Sessions.
+
+    def _change_session(self, command: OpenFor | KeepAliveFor | CloseFor) -> int | None:
+        if isinstance(command, OpenFor):
+            return self._open_detached(command)
+        session = self._session_of(command)
+        if isinstance(command, CloseFor):
+            self._end(session.id)
+            return None
+        self._expire_in(session, session.ttl_ns)
+        return session.ttl_ns
+
+    def _open_detached(self, command: OpenFor) -> int:
+        # The nonce is longer than a client's may be, so no attached session has it.
+        nonce = bytes([command.rank.value]) + command.secret_hash * 2
+        known = self.sessions.opened_by(nonce)
+        if known is None:
+            # Sessions are limited by peer and by host. Each rank counts as one of both, apart from all real ones.
+            place = f"detached/{command.rank.word}"
+            self._open(
+                Open(nonce, command.secret_hash, command.ttl_ns, place, place, 0, command.label, "", command.rank)
+            )
+            opened = self.sessions.opened_by(nonce)
+            if opened is None:
+                raise Overloaded(
+                    f"too many sessions: the cluster allows {MAX_SESSIONS}, and the detached sessions of one rank may "
+                    "be only as many as remain free; no session was opened",
+                    retry_after=1.0,
+                )
+            opened.shared_waits = {}
+            return opened.id
+        if (known.ttl_ns, known.label) != (command.ttl_ns, command.label):
+            raise _id_reused()
+        if known.expires_ns <= self.now_ns:
+            raise _session_gone()
+        self.sessions.to_change(known.id)
+        self._expire_in(known, known.ttl_ns)  # the caller counts the ttl from this request
+        return known.id
+
+    def _session_of(self, command: RunFor | KeepAliveFor | CloseFor) -> Session:
+        """Return the detached session that the caller may use, or raise ``Refused`` (SAFETY 49)."""
+        session = self.sessions.to_change(command.session)
+        if session is None or session.shared_waits is None or session.expires_ns <= self.now_ns:
+            raise _session_gone()
+        if not compare_digest(session.secret_hash, sha256(command.secret).digest()):
+            raise _session_gone()
+        if not command.rank.includes(session.rank):
+            raise Refused(
+                "not-authorized",
+                f"this session was opened with the rank {session.rank.word}, but the caller has the rank "
+                f"{command.rank.word}; nothing changed",
+            )
+        return session
+
+    def _end(self, session_id: int) -> None:
+        session = self.sessions.to_change(session_id)
+        if session is not None and session.shared_waits:
+            waits, session.shared_waits = session.shared_waits, {}
+            gone = AnswerKind.ERROR, errors.encode(_session_gone())
+            for wait in waits.values():
+                for attempt in wait.attempts:
+                    self._answer_attempt(attempt, gone)
+        super()._end(session_id)
+
+    # Commands.
+
+    def _run_for(self, command: RunFor, gateway: Session, sequence: int, hash_: bytes) -> _Answer | None:
+        """Run a caller's command unless an earlier attempt has. Return None if ``_hand_over`` answers the attempt."""
+        if len(command.commands) != 1:
+            raise InvalidCommand(f"RunFor takes one command, got {len(command.commands)}; nothing changed")
+        [payload] = command.commands
+        session = self._session_of(command) if command.session else None
+        wait_ns = max(command.wait_ns, TRY_NS)
+        request = None
+        if command.request_id:
+            request = Request.of(command.request_id, payload, command.session, command.peer_id, command.rank)
+            if (answer := self._stored_answer(request)) is not None:
+                return answer
+            if session is not None and (waiting := _waiting_as(session, request)) is not None:
+                self._join(session, waiting, gateway, sequence, hash_)
+                self._limit_wait(session.id, waiting, wait_ns)
+                return None
+            if not self.requests.has_capacity(request):
+                raise Overloaded(
+                    f"too many request ids: the cluster stores {MAX_REQUEST_IDS} for {REQUEST_ID_NS // SECOND_NS} s, "
+                    "and one session or rank may have only as many as remain free; nothing changed",
+                    retry_after=1.0,
+                )
+        if (inactive := self._why_inactive(payload)) is not None:
+            raise inactive
+        message = self.registry.decode(payload)
+        if session is None:
+            return self._run_sessionless(message, request)
+        assert session.shared_waits is not None
+        is_full = len(session.tickets) >= MAX_DETACHED_WAITS or session.kept_bytes >= MAX_SESSION_BYTES
+        if is_full and wait_ns != TRY_NS:
+            raise errors.TooManyOutstanding(
+                f"{MAX_DETACHED_WAITS} commands of this session, or {MAX_SESSION_BYTES >> 20} MiB of them, are "
+                "waiting already; nothing changed"
+            )
+        own_sequence = self.revision + 1  # any command that waits takes this revision, so the number is unique
+        session.shared_waits[own_sequence] = SharedWait(request, [])
+        self._join(session, own_sequence, gateway, sequence, hash_)
+        kind, data, may_withdraw = self._execute(message, session.id, own_sequence)
+        revision = self._context.revision
+        if kind is None:
+            session.wait(own_sequence, OpenTicket(payload, b"", revision))
+            self._limit_wait(session.id, own_sequence, wait_ns)
+        else:
+            undo = payload if may_withdraw else None
+            self._store(session, own_sequence, kind, data, b"", undo, message.fsm, revision)
+        return None
+
+    def _stored_answer(self, request: Request) -> _Answer | None:
+        record = self.requests.get(request.key, self.now_ns)
+        if record is None:
+            return None
+        if record.command_hash != request.command_hash:
+            raise _id_reused()
+        if record.data is None:
+            raise Refused(
+                "answer-not-kept",
+                "the request with this id has run, but there was no capacity to store its answer; it was not run again",
+                outcome="unknown",
+            )
+        self.requests.make_final(record)
+        return record.kind, record.data
+
+    def _run_sessionless(self, message: Message[Any], request: Request | None) -> _Answer:
+        """Run a command whose session id is its own revision, which no real session has."""
+        usual = self._context
+        self._context = self._sessionless.replacing(usual)
+        try:
+            kind, data, _ = self._execute(message, self.revision + 1, 1, self._run_without_holding)
+        finally:
+            self._context = usual
+        assert kind is not None
+        self.checkpoints.answered(message.fsm, errors.without_details(data) if kind is AnswerKind.ERROR else data)
+        if request is not None:
+            self.requests.add(request, self.now_ns, kind, data, None)
+        return kind, data
+
+    def _run_without_holding(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
+        """Run a command, and raise ``Refused`` if it waits or if the end of its session would release something."""
+        assert session_id is not None
+        result = self._run_command(message, session_id, sequence)
+        readers = [self._fsms[name] for name in self._sessionless.readers]
+        if result[0] is None or (readers and self._would_release(readers, session_id)):
+            raise needs_session(message)
+        return result
+
+    # Attempts.
+
+    def _join(self, session: Session, own_sequence: int, gateway: Session, sequence: int, hash_: bytes) -> None:
+        """Let an attempt wait for the answer to a command of the detached ``session``."""
+        assert session.shared_waits is not None
+        attempts = session.shared_waits[own_sequence].attempts
+        if len(attempts) >= MAX_ATTEMPTS:
+            displaced = errors.Unavailable(
+                f"{MAX_ATTEMPTS} later retries of this request are waiting, and one of them gets the answer",
+                outcome="unknown",
+            )
+            self._answer_attempt(attempts.pop(0), (AnswerKind.ERROR, errors.encode(displaced)))
+        attempts.append((gateway.id, sequence))
+        attempt = Attempt(session.id, own_sequence, b"", 0, b"")
+        gateway.wait(sequence, OpenTicket(self.registry.encode(attempt), hash_, 0))
+
+    def _hand_over(self, session: Session, sequence: int, stored: StoredAnswer) -> None:
+        assert session.shared_waits is not None
+        wait = session.shared_waits.pop(sequence, None)
+        if wait is None:
+            return  # all its attempts were withdrawn, or the session is ending
+        answer = stored.kind, stored.data
+        if stored.kind is AnswerKind.WITHDRAWN:
+            timed_out = Refused(WAIT_TIMED_OUT, "the wait ran out and was withdrawn; nothing is held")
+            answer = AnswerKind.ERROR, errors.encode(timed_out)
+        undo = sole_attempt = None
+        if stored.undo is not None and len(wait.attempts) == 1:
+            key = b"" if wait.request is None else wait.request.key
+            undo = self.registry.encode(Attempt(session.id, sequence, stored.undo, stored.revision, key))
+            [sole_attempt] = wait.attempts
+        if wait.request is not None:
+            self.requests.add(wait.request, self.now_ns, *answer, sole_attempt)
+        for attempt in wait.attempts:
+            self._answer_attempt(attempt, answer, undo)
+
+    def _answer_attempt(self, attempt: tuple[int, int], answer: _Answer, undo: bytes | None = None) -> None:
+        gateway = self.sessions.to_change(attempt[0])
+        ticket = None if gateway is None else gateway.end_wait(attempt[1])
+        if gateway is not None and ticket is not None:
+            self._reply(gateway, attempt[1], ticket.hash, answer, undo)
+
+    def _reply(self, gateway: Session, sequence: int, hash_: bytes, answer: _Answer, undo: bytes | None = None) -> None:
+        """Store an attempt's answer. Unlike ``_store``, this leaves it out of the digests, which have it already."""
+        gateway.answer(sequence, StoredAnswer(*answer, hash_, self.revision, undo))
+        self._outcomes.append(Outcome(gateway.id, sequence, *answer))
+
+    def _undo_grant(
+        self, session_id: int, sequence: int, payload: bytes | None, revision: int, *, has_ended: bool = False
+    ) -> None:
+        assert payload is not None
+        if names_of(payload)[0] != SYSTEM:
+            super()._undo_grant(session_id, sequence, payload, revision, has_ended=has_ended)
+            return
+        attempt = self.registry.decode(payload)
+        assert isinstance(attempt, Attempt)
+        session = self.sessions.to_change(attempt.session)
+        if session is None or session.expires_ns <= self.now_ns:
+            return  # its end releases everything
+        if not attempt.granted:
+            self._leave_wait(session, attempt.sequence, (session_id, sequence))
+        elif not has_ended:  # a gateway that died may have passed the grant on (SAFETY 51)
+            self._undo_sole_grant(attempt, (session_id, sequence))
+
+    def _leave_wait(self, session: Session, own_sequence: int, leaving: tuple[int, int]) -> None:
+        """Remove an attempt from a waiting command, and withdraw the command if that was its last attempt."""
+        assert session.shared_waits is not None
+        wait = session.shared_waits.get(own_sequence)
+        if wait is None:
+            return  # it was answered while the gateway's session was ending
+        wait.attempts.remove(leaving)
+        if not wait.attempts:
+            del session.shared_waits[own_sequence]
+            self._withdraw(Withdraw(session.id, own_sequence, 0, True))
+
+    def _undo_sole_grant(self, attempt: Attempt, leaving: tuple[int, int]) -> None:
+        """Undo a grant whose attempt was withdrawn, unless a retry may have received it (SAFETY 51)."""
+        if attempt.request:
+            record = self.requests.get(attempt.request, self.now_ns)
+            if record is None or record.sole_attempt != leaving:
+                return
+            self.requests.remove(attempt.request)
+        super()._undo_grant(attempt.session, attempt.sequence, attempt.granted, attempt.revision)
+
+
+def _waiting_as(session: Session, request: Request) -> int | None:
+    """Return the sequence number under which ``request`` is waiting, if it is. Raises ``Refused`` for a reused id."""
+    assert session.shared_waits is not None
+    for sequence, wait in session.shared_waits.items():
+        if wait.request is not None and wait.request.key == request.key:
+            if wait.request != request:
+                raise _id_reused()
+            return sequence
+    return None
+
+
+def _session_gone() -> Refused:
+    return Refused(SESSION_GONE, "the session has expired or was closed, or its credential is wrong; open a new one")
+
+
+def _id_reused() -> Refused:
+    return Refused("request-id-reused", "this request id was already used for a different request; nothing changed")

@@ -1,0 +1,134 @@
+"""Stores the answers to requests by their ids, so that a retry at any member does not run again (SAFETY 50).
+
+The ledger is replicated state. A record leaves it only when it expires, or when its request is withdrawn without a
+trace. If there is no capacity, the caller must refuse the request. See docs/internals/detached-sessions.md.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+import msgpack
+
+from tauraft.keys import Rank
+from tauraft.limits import (
+    MAX_KEPT_ANSWER_BYTES,
+    MAX_REQUEST_IDS,
+    REQUEST_ID_NS,
+    SMALL_ANSWER_BYTES,
+    SNAPSHOT_WRITE_BYTES,
+)
+from tauraft.protocol import AnswerKind
+
+KEY_BYTES: Final = 16
+EXPIRED_AT_ONCE: Final = 2_048  # more than one log entry can add
+
+
+class Request(NamedTuple):
+    """Identifies a request that has an id. ``share`` is the session or rank against whose quota it counts."""
+
+    key: bytes
+    command_hash: bytes
+    share: int
+
+    @classmethod
+    def of(cls, request_id: str, payload: bytes, session: int, peer_id: str, rank: Rank) -> Request:
+        scope = [session] if session else [peer_id, rank.value]
+        key = blake2b(msgpack.packb([request_id, *scope]), digest_size=KEY_BYTES).digest()
+        return cls(key, blake2b(payload, digest_size=16).digest(), session or -rank.value)
+
+
+class Record(NamedTuple):
+    """An answered request. ``data`` is None if there was no capacity for the answer.
+
+    ``sole_attempt`` is the (session, sequence) of the only attempt that was given the answer. It is None if there have
+    been several, or if the answer cannot be withdrawn.
+    """
+
+    key: bytes
+    command_hash: bytes
+    share: int
+    expires_ns: int
+    kind: AnswerKind
+    data: bytes | None
+    sole_attempt: tuple[int, int] | None
+
+    def encode(self) -> bytes:
+        packed: bytes = msgpack.packb(self[1:])
+        return packed
+
+    @classmethod
+    def decode(cls, key: bytes, blob: bytes) -> Record:
+        command_hash, share, expires_ns, kind, data, sole_attempt = msgpack.unpackb(blob, use_list=False)
+        return cls(key, command_hash, share, expires_ns, AnswerKind(kind), data, sole_attempt)
+
+
+class RequestLedger:
+    """The records of one replica, in the order in which they expire."""
+
+    def __init__(self, records: Iterable[Record] = ()) -> None:
+        self.records: OrderedDict[bytes, Record] = OrderedDict()
+        self._counts: Counter[int] = Counter()  # by share
+        self._large_bytes = 0
+        for record in records:
+            self._insert(record)
+
+    def get(self, key: bytes, now_ns: int) -> Record | None:
+        record = self.records.get(key)
+        return record if record is not None and record.expires_ns > now_ns else None
+
+    def has_capacity(self, request: Request) -> bool:
+        """Return whether the request's share has fewer records than remain free."""
+        return self._counts[request.share] < MAX_REQUEST_IDS - len(self.records)
+
+    def add(
+        self, request: Request, now_ns: int, kind: AnswerKind, data: bytes, sole_attempt: tuple[int, int] | None
+    ) -> None:
+        self.remove(request.key)  # an expired record may still be here
+        fits = self._large_bytes + _large_bytes(data) <= MAX_KEPT_ANSWER_BYTES
+        self._insert(Record(*request, now_ns + REQUEST_ID_NS, kind, data if fits else None, sole_attempt))
+
+    def make_final(self, record: Record) -> None:
+        """Note that another attempt was given the answer, so that no withdrawal may undo it."""
+        self.records[record.key] = record._replace(sole_attempt=None)
+
+    def remove(self, key: bytes) -> None:
+        record = self.records.pop(key, None)
+        if record is not None:
+            self._large_bytes -= _large_bytes(record.data)
+            self._counts[record.share] -= 1
+            if not self._counts[record.share]:
+                del self._counts[record.share]
+
+    def remove_expired(self, now_ns: int) -> None:
+        """Remove a batch of the expired records."""
+        for _ in range(EXPIRED_AT_ONCE):
+            oldest = next(iter(self.records.values()), None)
+            if oldest is None or oldest.expires_ns > now_ns:
+                return
+            self.remove(oldest.key)
+
+    def _insert(self, record: Record) -> None:
+        self.records[record.key] = record
+        self._counts[record.share] += 1
+        self._large_bytes += _large_bytes(record.data)
+
+
+def in_batches(records: Iterable[Record], max_rows: int) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Yield batches of (key, encoded record) for a snapshot, limited by count and by size."""
+    rows, size = list[tuple[bytes, bytes]](), 0
+    for record in records:
+        rows.append((record.key, blob := record.encode()))
+        size += len(blob)
+        if len(rows) == max_rows or size > SNAPSHOT_WRITE_BYTES:
+            yield rows
+            rows, size = [], 0
+    if rows:
+        yield rows
+
+
+def _large_bytes(data: bytes | None) -> int:
+    return len(data) if data is not None and len(data) > SMALL_ANSWER_BYTES else 0
