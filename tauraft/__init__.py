@@ -11,9 +11,10 @@
 ``Client`` connects to a cluster without storing a replica. ``tauraft.testing`` provides clusters for tests, and
 ``tauraft.fsm`` lets you write your own state machines.
 
-For those who change tauraft: importing this package is cheap, because libp2p, DuckDB, trio and cryptography are imported only when they are
-needed. A name is imported from its module when it is first used (PEP 562); ``_EXPORTS`` says which module has it. ``_exported.pyi`` tells
-type checkers the same and is generated from it. To export a name, add it to ``_EXPORTS`` and run ``make fix``.
+A note for contributors: importing this package is cheap, because libp2p, DuckDB, trio and cryptography are imported
+only when they are needed. A name is imported from its module when it is first used (PEP 562); ``_EXPORTS`` says which
+module has it. ``_exported.pyi`` tells type checkers the same and is generated from it. To export a name, add it to
+``_EXPORTS`` and run ``make fix``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``python -m tauraft`` is ``tauraft``."""
+"""Runs the ``tauraft`` command line when the package is started with ``python -m tauraft``."""
 
 from __future__ import annotations
 

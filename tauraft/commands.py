@@ -1,4 +1,4 @@
-"""The commands of all bundled handles, for ``transaction(...)`` and ``kv.transaction(then=...)``."""
+"""Re-exports the built-in commands, such as ``Put`` and ``Enqueue``, for use in transactions."""
 
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.fencing.messages import CheckHold

@@ -105,18 +105,18 @@ def unpack_value(plain: Any) -> Any:
 
 
 def origin_of(kind: type) -> bytes:
-    """Return a checksum of where a class is defined, which tells classes of the same name apart.
+    """Return a checksum of the module and qualified name of a class, to distinguish classes of the same name.
 
-    It has a fixed size, so the size of a stored answer does not depend on the name under which a member imported the
-    module.
+    The checksum has a fixed size, so the size of a stored error does not depend on the module's name on each member.
     """
     return crc32(f"{kind.__module__}:{kind.__qualname__}".encode(errors="replace")).to_bytes(4, "big")
 
 
 def best_match(candidates: list[type], origin: bytes) -> type | None:
-    """Choose among classes of one name: the newest with that origin, or else the only definition that exists.
+    """Choose which of several classes with the same name a received value belongs to.
 
-    The second case covers a class that has moved, or whose module is ``__main__`` on one side.
+    Prefer the newest class that is defined in the same place as the sender's. Otherwise accept a class only if there is
+    a single definition. That covers a class that has moved, or whose module is ``__main__`` on one side.
     """
     newest = {origin_of(kind): kind for kind in candidates}
     return newest.get(origin, candidates[-1] if len(newest) == 1 else None)

@@ -160,7 +160,7 @@ class QueueEmpty(_Coded):
 
 
 class Mismatch(_Coded):
-    """The permits, parties or count differ from those that this name was first used with."""
+    """A semaphore, barrier or similar primitive was used with different settings than it was created with."""
 
 
 class UpgradeRefused(_Coded):
@@ -247,9 +247,9 @@ class SessionLost(Unavailable):
 
 
 class Suspended(Unavailable):
-    """The member cannot serve the request for now, and resumes by itself.
+    """The member is temporarily unable to serve the request, and recovers by itself.
 
-    If its disk is full, it serves only stale reads. While it loads a large snapshot, it refuses those.
+    A member with a full disk serves only stale reads. A member that is loading a large snapshot refuses stale reads.
     """
 
     outcome: Outcome = "not-applied"
@@ -459,14 +459,17 @@ def _from_details(details: list[Any], by_code: type[TauraftError], message: str)
 
 
 def _definitions(kind: type) -> list[type]:
-    """List the classes defined at the same place as ``kind``, as by a function that builds several plugins."""
+    """Return all classes with the module and qualified name of ``kind``. A class factory can create several."""
     place = kind.__module__, kind.__qualname__
     same = [other for other in _BY_NAME.get(kind.__name__, ()) if (other.__module__, other.__qualname__) == place]
     return same if kind in same else [kind]
 
 
 def _from_code(kind: type[TauraftError], code: str, message: str) -> TauraftError:
-    """Rebuild an error that came without details. A constructor like its base's is called: it may set attributes."""
+    """Rebuild an error from its code and message alone.
+
+    The constructor is called if it accepts the standard arguments, because it may set attributes.
+    """
     with suppress(Exception):
         error = kind(code, message) if issubclass(kind, Refused) and not issubclass(kind, _Coded) else kind(message)
         if kind.__module__ == __name__ or _has_text(error, message):
@@ -475,7 +478,7 @@ def _from_code(kind: type[TauraftError], code: str, message: str) -> TauraftErro
 
 
 def _restore(kind: type[TauraftError], args: tuple[Any, ...], state: dict[str, Any]) -> TauraftError:
-    """Create an error from its state, without calling its ``__new__`` or ``__init__``. Pickles name this function."""
+    """Create an error from its saved state without calling its constructor. Pickled errors refer to this function."""
     builtin: Any = kind
     while builtin.__module__ != "builtins":
         builtin = builtin.__base__

@@ -1,14 +1,16 @@
-"""What the author of a handle imports: how to send commands, watch tables, run background work and detect a lost hold.
+"""The API for writing a plugin's client-side classes, called *handles*.
 
-A handle is a class that wraps an ``AsyncSubmitter``, which every cluster and client object is. If it awaits only what
-this module and ``tauraft.holds`` offer, it works in any event loop, and ``tauraft twin`` can generate its sync version.
+A handle wraps a cluster or client object (an ``AsyncSubmitter``), through which it sends commands, watches tables and
+runs background work. If it awaits only what this module and ``tauraft.holds`` offer, it works in any event loop, and
+``tauraft twin`` can generate its sync version.
 
-A handle that grants holds takes an ``AsyncHolder`` instead, and builds on ``tauraft.holds``. The holder's ``tenure``
-renews a hold, and declares it lost in time (SAFETY 2, 17). ``AsyncBackgroundWork`` is for work that starts and stops
-with the cluster object.
+A handle that acquires locks or similar *holds* takes an ``AsyncHolder`` instead, and builds on ``tauraft.holds``. Its
+``tenure`` method renews a hold in the background, and marks it as lost before the cluster expires it (SAFETY 2, 17).
+``AsyncBackgroundWork`` is for work that starts and stops with the cluster object.
 
 ``submitter.watch(TABLE, low="a/", high="a0")`` follows the rows in a range of keys. It yields a ``Frame`` for each
-command, or a ``State`` if frames were missed. ``map`` converts these to the handle's own events:
+command, with the rows that it changed, or a ``State`` with all current rows if changes were missed. ``map`` converts
+these to the handle's own events:
 
     def leaders(self) -> AsyncWatch[Leader | None]:
         return self._cluster.watch(TERMS, key=self.name, with_state=True).map(_leaders_of)
@@ -16,7 +18,7 @@ command, or a ``State`` if frames were missed. ``map`` converts these to the han
 The ``check_`` functions validate arguments before anything is sent. They raise ``TypeError`` for a wrong type, and
 ``InvalidArgument`` for a wrong value.
 
-How commands reach the engine is left to ``engine.bridge`` and ``facade.caller``. The bundled handles are in
+``engine.bridge`` and ``facade.caller`` pass the commands to tauraft's background thread. The bundled handles are in
 ``tauraft_primitives``.
 """
 
@@ -76,8 +78,9 @@ class AsyncSubmitter(Protocol):
     async def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
         """Run ``command`` exactly once and return its answer.
 
-        When ``timeout`` expires, a command that waits raises ``WaitTimeout`` and holds nothing. Any other command
-        raises ``Unavailable``, whose ``outcome`` says whether it may have taken effect.
+        If ``timeout`` expires while the command is waiting, for example for a lock, the command is cancelled and
+        ``WaitTimeout`` is raised. For other commands a timeout raises ``Unavailable``, whose ``outcome`` says whether
+        the command may have taken effect.
         """
 
     async def query(
@@ -108,12 +111,13 @@ class AsyncSubmitter(Protocol):
         since_revision: int | None = None,
         with_state: bool = False,
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
-        """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``. None means no
-        bound.
+        """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``.
+
+        None means no bound.
 
         The watch yields the changes from the moment it is entered, or all changes after ``since_revision``. With
-        ``with_state``, it first yields the current rows as a ``State``. No frame is skipped or repeated, even after a
-        reconnection. If some frames are no longer kept, it yields a ``State`` instead.
+        ``with_state``, it first yields the current rows as a ``State``. No change is skipped or repeated, even after a
+        reconnection. If some changes are no longer available, it yields a ``State`` instead.
         """
 
 
@@ -149,17 +153,21 @@ class Submitter(Protocol):
         since_revision: int | None = None,
         with_state: bool = False,
     ) -> Watch[Frame[K, V] | State[K, V]]:
-        """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``. None means no
-        bound.
+        """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``.
+
+        None means no bound.
 
         The watch yields the changes from the moment it is entered, or all changes after ``since_revision``. With
-        ``with_state``, it first yields the current rows as a ``State``. No frame is skipped or repeated, even after a
-        reconnection. If some frames are no longer kept, it yields a ``State`` instead.
+        ``with_state``, it first yields the current rows as a ``State``. No change is skipped or repeated, even after a
+        reconnection. If some changes are no longer available, it yields a ``State`` instead.
         """
 
 
 class Tenure(Protocol):
-    """Tracks how long a hold can be relied on. Any thread can check it, without asking the cluster."""
+    """Tracks until when this process may rely on a lock or other hold.
+
+    Any thread can check it, without contacting the cluster.
+    """
 
     @property
     def deadline(self) -> float:
@@ -180,16 +188,18 @@ class Tenure(Protocol):
 
     @property
     def state(self) -> bridge.SignalState:
-        """The state of a signal that is set when the hold is lost, but not when it is released."""
+        """The shared state behind the hold's ``lost`` signal, which is set on a loss but not on a normal release."""
 
     def restart(self, *, ttl: float, started: float) -> None:
-        """Replace the ttl with a new one that the cluster has granted, counted from ``started``. A lost hold stays
-        lost.
+        """Give the hold a new TTL, counted from ``started``, after the cluster has extended it.
+
+        This has no effect on a hold that is already lost.
         """
 
     def renew_by(self, renewal: Command[Any]) -> None:
-        """Renew the hold periodically with ``renewal`` from now on. It is lost if that is refused or answered with
-        ``()``.
+        """Start renewing the hold periodically by sending the command ``renewal``.
+
+        The hold is marked as lost if the cluster refuses a renewal or answers it with an empty tuple.
         """
 
     def end(self) -> None:
@@ -203,38 +213,40 @@ class Tenure(Protocol):
         """
 
     def lose(self) -> None:
-        """Declare the hold lost now, whatever its deadline, so that the work under it stops."""
+        """Mark the hold as lost now, even before its deadline, so that the code that relies on it stops."""
 
     def lose_when(self, command: Command[Any]) -> None:
-        """Submit ``command``, which waits, and declare the hold lost when it is answered or refused.
+        """Mark the hold as lost as soon as the cluster answers or refuses ``command``.
 
-        If the hold is released first, the command is withdrawn.
+        ``command`` is submitted now, and should wait in the cluster until the hold is revoked. It is cancelled if the
+        hold is released first.
         """
 
     def return_by(self, command: Callable[[], Command[A]], returned: Callable[[A, float], object]) -> None:
-        """Acquire the hold again in the next session if this one is lost, unless the hold was released before.
+        """Arrange to reacquire the hold automatically if the session is lost before the hold is released.
 
-        ``command()`` is submitted in the new session, and ``returned(answer, started)`` is called to make a new tenure.
-        Both run on the engine's thread, and must neither block nor raise.
+        In the next session, the result of ``command()`` is submitted, and ``returned(answer, started)`` is called to
+        start tracking the new hold. Both run on tauraft's background thread, and must neither block nor raise.
         """
 
     def body_begins(self) -> None:
-        """Record the start of a block that is cancelled if this hold is lost.
+        """Record that an async ``with`` block, which is cancelled if this hold is lost, has started.
 
-        Closing the cluster object waits briefly for the block to end, before others are granted the hold.
+        Closing the cluster object waits briefly for the block to end before the hold is released.
         """
 
     def body_ended(self) -> None:
-        """Record the end of the block that ``body_begins`` announced, however it ended."""
+        """Record that the block passed to ``body_begins`` has ended, whether normally or by an exception."""
 
     def block_begins(self) -> None:
-        """Record that this thread begins a block that cannot be cancelled.
+        """Record that this thread has entered a synchronous ``with`` block that relies on this hold.
 
-        If the hold's session is lost, the thread's calls to the cluster raise ``LockLost`` until the block ends.
+        Such a block cannot be cancelled. If the session is lost, the thread's calls to the cluster raise ``LockLost``
+        instead, until the block ends.
         """
 
     def block_ended(self) -> None:
-        """Record the end of the block that ``block_begins`` announced, however it ended."""
+        """Record that the block reported to ``block_begins`` has ended, whether normally or by an exception."""
 
     def leaving(self) -> Work:
         """Mark the hold as being released, so that a concurrent ``close()`` waits for the release.
@@ -245,7 +257,7 @@ class Tenure(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RaftStanding:
-    """Whether the connected replica ``leads`` Raft. ``changed`` is set when this may be out of date."""
+    """Says whether the connected replica is the Raft leader. The signal ``changed`` is set when that may have changed."""
 
     leads: bool
     changed: bridge.SignalState
@@ -253,13 +265,14 @@ class RaftStanding:
 
 @dataclass(frozen=True, slots=True)
 class Recall:
-    """Describes how a hold is taken away. Its holder is notified first, and the next in line gets it after the release
-    (SAFETY 46).
+    """Describes how a client learns that one of its holds is being revoked, and how it responds (SAFETY 46).
 
-    ``listen(known)`` makes a command that waits until this session has a recalled hold whose token is not in ``known``.
-    Its answer lists the tokens of all recalled holds. One such command serves all holds with the same ``listen``.
-    It keeps waiting after the last release, so declare its class with ``only_listens=True``.
-    ``give_back`` is sent once this process considers the hold lost.
+    ``listen(known)`` builds a long-polling command. The command waits until this session has a revoked hold whose token
+    is not in ``known``, and returns the tokens of all revoked holds. The client then marks those holds as lost and
+    sends ``give_back``, after which the next waiter gets them.
+
+    All holds with the same ``listen`` function share one such command. It keeps waiting even after they are released,
+    so declare its class with ``only_listens=True``.
     """
 
     token: int
@@ -269,10 +282,16 @@ class Recall:
 
 class _TenureMaker(Protocol):
     def whoami(self) -> Owner:
-        """Describe this process for others to see. ``peer_id`` is the connected replica's, or empty if it is unknown."""
+        """Return this process's identity, as other clients see it in a lock's holder or waiters.
+
+        Its ``peer_id`` is that of the connected replica, or empty if that is unknown.
+        """
 
     def now(self) -> float:
-        """Return CLOCK_BOOTTIME in seconds. For a tenure, read it *before* submitting the command that acquires."""
+        """Return the current time of the clock that holds use (CLOCK_BOOTTIME), in seconds.
+
+        To get the ``started`` argument of ``tenure``, call this *before* submitting the command that acquires the hold.
+        """
 
     def place(self) -> tuple[str, bool]:
         """Return the pair (peer id of the local node, whether this process runs that node).
@@ -281,15 +300,15 @@ class _TenureMaker(Protocol):
         """
 
     def raft_standing(self) -> RaftStanding:
-        """Return whether the connected replica leads Raft, as far as this process knows."""
+        """Return whether the connected replica is the Raft leader, as far as this process knows."""
 
     def tenure(
         self, *, ttl: float | None, started: float, renewal: Command[Any] | None, recall: Recall | None = None
     ) -> Tenure:
-        """Begin to track a hold that was just granted.
+        """Start tracking a lock or other hold that the cluster has just granted.
 
-        With ``ttl=None`` it lasts as long as the session. Otherwise it lasts ``ttl`` seconds from ``started``, and each
-        successful ``renewal`` extends it. Pass ``recall`` if others may take the hold away.
+        With ``ttl=None``, the hold lasts as long as the session. Otherwise it lasts ``ttl`` seconds from ``started``,
+        and the command ``renewal`` is sent periodically to extend it. Pass ``recall`` if the hold can be revoked.
         """
 
     def begin_work(self) -> Work:
@@ -307,13 +326,13 @@ class _TenureMaker(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Reminder:
-    """Describes what to log when a command has waited for more than ``after`` seconds.
+    """Describes the log message to write when a command has waited for more than ``after`` seconds.
 
-    ``ask(session)`` makes a query, given the session's id. ``tell`` gets the answer and returns a sentence for the log,
-    or None to log nothing. It runs on a thread of its own, and never after the wait has ended.
+    ``ask(session_id)`` builds a query, for example for the holder of a lock. ``tell`` turns the query's answer into the
+    message, or returns None to log nothing. It runs in a separate thread, and never after the wait has ended.
 
-    A process sends one such query at a time, however many of its callers wait. Callers that wait for the same ``what``
-    share one log line, which also counts the others that wait.
+    A process sends one such query at a time. Callers that wait for the same resource (``what``) share one message,
+    which includes their number.
     """
 
     ask: Callable[[int], Query[Any]]
@@ -354,7 +373,10 @@ class _BackgroundWork:
         """
 
     def on_stop(self) -> None:
-        """Stop whatever runs outside ``tasks``. This is called just before the session ends, and must not block."""
+        """Stop any work that was not started through ``self.tasks``.
+
+        This is called just before the session ends, and must not block.
+        """
 
 
 class AsyncBackgroundWork(_BackgroundWork):
@@ -374,10 +396,11 @@ class AsyncBackgroundWork(_BackgroundWork):
         self.tasks = AsyncTasks()
 
     async def on_start(self) -> None:
-        """Begin the work. This is called once the cluster object can serve, and an exception fails its ``start()``.
+        """Start the background work. This is called once the cluster object is ready.
 
-        If the cluster object is running already, ``cluster.background`` starts this as a task. An exception is then
-        logged, and ``await work.tasks.settled()`` waits until the start is over.
+        An exception here makes the cluster object's ``start()`` fail. If the object is already running,
+        ``cluster.background`` runs this method as a task and only logs an exception. ``await work.tasks.settled()``
+        waits for that task.
         """
 
     async def wait_stopped(self, timeout: float) -> None:
@@ -393,9 +416,10 @@ class BackgroundWork(_BackgroundWork):
         self.tasks = Tasks()
 
     def on_start(self) -> None:
-        """Begin the work. This is called once the cluster object can serve, and an exception fails its ``start()``.
+        """Start the background work. This is called once the cluster object is ready.
 
-        If the cluster object is running already, ``cluster.background`` calls this and raises its exception.
+        An exception here makes the cluster object's ``start()`` fail. If the object is already running,
+        ``cluster.background`` calls this method and propagates the exception.
         """
 
     def wait_stopped(self, timeout: float) -> None:
@@ -502,7 +526,10 @@ Opening: TypeAlias = Annotated[T, "opened"]
 
 
 class AsyncOpen:
-    """Makes an ``AsyncOpening``; the sync version returns the result unchanged."""
+    """Wraps a coroutine so that its result can be awaited or used in ``async with``.
+
+    The sync counterpart, ``Open``, returns its argument unchanged.
+    """
 
     @staticmethod
     def of(opening: Coroutine[Any, Any, E]) -> AsyncOpening[E]:
@@ -516,7 +543,7 @@ class Open:
 
 
 class _Watcher(Protocol):
-    """What a watch needs of the cluster object that made it."""
+    """The methods of a cluster object that a watch calls."""
 
     @property
     def is_forked(self) -> bool: ...
@@ -533,7 +560,10 @@ class _WatchOpener(_Watcher, Protocol):
 
 
 class _Watch(Generic[R]):
-    """What the async and the sync watch share. ``translate`` turns a frame or state into any number of events."""
+    """The common base of ``AsyncWatch`` and ``Watch``.
+
+    ``translate`` converts each received change into a list of events.
+    """
 
     def __init__(self, caller: Any, request: WatchRequest, translate: Callable[[Any], Iterable[R]]) -> None:
         self._caller = caller
@@ -545,10 +575,10 @@ class _Watch(Generic[R]):
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether changes may be happening that this watch does not receive for now.
+        """Whether the watch has lost contact with the cluster's leader, and may be missing recent changes.
 
-        This becomes True 4 to 7 s after the watch last had contact with a leader through an up-to-date replica. The
-        watch keeps trying, and continues without a gap.
+        This becomes True 4 to 7 s after contact is lost. The watch keeps reconnecting, and then delivers all the
+        changes that it missed.
         """
         return self._entered().is_cut_off
 
@@ -601,16 +631,14 @@ class AsyncWatch(AsyncWith, _Watch[R]):
     _caller: _AsyncWatchOpener
 
     def map(self, translate: Callable[[R], Iterable[S]]) -> AsyncWatch[S]:
-        """Return a new watch, not yet entered, that yields the events that ``translate`` makes of each event of this
-        one.
-        """
+        """Return a new, unstarted watch that replaces each event with the events that ``translate`` returns for it."""
         before = self._translate
         return AsyncWatch(
             self._caller, self._request, lambda frame: (made for item in before(frame) for made in translate(item))
         )
 
     def require_leader(self) -> AsyncWatch[R]:
-        """Return a new watch, not yet entered, that raises ``NoLeader`` instead of waiting while it ``is_cut_off``.
+        """Return a new, unstarted watch that raises ``NoLeader`` instead of waiting when it cannot reach a leader.
 
         Events that have already arrived are yielded first. The watch remains usable after the error, and continues
         without a gap when the cluster can be reached again.
@@ -662,16 +690,14 @@ class Watch(With, _Watch[R]):
     _caller: _WatchOpener
 
     def map(self, translate: Callable[[R], Iterable[S]]) -> Watch[S]:
-        """Return a new watch, not yet entered, that yields the events that ``translate`` makes of each event of this
-        one.
-        """
+        """Return a new, unstarted watch that replaces each event with the events that ``translate`` returns for it."""
         before = self._translate
         return Watch(
             self._caller, self._request, lambda frame: (made for item in before(frame) for made in translate(item))
         )
 
     def require_leader(self) -> Watch[R]:
-        """Return a new watch, not yet entered, that raises ``NoLeader`` instead of waiting while it ``is_cut_off``.
+        """Return a new, unstarted watch that raises ``NoLeader`` instead of waiting when it cannot reach a leader.
 
         Events that have already arrived are yielded first. The watch remains usable after the error, and continues
         without a gap when the cluster can be reached again.
@@ -718,9 +744,9 @@ Returned: TypeAlias = Annotated[T, "returned"]
 
 
 class AsyncLossGuard:
-    """Cancels the body of its ``with`` block when one of ``tenures`` is lost. ``was_cut`` then becomes True.
+    """Cancels the body of its ``with`` block, and sets ``was_cut``, when one of the holds in ``tenures`` is lost.
 
-    A body that ends in another task than it began in, as in an async generator, cannot be cancelled.
+    A block that moves to another task, as can happen in an async generator, cannot be cancelled.
     """
 
     def __init__(self, *tenures: Tenure) -> None:
@@ -786,7 +812,7 @@ class AsyncHere:
 
     @staticmethod
     def scope() -> int:
-        """Return a number for the running asyncio or trio task. No other task or thread of this process ever has it."""
+        """Return a number that identifies the running asyncio or trio task uniquely within this process."""
         return bridge.task_number()
 
 

@@ -89,7 +89,7 @@ def _record(cls: type[T], refuses_changes: bool = True) -> type[T]:
 
 
 def _own_fields(cls: type) -> dict[str, dataclasses.Field[Any]] | None:
-    """None: there is something about this class that is left to the standard library."""
+    """Return the fields that ``cls`` declares, or None if the class needs the standard ``dataclass`` decorator."""
     body = vars(cls)
     above = [base.__dataclass_params__ for base in cls.__bases__ if hasattr(base, "__dataclass_params__")]
     if type(cls) is not type or not _MADE_HERE.isdisjoint(body) or above not in ([], [_ALIKE["__dataclass_params__"]]):

@@ -176,11 +176,12 @@ class TableInfo:
 
 @dataclass(frozen=True, slots=True)
 class StopVerdict:
-    """The answer to whether a member can be stopped without an outage. It is true if the member can be stopped.
+    """The result of ``can_stop``: whether a member can be stopped without an outage. It is truthy if so.
 
-    ``reason`` says why it cannot, and ``away`` has the peer ids of the members that the cluster would need. If
-    ``is_final`` is true, waiting does not help, because the cluster has too few members. ``is_reserved`` says whether
-    the stop was reserved. ``namespaces`` lists the namespaces that were checked, or the one that objected.
+    Otherwise ``reason`` explains why not, and ``away`` has the peer ids of the members that would have to be available.
+    ``is_final`` means that waiting will not help, because the cluster has too few members. ``is_reserved`` says whether
+    later checks count this member as stopped. ``namespaces`` lists the namespaces that were checked, or the one that
+    cannot spare the member.
     """
 
     can_stop: bool

@@ -57,7 +57,7 @@ class Mailbox(Protocol):
         """Run ``call`` at the end of the current iteration of the caller's loop. Called from that loop."""
 
     def wake(self) -> None:
-        """Wake the caller's loop, or drop its waiters if the loop has ended. The engine calls this once per turn."""
+        """Wake the caller's event loop, or drop its waiters if the loop has ended. Called once per batch of results."""
 
     def new_handle(self) -> Any: ...
 
@@ -745,7 +745,7 @@ class Feed(Awaited):
         self._wake_takers()
 
     def set_interrupted(self, is_interrupted: bool) -> None:
-        """Make every wait for an item return at once, or stop doing so. Call this on the engine thread."""
+        """Set whether waits for an item return at once, even if there is none. Call this on the engine thread."""
         self._is_interrupted = is_interrupted
         if is_interrupted:
             self._wake_takers()

@@ -293,10 +293,10 @@ class Engine:
         self._turns -= 1
 
     def linger(self) -> None:
-        """Wait at most ``LINGER_S`` for the next post from the caller that was woken last.
+        """Wait briefly (``LINGER_S``) for the next request from the caller that was just answered.
 
-        Call this between turns, once all requests are answered. It waits only if that caller was equally fast the
-        previous time and no other caller has kept the engine busy since.
+        Call this when all requests are answered. It waits only if that caller sent its previous request equally fast,
+        and no other caller has used the engine since.
         """
         if self._turns or self._loop_clock is not None or not self.completions.have_woken():
             return
@@ -323,10 +323,10 @@ class Engine:
         self._lingers = False
 
     def expect_successor(self) -> None:
-        """Note that the caller of the current post needs no answer and may post again immediately.
+        """Note that the current request needs no answer, so its caller may send another one immediately.
 
-        This happens in a loop of short ``with`` blocks, for example. If the caller did post again last time, the turn
-        waits at most ``FOLLOWS_S`` for the next post, so that both reach the cluster together.
+        This happens when a loop releases and reacquires a lock, for example. If that caller did so last time, the
+        engine waits up to ``FOLLOWS_S`` for the next request, so that both reach the cluster together.
         """
         self._may_be_followed = True
 
@@ -387,7 +387,7 @@ class Engine:
             call(argument)
 
     def _request_flush(self) -> None:
-        """Schedule an empty turn, so that work deferred from outside a turn still gets flushed."""
+        """Schedule a round of processing without input, so that deferred callbacks and wake-ups are carried out."""
         if self._turns or self._is_flush_due:
             return
         if self._lane is None:
@@ -447,7 +447,7 @@ class Engine:
             self._lane.add(self._ringer, self._ring)
 
     async def _end_turns(self) -> None:
-        """Run an empty turn whenever a task has completed callers outside a turn, so that those callers are woken."""
+        """Wake the callers whose results a task has completed outside the engine's normal rounds of processing."""
         while True:
             await self._flush.wait()
             self._flush = trio.Event()

@@ -6,10 +6,10 @@ import ctypes
 
 
 def return_free_memory() -> None:
-    """Release the free pages that glibc's malloc retains. With another C library, do nothing.
+    """Return the free pages that glibc's malloc retains to the operating system. Do nothing with other C libraries.
 
-    glibc keeps a heap for each thread, so what one thread's objects occupied is not reused for another's. This changes no
-    setting of the process.
+    glibc keeps a heap for each thread, so memory that one thread has freed is otherwise not reused by another. This
+    changes no setting of the process.
     """
     libc = ctypes.CDLL(None)
     if hasattr(libc, "malloc_trim"):

@@ -21,9 +21,10 @@ def memory_limit_bytes(root: str = "/") -> int | None:
 
 
 def sql_memory_bytes(configured_bytes: int, root: str = "/") -> int:
-    """Return the memory limit for the SQL process. The default is lowered to half of what it shares with the node.
+    """Return the memory limit for the SQL child process.
 
-    Resource limits do not count, because they apply to each process separately.
+    The default is capped at half of the host's or cgroup's memory, which it shares with the node. Resource limits
+    (``ulimit``) are ignored, because they apply to each process separately.
     """
     if configured_bytes != SQL_MEMORY_BYTES:
         return configured_bytes

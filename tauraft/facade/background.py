@@ -84,7 +84,7 @@ class AsyncBackground:
                 logger.exception("%s.wait_stopped failed", type(work).__qualname__)
 
     def _begin(self, work: AsyncBackgroundWork) -> bool:
-        """Claim the start of ``work``, and return whether this call won the claim and must call ``on_start``."""
+        """Atomically mark ``work`` as started. Return True if this call did so and must therefore call ``on_start``."""
         if not self._claim(work, "start"):
             return False
         if work.tasks.is_closed:

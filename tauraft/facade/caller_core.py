@@ -186,7 +186,7 @@ class CallerCore(OfThisProcess):
 
     @property
     def may_follow(self) -> bool:
-        """Whether this caller was started and has closed, so that a ``successor`` may start."""
+        """Whether this caller was started and has since closed, so that the cluster object may be restarted."""
         return self.phase == _CLOSED and self._engine is not None
 
     def successor(self) -> Self:
@@ -765,7 +765,7 @@ class KeptHost(Protocol):
 
     @property
     def is_settled(self) -> trio.Event:
-        """Set when the node can be used."""
+        """An event that is set when the node is ready for use."""
 
 
 class HostKeeperCore(CallerCore):

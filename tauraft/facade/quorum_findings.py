@@ -1,8 +1,8 @@
-"""Produces the findings of `tauraft doctor` about the quorum and the health of each member.
+"""Produces the findings of ``tauraft doctor`` about the quorum and the health of each member.
 
-Advice here can cost the cluster its quorum or split it, so it follows two rules. A member that does not answer the
-check is taken for gone only if the health model and all connections agree. And a node that finds no leader may be the
-one that is cut off, so it advises nothing that changes the membership.
+Wrong advice here could lose the quorum or split the cluster, so it follows two rules. A member that does not answer is
+reported as gone only if the leader's health information and all other members agree. A node that finds no leader may
+itself be cut off, so it never advises a membership change.
 """
 
 from __future__ import annotations

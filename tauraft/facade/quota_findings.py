@@ -14,7 +14,7 @@ from tauraft.types import Finding
 
 
 def quota_findings(told: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
-    """Report a quota that is used up, and a state that no quota keeps within the members' memory."""
+    """Report if the quota is used up, or if no quota keeps the state within the members' memory."""
     answers = [one for one in told if "quota" in one]
     if not answers:
         return

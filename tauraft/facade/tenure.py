@@ -175,7 +175,9 @@ class EngineTenure(SignalState):
         self._blocks[work.number] = work
 
     def binds(self, caller: CallerCore) -> bool:
-        """Return whether this hold was lost with an earlier session of ``caller`` while its block still runs."""
+        """Return whether this hold was lost with an earlier session of ``caller``, and its ``with`` block is still
+        running.
+        """
         return caller is self._caller and caller.life is not self._life and not self.has_ended
 
     def _await(self, payload: bytes) -> None:
@@ -235,7 +237,7 @@ class EngineTenure(SignalState):
         return not self.has_ended and not self.is_set and now_ns < self._deadline_ns
 
     def lose_unless_kept(self, now_ns: int) -> bool:
-        """Return whether the hold has ended. If it has and was not released, declare it lost."""
+        """Return whether the hold has ended. If it ended without being released, mark it as lost."""
         if self.is_kept(now_ns):
             return False
         self._lose()
@@ -245,7 +247,7 @@ class EngineTenure(SignalState):
         return self.renew_at_ns <= by_ns
 
     def take_renewal(self) -> bool:
-        """Clear the scheduled renewal time, which has come, and return whether the hold has a renewal command."""
+        """Handle the arrival of the renewal time: clear it, and return whether there is a renewal command to send."""
         # Written before ``_renewal`` is looked at, since ``renew_by`` does it the other way round.
         self.renew_at_ns = NEVER
         return self._renewal is not None
@@ -329,7 +331,10 @@ class RecallListener:
         self._caller.send_without_waiting(tenure.recall.give_back)
 
     def _lose_all(self) -> None:
-        """Release all holds because listening failed, so their recalls would be missed. The next hold restarts it."""
+        """Release all revocable holds, because the request that listens for revocations has failed.
+
+        Listening resumes when the next hold is acquired.
+        """
         self._is_listening = False
         held, self._held = self._held, {}
         for tenure in held.values():

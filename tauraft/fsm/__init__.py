@@ -156,9 +156,9 @@ class applies(Generic[C]):
     To make the caller wait, return the ``Ticket`` from ``context.wait`` instead of an answer.
 
     When the state has reached its quota, a command that would add to it is refused with ``QuotaExceeded``. With
-    ``uses_reserve=True``, the command may use a limited reserve above the quota, which all plugins share. Pass it for
-    commands whose rows go away by themselves, such as holds and waits, and for those needed to remove data. To change it
-    in a plugin that a cluster already runs, make a new version.
+    ``uses_reserve=True``, the command may use a limited reserve above the quota, which all plugins share. Use this
+    option for commands whose rows are temporary, such as locks and waiters, and for commands that are needed to remove
+    data. Changing the option requires a new version of the state machine.
     """
 
     def __init__(self, kind: type[C], *, uses_reserve: bool = False) -> None:
@@ -219,8 +219,9 @@ def session_ended(handler: Callable[[S, int, Context], R]) -> Callable[[S, int, 
     release about a hundred and return True. The handler is then called again for the rest, after other commands have
     had a chance to run.
 
-    The handler is also run as a trial for idle sessions, and its changes are rolled back. If no handler would change
-    anything, the session holds nothing that could expire, so its keepalives need not be written to the log.
+    tauraft also calls the handler for idle sessions that are still alive, and then rolls its changes back. If no
+    plugin's handler changes anything, the session holds nothing that could expire, so its keepalives need not be
+    written to the log.
     """
     return _mark(handler, "session_ended", None)
 
@@ -244,10 +245,11 @@ class Context(Protocol):
 
     @property
     def id_floor(self) -> int:
-        """The number above which a plugin's own sequences must continue, so that they never repeat.
+        """The lower bound for numbers that a plugin generates itself, such as order numbers.
 
-        It is 0 until `tauraft restore`, `recover` or `heal` discards writes, and with them the knowledge of which
-        numbers were issued. Take the next number as ``max(last, context.id_floor) + 1``. Revisions need no such care.
+        ``tauraft restore``, ``recover`` and ``heal`` discard writes, so a plugin's counter can fall back and repeat
+        numbers. They therefore raise this bound, which is otherwise 0. Compute the next number as
+        ``max(last, context.id_floor) + 1``. Revisions are raised automatically.
         """
 
     @property
@@ -282,9 +284,9 @@ class Context(Protocol):
         """A random generator seeded by the revision, so it gives the same numbers on every replica."""
 
     def wait(self, kind: type[Command[R]]) -> Ticket[R]:
-        """Create a ticket that makes the caller wait for a later ``answer``.
+        """Create a ticket that makes the caller wait until a handler passes it to ``context.answer``.
 
-        Store the ticket in a row, and return it from the handler of ``kind``.
+        ``kind`` is the class of the current command. Store the ticket in a table, and return it from the handler.
         """
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:
@@ -296,12 +298,12 @@ class Context(Protocol):
     def schedule(
         self, key: str, at_ns: int, command: Command[Any], *, clock: Literal["cluster", "wall"] = "cluster"
     ) -> None:
-        """Set a timer that runs ``command``, without a session, at ``at_ns``. It replaces this FSM's timer with the
-        same key.
+        """Schedule ``command`` to run at the time ``at_ns``, replacing this state machine's timer with the same key.
 
-        If the time has already passed, the command runs right after the timers that were due earlier. If a timer's own
-        command sets such a timer, it runs 10 ms later. A wall-clock timer may fire early, because all wall-clock timers
-        fire when that clock is set back, so its handler must check ``wall_ns``.
+        The command runs without a session. If the time has already passed, it runs right after the timers that were due
+        earlier. If one timer schedules another for a past time, the new one runs 10 ms later.
+
+        All wall-clock timers fire when the wall clock is set back, so their handlers must check ``wall_ns``.
         """
 
     def cancel(self, key: str) -> None:
@@ -311,17 +313,17 @@ class Context(Protocol):
         """Return another state machine for read-only access. It must be listed in this class's ``reads=``."""
 
     def is_held(self, token: int) -> bool:
-        """Return whether the hold with this fencing token is in force, whichever plugin issued it.
+        """Return whether this fencing token belongs to a lock or other hold that is still held, in any plugin.
 
         This asks the active state machines that inherit from ``tauraft.fsm.holds.IssuesTokens``.
         """
 
     def run(self, part: bytes) -> bytes:
-        """Run an encoded command or query of any active plugin as part of this command, and return its encoded answer.
+        """Run an encoded command or query of any plugin inside the current command, and return its encoded answer.
 
-        The part runs in the same session, and is rolled back if this command is. Afterwards ``revision`` is the part's
-        revision (docs/internals/commands.md). If the part is refused, only the part is rolled back, and its error is
-        raised. A command that would have to wait raises ``InvalidCommand``.
+        The nested command runs in the same session, and is rolled back if the current one is. Afterwards, ``revision``
+        is the nested command's revision (docs/internals/commands.md). If the nested command is refused, only it is
+        rolled back, and its error is raised. A command that would have to wait raises ``InvalidCommand``.
         """
 
 
@@ -345,8 +347,8 @@ class QueryContext(Protocol):
     def now_ns(self) -> int:
         """The current cluster time in nanoseconds.
 
-        Timers that are due by this time have already fired, so the tables never hold an overdue deadline that has a
-        timer.
+        All timers that are due by this time have already fired, so a query never sees a row that a timer should have
+        expired.
         """
 
     @property
@@ -574,7 +576,7 @@ def _tables_of(cls: type[FSM]) -> dict[str, tuple[Any, Any]]:
 
 
 def _checked(schema: Schema) -> Schema:
-    """Return ``schema``, after building its codec if that can reveal a default of the wrong type."""
+    """Return ``schema``. If it uses a type that is new in cluster level 3, first check the types of its defaults."""
     if schema.traits & SINCE_LEVEL_3:
         codec_of(schema)
     return schema

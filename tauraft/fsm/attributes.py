@@ -1,4 +1,4 @@
-"""Keeps a state machine's tables attached to it, and notices state that it keeps anywhere else."""
+"""Stores a state machine's tables on its instance, and warns if a handler keeps state in other attributes."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ def _unpacker(schema: Schema, freezes: bool) -> Unpack:
 
 
 def _composite(schema: Schema, freezes: bool, defaults: Sequence[Any], create: Callable[..., Any]) -> Unpack:
-    """Return the unpacker of a tuple or dataclass, whose last parts have the packed ``defaults``."""
+    """Return a batch decoder for a tuple or dataclass. ``defaults`` has the encoded defaults of its last fields."""
     parts = [_unpacker(part, freezes) for part in schema.parts]
     omitted = {len(parts) - count: list(defaults[len(defaults) - count :]) for count in range(len(defaults) + 1)}
 
@@ -84,9 +84,9 @@ def _composite(schema: Schema, freezes: bool, defaults: Sequence[Any], create: C
 
 
 def _sharing(column: Sequence[Any], shared: dict[Any, Any]) -> Sequence[Any]:
-    """Use one object for equal strings and ints, as the commands that wrote the rows often did.
+    """Deduplicate equal strings and ints, so that they share one object.
 
-    Otherwise a state would need more memory after a restart than before.
+    Rows written at run time often share such objects. Without this, a state would need more memory after a restart.
     """
     return list(map(shared.setdefault, column, column)) if set(map(type, column)) in ({int}, {str}) else column
 

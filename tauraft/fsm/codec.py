@@ -78,13 +78,11 @@ def message_codec(kind: type) -> ValueCodec:
 
 
 def codec_of(schema: Schema, *, freezes: bool = False, restores: bool = False) -> ValueCodec:
-    """Return the codec of a schema. The options never affect the bytes.
+    """Return the codec of a schema. The options affect decoding and validation, but never the encoded bytes.
 
-    With ``freezes``, mappings are decoded as ``FrozenMap`` instead of ``dict``, and a value of a registered type is
-    refused unless it is hashable. Tables use this.
-
-    With ``restores``, a field that a ``__post_init__`` converts a second time is set back to the value that was sent.
-    Clients use this for answers.
+    With ``freezes``, which tables use, mappings are decoded as ``FrozenMap`` instead of ``dict``, and values of
+    registered types must be hashable. With ``restores``, which clients use for answers, any change that a
+    ``__post_init__`` makes during decoding is undone.
     """
     return _build(
         schema,

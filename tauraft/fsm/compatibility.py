@@ -92,7 +92,10 @@ def check_readable(stored: Node, new: Node, path: str) -> None:
 
 
 class _Comparison:
-    """Walks two descriptions together. With ``may_lack``, the new one may lack what was added to the stored one."""
+    """Compares a stored schema with a new one, field by field.
+
+    With ``may_lack``, the new schema may omit fields and enum members that were added to the stored one.
+    """
 
     def __init__(self, *, may_lack: bool) -> None:
         self._may_lack = may_lack
@@ -143,7 +146,7 @@ class _Comparison:
         return {name: self._field(stored.get(name), new.get(name), path, name) for name in sorted({*stored, *new})}
 
     def _field(self, before: list[Any] | None, after: list[Any] | None, path: str, name: str) -> list[Any]:
-        """Merge one field, given as [node, default], or as None on the side that lacks it."""
+        """Merge two definitions of a field. Each is ``[type, default]``, or None if that schema lacks the field."""
         if before is None:
             assert after is not None
             if after[1] is None:
@@ -173,7 +176,7 @@ class _Comparison:
         return _sorted(stored | new)
 
     def _union(self, stored: dict[str, Node], new: dict[str, Node], path: str) -> dict[str, Node]:
-        """Merge unions without tags, in which a stored value belongs to the member that has its msgpack type."""
+        """Merge two schemas of an untagged union, whose alternatives are distinguished by their msgpack type."""
         merged = dict(new)
         for label, before in stored.items():
             rivals = [label] if label in new else [one for one in new if _forms(new[one]) & _forms(before)]
@@ -217,7 +220,7 @@ def _members(node: Node) -> dict[str, Node]:
 
 
 def _label(node: Node) -> str:
-    """Return the key of a member in a union without tags. No two members of one union have the same."""
+    """Return the key that identifies one alternative of an untagged union. It is unique within the union."""
     return f"{node[0]} {' '.join(sorted(_forms(node)))}"
 
 

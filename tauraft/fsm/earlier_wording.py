@@ -1,6 +1,6 @@
-"""The texts that stored errors have below cluster level 3, by their current text (``tauraft.fsm.wording``).
+"""Maps current error messages to the wording that releases up to 0.3.0 use (``tauraft.fsm.wording``).
 
-Members of earlier releases produce exactly these values, so they must never be edited.
+Error messages are part of the replicated state, and older members produce exactly these texts. Never edit them.
 """
 
 from __future__ import annotations

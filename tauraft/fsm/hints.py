@@ -12,13 +12,13 @@ if sys.version_info >= (3, 14):
     import annotationlib
 
     def own_annotations(kind: type) -> Mapping[str, Any]:
-        """Return the annotations that the class itself declares. A name that is not defined yet is no error."""
+        """Return the annotations of this class, without inherited ones. Unresolved forward references are allowed."""
         return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
 
 else:
 
     def own_annotations(kind: type) -> Mapping[str, Any]:
-        """Return the annotations that the class itself declares. A name that is not defined yet is no error."""
+        """Return the annotations of this class, without inherited ones. Unresolved forward references are allowed."""
         return inspect.get_annotations(kind)
 
 

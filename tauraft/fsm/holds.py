@@ -48,7 +48,7 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class QueuePosition:
-    """The holder that a request waits for, why and since when it holds, and how many requests are ahead in the queue."""
+    """A waiter's view of a lock's queue: who holds the lock, why and since when, and how many waiters are ahead."""
 
     holder: Owner | None
     reason: str | None
@@ -96,10 +96,10 @@ class IssuesTokens:
 
 
 def portion(held: Iterable[T], context: Context) -> tuple[list[T], bool]:
-    """Split off the next batch of what an ended session held, for a ``@session_ended`` handler.
+    """Return the next batch of items to release after a session has ended, and whether more items remain.
 
-    Return the batch and whether more is left. The handler releases the batch and returns that flag, so that it is
-    called again after other commands have run. A session with 10,000 locks then delays nobody for long.
+    A ``@session_ended`` handler releases the batch and returns the flag. It is then called again after other commands
+    have run, so that a session with 10,000 locks does not block other clients.
     """
     if context.level < ENDS_IN_PORTIONS:
         return list(held), False

@@ -23,7 +23,7 @@ from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES
 
 @lru_cache(maxsize=4096)
 def _packer(kind: Any) -> tuple[str, str, Callable[[Any], Any], bool]:
-    """Return the message's state machine, tag and packing function, and whether its own code may alter it."""
+    """Return a message's state machine name, tag and encoder, and whether user code may alter it during decoding."""
     if not isinstance(getattr(kind, "fsm", None), str) or not isinstance(kind.tag, str):
         raise TypeError(
             f"{kind.__name__} cannot be sent: it must subclass Command or Query with fsm=..., and have no field named "

@@ -1,11 +1,11 @@
-"""Builds the codec of a frozen dataclass from the codecs of its fields.
+"""Builds the encoder and decoder of a frozen dataclass from those of its fields.
 
-A dataclass is stored as an array of its fields, which ends at the last field that differs from its default. A message is
-stored as a map of the fields that differ from their defaults. In both forms, a reader that lacks a new field can read
-every value that does not use it, and equal values have equal bytes with and without it (docs/internals/releases.md).
+A dataclass is stored as an array of its fields, without trailing fields that have their default value. A message is
+stored as a map, without any field that has its default value. Adding a field with a default therefore does not change
+the bytes of existing values, and older releases can still read them (docs/internals/releases.md).
 
-These loops run for every row and message. They recognise the scalars that need no conversion inline, because a function
-call for each field would cost more than the rest of the work.
+This code runs for every row and message. It handles simple types such as int and str inline, because a function call
+for each field would take longer than the rest of the work.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ _COMPARED_DIRECTLY: Final = (type(None), bool, int, str, bytes)
 
 
 def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
-    """Return the field's default in packed form, or ``REQUIRED`` if it has none or the default has the wrong type.
+    """Return the field's encoded default value, or ``REQUIRED`` if it has no default that can be encoded.
 
-    Codecs use the rules of level 2 at every level. A default that earlier releases could not pack was never left out,
-    and the bytes of a value must not change.
+    By default this applies the encoding rules of release 0.3.0 (cluster level 2). A field whose default that release
+    could not encode was always written out, and must still be, so that the stored bytes do not change.
     """
     if not field.has_default:
         return REQUIRED
@@ -58,7 +58,10 @@ def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
 
 
 def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool) -> ValueCodec:
-    """Return the codec that stores the dataclass as an array. See ``codec_of`` for ``restores``."""
+    """Return the codec that stores a dataclass as an array of its fields.
+
+    With ``restores``, any change that the class's ``__post_init__`` makes during decoding is undone.
+    """
     name, count = schema.cls.__name__, len(codecs)
     defaults = list(map(packed_default, schema.fields, codecs))
     makers = list(map(_default_maker, schema.fields, codecs, defaults))
@@ -152,10 +155,10 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
 def _packer(
     schema: Record, codecs: Sequence[ValueCodec], trailing: Sequence[tuple[Any, Function | None]]
 ) -> Callable[[Any], list[Any]]:
-    """Return a function that checks a dataclass and returns its packed fields as a list.
+    """Return a function that validates a dataclass instance and returns its encoded fields as a list.
 
-    ``trailing`` has (default, comparer) for the last fields, starting with the very last. The function leaves these
-    fields out for as long as they equal their defaults.
+    The function omits trailing fields that have their default value. ``trailing`` describes those fields in reverse
+    order, as pairs of the default and a comparison function.
     """
     kind, read = schema.cls, _reader(schema)
     packers = [(place, unconverted_classes(codec.schema), codec.pack) for place, codec in enumerate(codecs)]
@@ -187,7 +190,7 @@ def _packer(
 
 
 def _verified(schema: Record, pack: Function, unpack: Function, pack_again: Function) -> Function:
-    """Make ``pack`` refuse a value that a hand-written constructor would change when it is read."""
+    """Wrap the encoder ``pack`` so that it rejects a value that a custom ``__init__`` would alter during decoding."""
     if not schema.has_own_init:
         return pack
 
@@ -231,16 +234,16 @@ def _creator(schema: Record, restores: bool) -> Callable[..., Any]:
 
 
 def unconverted_classes(schema: Schema) -> frozenset[type]:
-    """Return the classes whose values are stored as they are in a field of this type."""
+    """Return the Python types, such as int, that a field of this schema stores without any conversion."""
     members = schema.parts if isinstance(schema, Union) and schema.tags is None else (schema,)
     return frozenset([one.cls for one in members if isinstance(one, Scalar) and one.cls in _UNCONVERTED])
 
 
 def _comparer(default: Any) -> Function | None:
-    """Return a function that checks whether a packed value has the bytes of ``default``.
+    """Return a function that checks whether a value would be encoded exactly like ``default``.
 
-    Returns None if it is enough to compare the type and the value. That is not enough for floats and containers, where
-    equal values can have different bytes (0.0 == -0.0, [1] == [True]).
+    Return None if comparing the type and the value is enough. It is not enough for floats and containers, where equal
+    values can have different encodings (0.0 == -0.0, [1] == [True]).
     """
     if type(default) in _COMPARED_DIRECTLY:
         return None
@@ -251,9 +254,10 @@ def _comparer(default: Any) -> Function | None:
 
 
 def _default_maker(field: Field, codec: ValueCodec, packed: Any) -> tuple[Callable[[], Any] | None, Any]:
-    """Return (a function that makes the value of an omitted field, None), or (None, the value) if it can be shared.
+    """Return how to fill in a field that the encoded data omits, as a pair (factory, value).
 
-    The value is what the reader would get if the default had been sent. It is ``REQUIRED`` if there is no default.
+    If one default object can be shared by all instances, it is the value and the factory is None. Otherwise the factory
+    creates a new default each time. The value is ``REQUIRED`` if the field has no default.
     """
     if packed is REQUIRED:
         return (field.make_default, None) if field.has_default else (None, REQUIRED)
@@ -264,7 +268,10 @@ def _default_maker(field: Field, codec: ValueCodec, packed: Any) -> tuple[Callab
 
 
 def _as_before_level_3(codecs: Sequence[ValueCodec], defaults: Sequence[Any], unpack: Function) -> Function:
-    """Make ``unpack`` fail below level 3 if earlier releases could not read a default, as in ``Colour | None = RED``."""
+    """Wrap the decoder ``unpack`` so that it reproduces a bug of release 0.3.0 while the cluster is below level 3.
+
+    That release failed to decode some enum defaults, such as ``Colour | None = RED``. All members must fail alike.
+    """
     try:
         for codec, default in zip(codecs, defaults, strict=True):
             if default is not REQUIRED and codec.schema.traits & (HAS_ENUM | MUTABLE | HAS_MAPPING) == HAS_ENUM:

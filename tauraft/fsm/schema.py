@@ -29,10 +29,10 @@ FLAWED: Final = 128  # See ``Schema.flaw``.
 
 
 class Schema:
-    """The base class of all nodes. ``parts`` holds the nodes directly inside this one.
+    """The base class of the nodes of a schema tree. ``parts`` holds the child nodes.
 
-    ``flaw`` explains why values of this type can be lost or misread, if an earlier release accepted the type all the
-    same (``tauraft.fsm.flaws``). It is empty for nearly all types.
+    ``flaw`` is normally empty. For an unsafe type that earlier releases accepted, it explains how values can be lost or
+    misread (``tauraft.fsm.flaws``).
     """
 
     __slots__ = ("flaw", "parts", "traits")
@@ -55,7 +55,7 @@ class Scalar(Schema):
 
 
 class Untyped(Schema):
-    """``Any``: a scalar that msgpack supports directly, or tuples and str-keyed dicts of such values."""
+    """The schema of ``Any``: a scalar that msgpack supports directly, or tuples and str-keyed dicts of such values."""
 
     __slots__ = ()
 
@@ -95,7 +95,7 @@ class FixedTuple(Schema):
 
 
 class Repeated(Schema):
-    """Any number of items of one type. ``spelling`` is the container that the annotation names."""
+    """The schema of a collection whose items have one type. ``spelling`` is the container type in the annotation."""
 
     __slots__ = ("item", "spelling")
 
@@ -117,7 +117,7 @@ class Map(Schema):
 
 
 class Union(Schema):
-    """A value of one of the types in ``parts``.
+    """The schema of a union of the types in ``parts``.
 
     If the stored forms of the members differ, a value is stored as it is and ``tags`` is None. Otherwise ``tags`` has a
     name for each member, and every value except None is stored as ``[tag, value]``.

@@ -25,7 +25,10 @@ _PLAIN: Final = (type(None), bool, int, float, str, bytes)
 
 
 def row_size(key: bytes, row: bytes, is_flat: bool) -> int:
-    """Return the size of an encoded row. ``is_flat`` only saves work, and False gives the same result for any row."""
+    """Return the size that an encoded row counts towards the quota.
+
+    Pass ``is_flat=True`` as a shortcut for rows that are known to have few fields. It does not change the result.
+    """
     size = ROW_BYTES + len(key) + len(row)
     return size if is_flat else size + VALUE_BYTES * (_extra_values(key) + _extra_values(row))
 

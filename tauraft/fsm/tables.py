@@ -317,7 +317,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             self.rows[key] = row
 
     def adopt(self, rows: Any, digest: int, size_bytes: int = 0) -> Any:
-        """Replace the table's contents with ``rows``, a SortedDict of that digest and size, and return the old rows."""
+        """Replace the table's contents with the SortedDict ``rows``, whose digest and size are given.
+
+        Return the old rows.
+        """
         before, self.rows = self.rows, rows
         self.digest, self.size_bytes, self.stale = digest, size_bytes, {}
         self.shape += 1
@@ -328,9 +331,9 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         return self.adopt(SortedDict(), 0, 0)
 
     def fold(self, max_rows: int, committed: Mapping[Any, Any] | None = None) -> int:
-        """Update the digest and the size for up to ``max_rows`` changed rows, and return how many were hashed.
+        """Update the table's checksum and size for up to ``max_rows`` changed rows, and return how many were processed.
 
-        ``committed`` has the committed row of each key that an open scope has changed.
+        For each key that an open transaction has changed, ``committed`` has the row from before that transaction.
         """
         count, stale, rows = min(max_rows, len(self.stale)), self.stale, self.rows
         for done in range(0, count, PROGRESS_ROWS):
@@ -372,7 +375,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
 @dataclass(frozen=True, slots=True)
 class Growth:
-    """The net effect of the open scopes. ``size_bytes`` and ``added_rows`` are negative if they removed more."""
+    """How much the open transactions have grown the state. The numbers are negative if the state has shrunk."""
 
     size_bytes: int
     added_rows: int
@@ -442,8 +445,9 @@ class TableSet:
         self.marks.append(len(self.journal))
 
     def commit(self) -> list[Change]:
-        """Close the innermost scope and keep its changes. Return the changes if it was the outermost scope, else
-        ``[]``.
+        """Commit the innermost transaction.
+
+        Return the list of changes if it was the outermost one, and ``[]`` otherwise.
         """
         self.marks.pop()
         journal = self.journal
@@ -467,7 +471,7 @@ class TableSet:
         return changes
 
     def rollback(self) -> None:
-        """Close the innermost scope, and undo all its changes."""
+        """Roll back the innermost transaction."""
         mark = self.marks.pop()
         journal = self.journal
         while len(journal) > mark:
@@ -505,7 +509,7 @@ class TableSet:
         return sum([table.size_bytes for table in self._tables.values()])
 
     def growth(self) -> Growth:
-        """Return how the changes of the open scopes would change the size."""
+        """Return how much the uncommitted changes would grow the state."""
         size = added = changed = 0
         for table, key, old in _first_changes(self.journal):
             new = table.rows.get(key, ABSENT)

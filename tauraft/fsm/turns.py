@@ -110,7 +110,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         return asked.ticket
 
     def _withdraw(self, name: str, ticket: Ticket[Grant], context: Context) -> None:
-        """Remove a request from the queue, or release the grant that its caller never learned of."""
+        """Cancel a waiting request. If it was granted before its caller learned of that, release the grant."""
         asked = self.waiters.get((name, ticket.revision))
         if asked is not None and asked.ticket == ticket:
             del self.waiters[name, ticket.revision]
@@ -119,12 +119,12 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         self._free_where(ticket.session, name, lambda hold: hold.asked.ticket.sequence == ticket.sequence, context)
 
     def _give_back(self, name: str, attempt: int, context: Context) -> None:
-        """Release whatever this attempt of the calling session was granted."""
+        """Release whatever was granted to the calling session's request with this ``attempt`` number."""
         if context.session is not None:
             self._free_where(context.session, name, lambda hold: hold.asked.attempt == attempt, context)
 
     def _position(self, name: str, session: int, attempt: int) -> QueuePosition | None:
-        """Return the place of an attempt in the queue, or None if it is not waiting."""
+        """Return the queue position of the request with this ``attempt`` number, or None if it is not waiting."""
         for ahead, (_, asked) in enumerate(self.waiters.under(name)):
             if (asked.ticket.session, asked.attempt) == (session, attempt):
                 oldest = self._oldest(name)

@@ -58,9 +58,10 @@ def member_finder(schema: Union, results: Sequence[T]) -> Callable[[Any], T]:
 
 
 def _packer(schema: Union, packers: Sequence[Function], *, has_history: bool) -> Function:
-    """Return the function that packs a value of a union.
+    """Return the encoder for a union.
 
-    ``has_history`` is true if a cluster below level 3 must keep refusing the values that its release refused.
+    If ``has_history`` is true, older releases rejected some values of this union. The encoder then rejects them too
+    while the cluster is below level 3.
     """
     find = member_finder(schema, packers)
     by_class = {

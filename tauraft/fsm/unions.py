@@ -115,14 +115,17 @@ def stored_forms(schema: Schema) -> Set[type]:
 
 
 def forms_before_level_3(schema: Schema) -> Set[type]:
-    """Return the stored forms that releases before level 3 expected. They mistook enums and ``Any`` for lists."""
+    """Return the msgpack types that releases up to 0.3.0 expected for a schema.
+
+    They mistook enums and ``Any`` for lists.
+    """
     if isinstance(schema, OneOf):
         return {type(value) for value in schema.values}
     return {list} if isinstance(schema, (Enumeration, Untyped)) else stored_forms(schema)
 
 
 def own_classes(schema: Schema) -> Set[type]:
-    """Return the classes by which a Python value is recognised as belonging to this member of a union."""
+    """Return the Python classes whose instances belong to this alternative of a union."""
     match schema:
         case Scalar() | Enumeration() | Record() | Custom():
             return {schema.cls}
@@ -142,7 +145,7 @@ def own_classes(schema: Schema) -> Set[type]:
 
 
 def related_classes(schema: Schema) -> tuple[type, ...]:
-    """Return the classes that this member also accepts, if no member of its union has them as its own."""
+    """Return further Python classes that this alternative of a union accepts, unless another one matches exactly."""
     match schema:
         case Scalar(name="float"):
             return (int,)

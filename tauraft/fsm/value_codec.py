@@ -34,7 +34,7 @@ class ValueCodec:
     has_exact_items: bool = False  # it is for a tuple of any length, and the codec of the items is exact
 
     def is_exact_for(self, value: Any) -> bool:
-        """Return True if unpacking would not change this value, which ``pack`` has accepted. False means unknown."""
+        """Return True if encoding and decoding this validated value is known to give it back unchanged."""
         for name in self.tuple_fields:
             if type(getattr(value, name)) is not tuple:
                 return False
@@ -45,7 +45,7 @@ class ValueCodec:
         return pack_bytes(self.pack(value))
 
     def encode_accepted(self, value: Any) -> bytes:
-        """Return the same bytes as ``encode``, for a value that was accepted before."""
+        """Encode a value like ``encode``, but skip validation because the value has already passed it."""
         return pack_bytes(value if self.pack_accepted is None else self.pack_accepted(value))
 
     def decode(self, data: bytes) -> Any:

@@ -12,7 +12,7 @@ from tauraft.fsm.legacy import BELOW_LEVEL_3
 
 
 def worded(template: str, /, **values: object) -> str:
-    """Return ``template.format(**values)``, or the earlier wording while a command below level 3 is applied."""
+    """Format an error message. While the cluster is below level 3, use the wording of release 0.3.0 instead."""
     if BELOW_LEVEL_3.get():
         from tauraft.fsm.earlier_wording import EARLIER
 

@@ -67,10 +67,10 @@ _attempts: Final = count(1)
 
 
 def next_attempt() -> int:
-    """Return a number that identifies one acquire among all those of its session.
+    """Return a number that identifies one attempt to acquire a hold, unique within the session.
 
-    Send it with the command that acquires, and store it with the hold. The state machine can then release a grant whose
-    token never reached the caller.
+    Send it with the acquire command, and store it with the hold. If the caller is interrupted before it receives its
+    token, the hold can then be released by this number.
     """
     return next(_attempts)
 
@@ -388,7 +388,7 @@ class Hold:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Entered(Generic[H]):
-    """A running block: its stack frame, the task or thread (``scope``) that entered it, and what it holds."""
+    """A ``with`` block in progress: its stack frame, the task or thread (``scope``) that entered it, and its holds."""
 
     frame: FrameType
     scope: object
@@ -414,15 +414,21 @@ class HoldBlock(With, Generic[H]):
         self._entered: dict[Entered[H], None] = {}  # in order
 
     def _take(self) -> H:
-        """Acquire what the block holds, and return it as the target of ``as``."""
+        """Acquire the holds for a ``with`` block, and return the value for its ``as`` clause."""
         raise NotImplementedError
 
     def _parts(self, held: H) -> tuple[Hold, ...]:
-        """Return the holds in what ``_take`` returned. The loss of any of them counts as the loss of the block."""
+        """Return the individual holds in the result of ``_take``.
+
+        If any of them is lost, the block raises ``LockLost``.
+        """
         raise NotImplementedError
 
     def _leave(self, held: H, kind: type[BaseException] | None) -> None:
-        """Release what the body has not released. Raise ``LockLost`` if the body ended normally but a hold is lost."""
+        """Release the remaining holds at the end of a block.
+
+        Raise ``LockLost`` if it ended normally but a hold was lost.
+        """
         lost: errors.LockLost | None = None
         for hold in self._parts(held):
             try:
@@ -556,7 +562,10 @@ class Acquirable(SingleHoldBlock[H], Generic[H]):
         self._timeout = check_patience(timeout)
 
     def acquire(self, timeout: float | None = None) -> H:
-        """Wait for the hold. After ``timeout``, by default the handle's, raise ``WaitTimeout`` with nothing held."""
+        """Wait for the hold and return it.
+
+        Raise ``WaitTimeout`` after ``timeout``, which defaults to the handle's timeout.
+        """
         raise NotImplementedError
 
     def try_acquire(self) -> H | None:

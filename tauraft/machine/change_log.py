@@ -83,7 +83,7 @@ class ChangeLog:
     # ---- writing ----
 
     def record(self, frames: Sequence[RevisionChanges]) -> None:
-        """Add the frames of one entry, in the order of their revisions."""
+        """Add the row changes of one log entry, in the order of their revisions."""
         weighers = self._weighers
         weight, replaced, count = FRAME_BYTES * len(frames), 0, 0
         for frame in frames:
@@ -123,8 +123,9 @@ class ChangeLog:
             self._evict()
 
     def record_reshaping(self, frames: Sequence[RevisionChanges], plugins: Sequence[str]) -> None:
-        """Record the frames of an entry that upgraded or retired ``plugins``, and make their older changes
-        unreadable.
+        """Record the changes of a log entry that upgraded or retired ``plugins``.
+
+        Their earlier changes can no longer be read, because the old rows do not fit the new tables.
         """
         self._reshaped_at |= dict.fromkeys(plugins, self.revision)
         self._pasts.clear()
@@ -182,11 +183,13 @@ class ChangeLog:
         return max(self.base, self._reshaped_at.get(table.partition("/")[0], 0))
 
     def number_after(self, revision: int) -> int:
-        """Return the number of the first frame that ends after ``revision``. The revision must be at least ``base``."""
+        """Return the number of the first recorded change set that ends after ``revision``, which must be at least
+        ``base``.
+        """
         return self._cut + bisect_right(self._frames, revision, lo=self._gone, key=_last_revision)
 
     def frames(self, start: int, most: int | None = None) -> Sequence[RevisionChanges]:
-        """Return up to ``most`` frames, beginning with frame number ``start``, which must not have been evicted."""
+        """Return up to ``most`` change sets, beginning with number ``start``, which must still be in the log."""
         place = start - self._cut
         return self._frames[place : None if most is None else place + most]
 

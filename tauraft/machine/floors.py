@@ -24,17 +24,20 @@ MAX_SKEW_NS: Final = 5 * SECOND_NS  # a clock that is further behind the state's
 
 @dataclass(frozen=True, slots=True)
 class Floor:
-    """The ``revision`` at which to continue. ``is_certain`` is False if a clock is or was wrong."""
+    """The revision at which a restored cluster continues.
+
+    ``is_certain`` is False if a wrong clock means that the old cluster may have issued higher revisions.
+    """
 
     revision: int
     is_certain: bool
 
 
 def choose_floor(highest: int, now_ns: int, written_ns: int) -> Floor:
-    """Return a revision above all that the replaced clusters have issued.
+    """Return a revision that is higher than any issued by the clusters that this restore replaces.
 
-    ``highest`` is the highest revision that is known of them. ``now_ns`` is this host's wall clock, and ``written_ns``
-    is the time of the last write in the remaining state.
+    ``highest`` is their highest known revision. ``now_ns`` is this host's wall clock, and ``written_ns`` is the time of
+    the last write in the restored state.
     """
     by_time = max(now_ns, written_ns) // 1_000
     if by_time <= highest:

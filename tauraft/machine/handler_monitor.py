@@ -99,7 +99,7 @@ class HandlerMonitor:
 
 
 def blame(error: MemoryError, handler: Handler) -> None:
-    """Attribute ``error`` to ``handler``, unless it is already attributed to a part of that handler."""
+    """Record that ``handler`` raised ``error``, unless a nested handler has already been recorded for it."""
     vars(error).setdefault(_HANDLER, handler)
 
 

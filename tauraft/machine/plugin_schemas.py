@@ -36,7 +36,7 @@ def schema_bytes(fsm: type[FSM]) -> bytes:
 
 @lru_cache(maxsize=256)
 def merged(stored: bytes, new: bytes) -> bytes:
-    """Return a schema that has the additions of both. Raises ``Incompatible`` if they contradict each other."""
+    """Merge two schemas of a plugin. Raises ``Incompatible`` if they contradict each other."""
     if stored == new:
         return stored
     before: dict[str, Any] = unpack_bytes(stored)

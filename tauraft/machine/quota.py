@@ -20,14 +20,14 @@ UPDATE_BYTES: Final = 8
 
 
 def reserve_bytes(quota: QuotaRow) -> int:
-    """Return how far above ``quota.base_bytes`` the commands that use the reserve may take the state."""
+    """Return the size of the reserve, the space above the quota that locks and similar commands may use."""
     return max(quota.size_bytes // 4, MIN_RESERVE_BYTES)
 
 
 def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answered: bool) -> QuotaExceeded | None:
-    """Return the error for the command whose scope is open, or None if the command may be committed.
+    """Return ``QuotaExceeded`` if the current command's uncommitted changes exceed the quota, and None otherwise.
 
-    ``has_answered`` says whether the command has answered other callers that were waiting.
+    ``has_answered`` says whether the command has served callers that were waiting, which lets it use the whole reserve.
     """
     growth = tables.growth()
     used_bytes = tables.size_bytes()

@@ -163,9 +163,10 @@ class TokenRow:
 
 @dataclass(frozen=True, slots=True)
 class QuotaRow:
-    """The quota on the state (``machine.quota``). ``size_bytes`` is 0 if an operator has turned it off.
+    """The size limit of the state (``machine.quota``). ``size_bytes`` is 0 if an operator has turned it off.
 
-    The reserve begins at ``base_bytes``. That is the quota, or the size of the state if the quota was set below it.
+    The extra space reserved for locks begins at ``base_bytes``. That is the quota, or the size of the state if the
+    quota was set below it.
     """
 
     size_bytes: int

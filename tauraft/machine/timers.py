@@ -102,18 +102,20 @@ class Timers:
         return None if first is None else first[0][0]
 
     def hold_back(self, now_ns: int, wall_ns: int, at_once: int = AT_ONCE) -> tuple[int, int]:
-        """Return the latest times, up to ``now_ns`` and ``wall_ns``, at which at most ``at_once`` timers are due.
+        """Return timestamps for the next entry, no later than ``now_ns`` and ``wall_ns``, that limit how many timers
+        fire.
 
-        A time is never held back below the earliest deadline, so timers always make progress.
+        At most ``at_once`` timers are due at the returned times. These are never before the earliest deadline, so
+        timers always make progress.
         """
         system = self._system
         return _held_back(system.timers, now_ns, at_once), _held_back(system.wall_timers, wall_ns, at_once)
 
     def whose_never_end(self, order: int, now_ns: int, wall_ns: int) -> str | None:
-        """Return the name of the plugin that seems to create due timers endlessly, or None.
+        """Return the name of the plugin whose timers seem to keep scheduling new ones, or None.
 
-        If the oldest due timer was scheduled after the timer numbered ``order``, that is the plugin with the most due
-        timers.
+        That is suspected if even the oldest due timer was scheduled after the timer numbered ``order``. The plugin with
+        the most due timers is then returned.
         """
         for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
             first = table.first()

@@ -72,7 +72,10 @@ def _check_type(old: Schema, new: Schema, path: str, level: int) -> None:
 
 
 def _fits_by_position(old: Schema, new: Schema) -> bool:
-    """Apply the rule of levels 1 and 2, which ignored the names of fields and enum members. Old logs replay with it."""
+    """Return whether old rows fit the new type by position alone, ignoring the names of fields and enum members.
+
+    Cluster levels 1 and 2 used this rule, so it is needed to replay old logs.
+    """
     if old is new:
         return True
     if isinstance(old, Union) or isinstance(new, Union):

@@ -38,9 +38,10 @@ def run_with_whole_stack(run: Callable[[], T]) -> T:
 
 
 def has_spare_stack() -> bool:
-    """Return whether the engine's own code may run on top of the handler that is calling.
+    """Return whether there is enough stack left to call tauraft's own code from inside the current handler.
 
-    It may not in the thread of ``run_with_whole_stack``, or where a ``RecursionError`` could interrupt it.
+    The result is False if a ``RecursionError`` could interrupt that code, and in the thread of
+    ``run_with_whole_stack``.
     """
     try:
         _descend(SPARE_FRAMES)

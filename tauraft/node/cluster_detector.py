@@ -1,14 +1,12 @@
-"""Detects other clusters of the same namespace, and dissolves this one if it must yield (docs/internals/forming.md).
+"""Detects other clusters with the same namespace, and merges this one into another if it is empty.
 
-Every member runs a detector. It greets each discovered node that is not a member of its own cluster, and greets back
-when such a node greets it. Greetings are repeated, so a lost message only causes a delay.
+Every member repeatedly contacts the discovered nodes that are not in its cluster (docs/internals/forming.md). While it
+has no leader, it also contacts unknown peers that address it as a member, because all the members it knows may have
+been replaced during a partition.
 
-A member that was partitioned while all others were replaced knows none of the current members, and would ignore their
-messages. While it has no leader, it therefore also greets any peer that addresses it as a member.
-
-The detector has four results. It proposes ``Dissolve`` for an empty cluster that must yield. It reports other clusters
-with data to the status and the log. It sets ``told`` if a former member says that this cluster was dissolved. It fills
-``unknown_members`` with the members that it met while there was no leader.
+The detector acts in four ways. It proposes ``Dissolve`` if this cluster is empty and must give way to the other. It
+reports other clusters with data in the status and the log. It sets ``told`` if a former member says that this cluster
+was dissolved. It collects the members that it met while there was no leader in ``unknown_members``.
 """
 
 from __future__ import annotations
@@ -46,9 +44,7 @@ class ClusterDetector:
         random: Random,
         before: Sequence[Dissolved],
     ) -> None:
-        """``before`` lists this node's former clusters. They are ignored, because their remaining nodes will follow
-        this one.
-        """
+        """Set up the detector. It ignores the node's former clusters (``before``), whose nodes will join this one."""
         self.told: Dissolved | None = None
         self.was_told = trio.Event()
         self._replica, self._formation, self._discoverers = replica, formation, discoverers

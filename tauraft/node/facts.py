@@ -63,7 +63,7 @@ class NodeFacts:
 
 
 async def probe_disk(directory: str, clock: Clock, limiter: trio.CapacityLimiter) -> dict[str, Any]:
-    """Return the facts about the disk of ``directory`` that can be had within ``PROBE_S``."""
+    """Measure the disk that holds ``directory``, and return whatever results are available within ``PROBE_S``."""
     facts: dict[str, Any] = {}
     try:
         with trio.fail_after(PROBE_S):

@@ -30,7 +30,10 @@ _RECORD_BYTES: Final = 1_024  # each write covers the whole previous record
 
 @dataclass(frozen=True, slots=True)
 class FatalEntry:
-    """A handler call that a process did not survive. ``deaths`` counts how often in a row; 0 means it was reported."""
+    """A plugin handler call during which the process died.
+
+    ``deaths`` counts the consecutive crashes in it, and is reset to 0 once they have been reported.
+    """
 
     index: int
     plugin: str
@@ -38,7 +41,7 @@ class FatalEntry:
     deaths: int = 1
 
     def describe(self, what_happened: str, namespace: str, data_dir: str | None) -> str:
-        """Say which entry it is and how to get past it. ``data_dir`` is None for a node in memory."""
+        """Return a message that names the fatal log entry and says how to recover. ``data_dir`` is None in memory."""
         found = f"{what_happened} in the handler {self.plugin}/{self.handler} while applying log entry {self.index}."
         if data_dir is None:
             return found
@@ -68,10 +71,10 @@ def naming_out_of_memory(machine: Machine, namespace: str, data_dir: str | None)
 
 
 class CrashMarker:
-    """Keeps the running handler in a file of the namespace's directory. It is a ``HandlerObserver``.
+    """Records in a file which plugin handler is running, so that the next start can tell which one crashed.
 
-    The handlers of bundled plugins are not recorded, so a cluster without other plugins pays nothing. The marker is
-    only a diagnosis, so errors of the disk are ignored.
+    The handlers of bundled plugins are not recorded, so clusters without other plugins have no overhead. The file is
+    only a diagnostic, so disk errors are ignored.
     """
 
     def __init__(self, directory: str) -> None:
@@ -139,10 +142,10 @@ class SkippedByRecovery(Exception):
 
 
 class OfflineReplay:
-    """Watches the handlers while `tauraft recover` applies entries, and makes the chosen ones fail.
+    """Monitors plugin handlers while ``tauraft recover`` replays the log, and makes those to be skipped fail.
 
-    ``chosen`` has pairs of an entry's index and a plugin. Everything else in such an entry is applied, because an entry
-    also holds the commands of other clients.
+    ``chosen`` lists the handlers to skip, as pairs of a log index and a plugin. The rest of such an entry is applied,
+    because it also holds other clients' commands.
     """
 
     def __init__(
@@ -153,7 +156,7 @@ class OfflineReplay:
         self.skipped: list[tuple[int, str, str]] = []  # index, plugin, handler
 
     def report_last_death(self) -> None:
-        """Raise ``Shutdown`` if this replay would run the handler in which the last process died. It does so once."""
+        """Raise ``Shutdown``, once, if this replay would run the handler in which the previous process died."""
         death = self._marker.last_death
         if death is None or not death.deaths or death.plugin in self._machine.registry.left_out:
             return
@@ -163,7 +166,7 @@ class OfflineReplay:
             raise Shutdown(f"{text}. Nothing was done. To try the entry once more, repeat this command.")
 
     def check_all_matched(self) -> None:
-        """Raise ``InvalidOption`` if a chosen pair matched no handler in the entries that were applied so far."""
+        """Raise ``InvalidOption`` if a ``--skip-entry`` option has matched no handler in the entries applied so far."""
         for index, plugin in sorted(self._chosen - {skipped[:2] for skipped in self.skipped}):
             # A later index may be that of an entry with which the recovery ends the old sessions.
             if index <= self._machine.applied_index or not len(self._machine.sessions):
@@ -175,7 +178,7 @@ class OfflineReplay:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Watch the entries that the block applies, and name the handler if one runs out of memory."""
+        """Monitor the entries that the ``with`` block applies, and name the handler in the error if memory runs out."""
         self._marker.watch(self._machine)
         self._machine.monitor.observer = self
         try:

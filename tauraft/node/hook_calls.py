@@ -130,7 +130,7 @@ class HookCalls:
     # Permissions.
 
     def may(self, peer_id: str, rank: Rank, namespace: str, action: str) -> bool:
-        """Ask the plugins whether a peer may do something. A plugin that raises has refused."""
+        """Ask the plugins' authorization hooks whether a peer may do something. An exception counts as a refusal."""
         if not self.is_implemented("tauraft_authorize"):
             return True
         is_allowed = True

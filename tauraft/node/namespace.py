@@ -111,7 +111,7 @@ class Namespace:
     """One namespace as this process sees it. Facades use it as their ``tauraft.facade.cluster.ClusterHost``."""
 
     def __init__(self, node: NodeHost, options: ClusterOptions, earlier: Namespace | None) -> None:
-        """``earlier`` is the previous ``Namespace`` of this name, which may still be using the same files."""
+        """Set up the namespace. ``earlier`` is a previous instance of it that may still be using the same files."""
         self.node = node
         self._earlier = earlier
         self.options = options
@@ -184,7 +184,7 @@ class Namespace:
 
     @property
     def may_relay(self) -> bool:
-        """Whether another member serves this host's clients, or may do so in a moment."""
+        """Whether this host's clients are being relayed to another member, or may be shortly."""
         return self.service is not None and self.service.relay is not None and self.service.relay.may_serve
 
     def measurements(self) -> Sequence[Sample] | None:
@@ -520,11 +520,11 @@ class Namespace:
     async def _ask_to_be_let_in_again(
         self, replica: Replica, formation: Formation, detector: ClusterDetector, discoverers: Sequence[Discoverer]
     ) -> None:
-        """Ask to rejoin, in case this member was removed while it was down. It returns as a learner with the same
-        incarnation.
+        """Ask to rejoin the cluster, in case this member was removed while it was down.
 
-        The requests stop once this process has found itself to be a member, so a member that is removed while it runs
-        stays out. Hearing a leader is not enough: that leader may be about to commit a removal from before the restart.
+        A removed member returns as a learner. The requests stop once this process has confirmed that it is a member, so
+        a member that is removed while it runs stays out. Hearing from a leader is not enough, because that leader may
+        be about to commit a removal from before the restart.
         """
         pause_s = 2 * self.options.timing.election_s
         while True:

@@ -57,7 +57,7 @@ class PluginFailures:
 
 
 def missing_from_plugins(option: str, name: str, failed: Sequence[str]) -> InvalidOption:
-    """Return the error for a discoverer or log store that no plugin provided. ``failed``: the hooks that raised."""
+    """Return the error for a discoverer or log store that no plugin provides. ``failed`` lists the hooks that raised."""
     if failed:
         return InvalidOption(f"{option}={name!r}: no plugin provided it, and {'; '.join(failed)}", option=option)
     return InvalidOption(
@@ -70,7 +70,7 @@ class GuardedDiscoverer:
     """A plugin's ``Discoverer`` whose methods never raise. A failed ``announce`` or ``find`` is retried."""
 
     def __init__(self, discoverer: Discoverer, failures: PluginFailures) -> None:
-        """Raises whatever the discoverer's ``name`` or ``minimum_s`` raises."""
+        """Wrap a discoverer. Any exception from reading its ``name`` or ``minimum_s`` propagates."""
         self.name, self._minimum_s = str(discoverer.name), float(discoverer.minimum_s)
         self._discoverer, self._failures = discoverer, failures
         self._unannounced: tuple[str, Sequence[str]] | None = None

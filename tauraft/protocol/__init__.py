@@ -56,9 +56,9 @@ _INT64: Final = 1 << 63
 
 
 class AnswerKind(IntEnum):
-    """How a command ended: with a value, an encoded error, or a confirmed withdrawal.
+    """How a command ended: with a value, an encoded error, or a confirmed cancellation.
 
-    ``STANDS`` is the answer to a withdrawal that came too late: the command had completed and cannot be undone.
+    ``STANDS`` answers a cancellation that came too late: the command had completed and cannot be undone.
     """
 
     VALUE = 0
@@ -121,7 +121,8 @@ class Attach:
 class Submit:
     """Submits one command in a session (docs/internals/sessions.md).
 
-    It also acknowledges the answers to all sequence numbers below ``acked_below``, except those listed in ``kept``.
+    It also tells the cluster which stored answers it may discard: those with sequence numbers below ``acked_below``,
+    except the ones listed in ``kept``.
     """
 
     session: int
@@ -416,7 +417,7 @@ class Link(Protocol):
     def send(self, message: ToReplica) -> None: ...
 
     def send_later(self, message: ToReplica) -> None:
-        """Send a message that is not urgent. It shares a write with the next message if that follows at once."""
+        """Send a message that is not urgent. If another message follows immediately, both go out in one write."""
 
     def close(self) -> None:
         """Close the link. The ``LinkUser`` receives no further calls, not even ``link_closed``."""

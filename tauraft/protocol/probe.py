@@ -1,8 +1,10 @@
-"""The request with which a peer checks that a replica is in touch with a leader and has applied every committed entry.
+"""Defines the request that checks whether a replica can reach its leader and is up to date.
 
-The probe attaches a session that cannot exist, at a log index that no replica has reached. A replica therefore first
-confirms with a majority that it is up to date, and only then answers that the session is gone. Every release does so.
-The probe makes no log entry and needs no plugin and no permission. A replica that cannot confirm does not answer.
+The request asks to resume a session that cannot exist, and names a log index far in the future. To answer it, a replica
+must first confirm with a majority that it is up to date, so any answer means success.
+
+Because this uses existing messages, it works with every release. It writes no log entry, and needs no plugin or
+permission.
 """
 
 from __future__ import annotations

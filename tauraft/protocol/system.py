@@ -46,10 +46,11 @@ class KeepAlive(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Rest(Command[None], fsm=SYSTEM):
-    """Renews sessions like ``KeepAlive``, and lets the member ``peer_id`` answer their next keepalives by itself.
+    """Renews idle sessions, and lets the member ``peer_id`` answer their later keepalives without logging them.
 
-    Each session is listed as (session id, keepalive serial number, revision at which it held nothing). If the revision
-    has changed since, the session is only renewed (docs/internals/idle.md).
+    Each session is given as (session id, keepalive serial number, revision at which it was seen to hold nothing). If
+    the cluster's revision has changed since, the session may hold something, so it is only renewed
+    (docs/internals/idle.md).
     """
 
     peer_id: str
@@ -58,9 +59,10 @@ class Rest(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class EndRest(Command[None], fsm=SYSTEM):
-    """Makes resting sessions expire one ttl after their last sign of life, unless they are renewed.
+    """Undoes ``Rest``, so that these idle sessions again expire one TTL after their last keepalive.
 
-    Each session is listed as (session id, serial number in its ``Rest``, nanoseconds since that sign of life).
+    Each session is given as (session id, serial number from its ``Rest`` command, nanoseconds since its last
+    keepalive).
     """
 
     sessions: tuple[tuple[int, int, int], ...]
@@ -68,7 +70,7 @@ class EndRest(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Close(Command[None], fsm=SYSTEM):
-    """Ends a session, because its client closed it or its process is proven to have ended."""
+    """Ends a session, because its client closed it or the client's process is known to have exited."""
 
     session: int
 
@@ -84,8 +86,8 @@ class ExpireSession(Command[None], fsm=SYSTEM):
 class Withdraw(Command[None], fsm=SYSTEM):
     """Cancels a waiting command because its caller has given up (SAFETY 4).
 
-    ``only_waiting`` is set when the wait's own timeout fires this command. A command that has already been answered is
-    then left alone.
+    Normally this also undoes a grant that the caller has not received. With ``only_waiting``, which the wait's timeout
+    timer sets, a command that has already been answered is left alone.
     """
 
     session: int
@@ -124,9 +126,9 @@ class Activate(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Describe(Command[None], fsm=SYSTEM):
-    """Stores the schema of a plugin's active version, or merges new fields and enum members into the stored one.
+    """Stores the schema of a plugin's active version, or adds new fields and enum members to the stored schema.
 
-    It is sent only at cluster level 3 and above. See ``machine.plugin_schemas``.
+    This requires cluster level 3. See ``machine.plugin_schemas``.
     """
 
     fsm_name: str
@@ -186,11 +188,11 @@ class VersionTried(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Keep(Command[None], fsm=SYSTEM):
-    """Records an operator's decision that, of two clusters with the same name, ``cluster_id`` is the one to keep.
+    """Records an operator's decision on a split brain: ``cluster_id`` is the cluster to keep.
 
-    Both clusters commit this command before the other one dissolves (docs/internals/forming.md). If there are several
-    decisions, the one with the highest ``number`` wins. Revisions, and therefore fencing tokens, continue from at least
-    ``floor``, which is above any that the other cluster issued. If ``raises_ids`` is set, so do ids.
+    Both clusters commit this command before the discarded one dissolves (docs/internals/forming.md). If there are
+    several decisions, the highest ``number`` wins. Revisions and fencing tokens are raised to at least ``floor``, which
+    is above any that the discarded cluster issued. With ``raises_ids``, id generators are raised too.
     """
 
     number: int
@@ -201,11 +203,11 @@ class Keep(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Dissolve(Command[None], fsm=SYSTEM):
-    """Ends this cluster and makes its members join the cluster ``into``. Later entries have no effect (SAFETY 9).
+    """Shuts this cluster down for good, and makes its members join the cluster ``into`` (SAFETY 9).
 
-    ``decision`` is the number of the ``Keep`` command that ordered this. It is 0 if the cluster dissolves
-    automatically, in which case the command is ignored once any data has been written. ``contacts`` lists members of
-    the other cluster with their addresses.
+    Later log entries have no effect. If an operator ordered this, ``decision`` is the number of the ``Keep`` command.
+    It is 0 for an automatic merge, which is ignored if this cluster has any data. ``contacts`` lists members of the
+    other cluster with their addresses.
     """
 
     into: bytes
@@ -233,10 +235,10 @@ class Announce(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class UseToken(Command[None], fsm=SYSTEM):
-    """Records that ``peer_id`` uses a join token, if fewer than ``uses`` other peers have done so (SAFETY 35).
+    """Records that ``peer_id`` has used a join token, unless ``uses`` other peers have already done so (SAFETY 35).
 
-    An empty ``peer_id`` revokes the token. Every field has a default but is always set, so that the command is held
-    back until all members know these fields (docs/internals/releases.md).
+    An empty ``peer_id`` revokes the token. The fields have defaults only so that they count as new fields, which keeps
+    the command out of the log until all members can read it (docs/internals/releases.md).
     """
 
     number: str = ""
@@ -248,7 +250,7 @@ class UseToken(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class SetQuota(Command[None], fsm=SYSTEM):
-    """Sets the quota on the state as an operator has asked. A size of 0 means no quota. Needs level 3."""
+    """Sets the size limit of the state at an operator's request. 0 means no limit. Requires cluster level 3."""
 
     size_bytes: int
     is_automatic: bool  # if true, the leader keeps it suited to the members' memory
@@ -256,9 +258,9 @@ class SetQuota(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class AdaptQuota(Command[None], fsm=SYSTEM):
-    """Sets an automatic quota, and moves the reserve to the present size of the state. Needs level 3.
+    """Adjusts an automatic quota, and the extra space reserved for locks above it. Requires cluster level 3.
 
-    The leader proposes it by itself. It never changes a size that an operator has chosen, even a moment earlier.
+    The leader proposes this command automatically. It never overrides a quota that an operator has set.
     """
 
     size_bytes: int
@@ -266,7 +268,7 @@ class AdaptQuota(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class ReportMemory(Command[None], fsm=SYSTEM):
-    """Records how much memory a member's process may use, and how many namespaces share it. Needs level 3."""
+    """Records a member's memory limit and how many namespaces share it. Requires cluster level 3."""
 
     peer_id: str
     limit_bytes: int

@@ -84,9 +84,9 @@ class Applying:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether this replica's rows are missing, differ from the majority's, or no majority agrees.
+        """Whether this replica's state is missing or may be wrong, because a majority has not agreed with it.
 
-        Replaying the log may repair that.
+        Replaying the log may repair the state.
         """
         return self.is_renewing or self.is_split or self.is_loading
 
@@ -163,7 +163,7 @@ class Applying:
 
     @property
     def progress(self) -> Progress | None:
-        """Return the progress of the work that keeps this replica from being up to date, if there is any."""
+        """Return the progress of whatever this replica is catching up on, such as loading a snapshot, or None."""
         return self._snapshots.progress or (self._replay[0] if self._replay and self.missing_plugin is None else None)
 
     def stop(self, missing: PluginMissing) -> None:

@@ -1,13 +1,13 @@
-"""Combines the heartbeats of a node's idle namespaces into one frame for each peer (docs/internals/idle.md).
+"""Combines the heartbeats of a node's idle namespaces into one message for each peer (docs/internals/idle.md).
 
-A node has one ``Coalescer``. It is the only timer of all *quiescent* replicas, so the node wakes once for all of them.
-At each *beat*, it asks each quiescent leader for a ``BriefHeartbeat`` and sends those for one peer together. The peer's
-coalescer passes each to its replica, and returns the replies together.
+Idle (*quiescent*) replicas stop their own timers and share the node's ``Coalescer``, so the node wakes once for all of
+them. Each time its timer fires (a *beat*), it collects a ``BriefHeartbeat`` from each idle leader and sends them
+together. The peer's coalescer passes each one to the right replica, and sends the replies together.
 
-The frames travel over the channel of one of the namespaces, so transports need not know about them. A release
-that does not know them drops them. Its node then never counts as listening, and gets ordinary heartbeats.
+These messages use the connection of one of the namespaces, so transports need no special support. Older releases ignore
+them, and get ordinary heartbeats instead.
 
-``quiescence`` decides for each replica whether it is idle, and what a brief heartbeat means to it.
+``quiescence`` decides whether a replica is idle, and handles its heartbeats.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ REFUSED: Final = -1  # in place of ``BriefReply.boot``
 
 
 class BriefHeartbeat(NamedTuple):
-    """Says that the sender still leads in ``term``, and that its committed log ends at ``last_index``."""
+    """The heartbeat of an idle leader: it still leads in ``term``, and its committed log ends at ``last_index``."""
 
     namespace: str
     cluster_id: bytes
@@ -53,7 +53,7 @@ class BriefReply(NamedTuple):
 
 
 class CoalescedReplica(Protocol):
-    """What a coalescer needs of a replica. ``quiescence.Quiescence`` implements and documents it."""
+    """The interface through which the shared heartbeat timer calls a replica. See ``quiescence.Quiescence``."""
 
     namespace: str
     pacer: Pacer
@@ -68,7 +68,7 @@ class CoalescedReplica(Protocol):
 
 
 class Coalescer:
-    """Keeps time and exchanges heartbeats for the quiescent replicas of one node, while ``run`` runs."""
+    """Runs one shared heartbeat timer for all idle replicas of a node, and batches their heartbeats."""
 
     def __init__(self, clock: Clock, timing: Timing) -> None:
         self.interval_ns = IDLE_PACE * int(timing.heartbeat_s * SECOND_NS)
@@ -81,7 +81,7 @@ class Coalescer:
 
     @contextmanager
     def serving(self, replica: CoalescedReplica) -> Iterator[None]:
-        """Pass brief heartbeats and their replies to ``replica`` until the block exits."""
+        """Route the coalesced heartbeats and replies of its namespace to ``replica`` until the block exits."""
         self._replicas[replica.namespace] = replica
         try:
             yield
@@ -91,22 +91,22 @@ class Coalescer:
 
     @property
     def is_worthwhile(self) -> bool:
-        """Whether the node has several replicas. A single one has nothing to share its heartbeats with."""
+        """Whether coalescing heartbeats saves anything, which requires the node to have more than one replica."""
         return len(self._replicas) > 1
 
     def next_beat_ns(self, now_ns: int) -> int:
         return (now_ns // self.interval_ns + 1) * self.interval_ns
 
     def keep_time_for(self, replica: CoalescedReplica) -> None:
-        """Call ``replica.beat`` whenever its next tick is due, for as long as its pacer is quiescent.
+        """Drive an idle replica from the shared timer, by calling ``replica.beat`` whenever its next tick is due.
 
-        That tick must not be due before the next beat.
+        This continues until the replica stops being idle. Its next tick must not be due before the shared timer fires.
         """
         self._quiescent[replica.namespace] = replica
         self._is_needed.set()
 
     def probe(self, peer_id: str, channel: Channel, now_ns: int) -> bool:
-        """Return whether the peer has recently answered coalesced heartbeats. If not, send it an empty frame of them."""
+        """Return whether the peer has recently answered coalesced heartbeats. If not, send it an empty batch as a test."""
         if now_ns < self._listens_until_ns.get(peer_id, 0):
             return True
         if now_ns >= self._next_probe_ns.get(peer_id, 0):
@@ -148,9 +148,9 @@ class Coalescer:
             self._replicas[carrier].channel.send(peer_id, wire.pack(wire.HEARTBEATS, list(map(list, heartbeats))))
 
     def take_frame(self, sender: str, frame: bytes, channel: Channel) -> None:
-        """Handle a ``HEARTBEATS`` or ``REPLIES`` frame from ``channel``. Raise ``WireError`` if it is malformed.
+        """Handle a batch of coalesced heartbeats or replies from ``channel``. Raise ``WireError`` if it is malformed.
 
-        The sender is known to be a member only of the channel's namespace, so each replica checks it again.
+        The channel only proves that the sender belongs to one namespace, so each replica checks its membership again.
         """
         now_ns, replicas = self._clock.monotonic_ns(), self._replicas
         if frame[0] == wire.HEARTBEATS:

@@ -21,7 +21,7 @@ FEWEST_WRITES: Final = 4  # with fewer recent writes, the speed is unknown
 
 
 def is_much_slower(sync_ns: int, other_ns: int) -> bool:
-    """Return whether a disk with the sync time ``sync_ns`` is slow, and much slower than one with ``other_ns``.
+    """Return whether a disk that takes ``sync_ns`` per write is slow, and much slower than one with ``other_ns``.
 
     The result is False if either time is unknown (0).
     """

@@ -178,9 +178,9 @@ class DiskTrust:
         return self._incarnations.get(member.peer_id, 0) not in (0, member.incarnation)
 
     def mismatch_to_tell(self, sender: Member, now_ns: int) -> int | None:
-        """Return the incarnation on record for ``sender`` (0 if none), to report a mismatch to it (SAFETY 14).
+        """Return the incarnation that the membership records for ``sender``, or 0 if it has none (SAFETY 14).
 
-        Return None if the peer was already sent such a reply within the last second.
+        The caller sends it to a peer whose incarnation differs. Return None if that was done within the last second.
         """
         if now_ns - self._told_ns.get(sender.peer_id, -SECOND_NS) < SECOND_NS:
             return None

@@ -57,14 +57,14 @@ class Voter:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The leader's disk is persistently much slower than another's. Either ``successor`` or ``obstacle`` is set."""
+    """The decision about a leader with a slow disk: either a ``successor``, or an ``obstacle`` to the transfer."""
 
     successor: Member | None = None
     obstacle: str = ""
 
 
 class SlowLeaderPolicy:
-    """The decision of one leader in one term, which begins at ``now_ns``."""
+    """Decides whether a leader should step down because its disk is slow. Each term has its own instance."""
 
     def __init__(self, disk: DiskSpeed, now_ns: int) -> None:
         self._disk = disk
@@ -75,7 +75,10 @@ class SlowLeaderPolicy:
         self._retry_at_ns = now_ns
 
     def is_disk_slow(self, now_ns: int) -> bool:
-        """Return whether ``decide`` has to be called, and remember how the disk has behaved. Call this regularly."""
+        """Record the leader's current disk speed, and return whether it is slow enough that ``decide`` must be called.
+
+        Call this regularly.
+        """
         last_slow_ns = self._disk.last_slow_ns
         # An idle leader does not call this, so first account for the time before the newest slow write.
         if now_ns - self._calm_since_ns >= PROOF_NS:
@@ -87,7 +90,7 @@ class SlowLeaderPolicy:
         return True
 
     def decide(self, others: Sequence[Voter], now_ns: int) -> Decision | None:
-        """Return what to do about the leader's disk, or None unless it is persistently much slower than another."""
+        """Decide whether to transfer leadership. Return None unless the leader's disk is persistently much slower."""
         own_ns = self._disk.sync_ns(now_ns)
         faster = [voter for voter in others if is_much_slower(own_ns, voter.sync_ns)]
         if not faster:
@@ -115,7 +118,7 @@ class SlowLeaderPolicy:
 
 
 class Handover:
-    """Applies ``SlowLeaderPolicy`` to one replica."""
+    """Transfers a replica's leadership when ``SlowLeaderPolicy`` finds that its disk is too slow."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -129,7 +132,7 @@ class Handover:
         return self._led_slowly_ns is not None and now_ns - self._led_slowly_ns < QUARANTINE_NS
 
     def tick(self, now_ns: int) -> None:
-        """Transfer leadership or warn, if that is due. Call this at each tick of a leader."""
+        """Transfer leadership or log a warning if the leader's disk is too slow. Call this at each tick of a leader."""
         replica, raft = self._replica, self._replica.raft
         if self._policy is None or self._term != raft.term:
             self._policy, self._term, self._warn_at_ns = SlowLeaderPolicy(replica.disk_speed, now_ns), raft.term, 0

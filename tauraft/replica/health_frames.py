@@ -19,10 +19,10 @@ _STATES: Final = {state.value: state for state in HealthState}
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a member knows about itself. It also asks the leader for a ``View``.
+    """A member's report of its own health, which the leader answers with a ``View`` of all members.
 
-    ``boot`` identifies the member's process, and ``sent_ns`` is on that process's clock. ``term`` and ``version``
-    identify the newest view that the member has. ``handover`` explains ``was_slow_leader``.
+    ``boot`` identifies the member's process, and ``sent_ns`` is a time on that process's clock. ``term`` and
+    ``version`` identify the newest view that the member has. See the module ``handover`` for ``was_slow_leader``.
     """
 
     incarnation: int
@@ -49,11 +49,11 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The leader's assessment of all members.
+    """The health of all members, as the leader sends it to a follower.
 
-    ``version`` rises within a term whenever an assessment changes in more than its numbers. ``boot`` and
-    ``answers_ns`` are copied from the receiver's newest report. If ``wants_report`` is set, the leader repeats the view
-    until a report confirms it.
+    ``version`` increases within a term whenever a member's condition changes, but not for changes in lag or timing
+    alone. ``boot`` and ``answers_ns`` identify the follower's report that this answers. If ``wants_report`` is set, the
+    leader resends the view until the follower confirms it with a report.
     """
 
     term: Term

@@ -88,7 +88,7 @@ class HealthMonitor:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether all is well and nothing awaits an answer, so that no ticks are needed to retry or to measure."""
+        """Whether all members are healthy and no health message awaits a reply, so that no periodic checks are needed."""
         if self._condition is not health.HEALTHY or self.is_due:
             return False
         if self._cluster is not None:
@@ -101,7 +101,10 @@ class HealthMonitor:
         return self._cluster is not None and self._cluster.is_stable(member, now_ns)
 
     def last_heard_ns(self, member: Member) -> int:
-        """Return when this leader last heard from ``member``, or began to listen. Call ``members`` first."""
+        """Return when this leader last heard from ``member``, or when it started waiting if it never did.
+
+        Call ``members`` first, to update this time.
+        """
         follower = None if self._cluster is None else self._cluster.followers.get(member)
         return self._replica.clock.monotonic_ns() if follower is None else follower.heard_ns
 
@@ -144,7 +147,7 @@ class HealthMonitor:
         return replace(seen, lag_bytes=max(seen.lag_bytes, own.lag_bytes), lag_s=max(seen.lag_s, own.lag_s))
 
     def _doubted(self, doubt: MemberHealth, own: MemberHealth, now_ns: int) -> MemberHealth:
-        """Return ``doubt`` with this replica's numbers. It lags at least by the time that it has been out of touch."""
+        """Add this replica's lag figures to the condition ``doubt``. The lag is at least the time without contact."""
         since_s = self._out_of_touch_ns(now_ns) / SECOND_NS
         return replace(
             doubt, lag_bytes=own.lag_bytes, lag_s=max(own.lag_s, since_s), sync_ns=own.sync_ns, since_s=since_s
@@ -165,7 +168,7 @@ class HealthMonitor:
         return replace(seen, lag_s=lag_s, since_s=seen.since_s + age_s)
 
     def _doubt(self, now_ns: int) -> MemberHealth | None:
-        """Return the condition that explains why a follower has no usable view, or None if it has one."""
+        """Return the reason why this follower has no current health information from the leader, or None if it has."""
         leader = self._raft.leader
         if leader is None:
             return health.NO_LEADER
@@ -189,7 +192,7 @@ class HealthMonitor:
         return silent_ns
 
     def _measured(self, now_ns: int) -> MemberHealth:
-        """Return this replica's condition together with its numbers."""
+        """Return this replica's health state together with its lag and disk timing."""
         return replace(
             self._condition,
             lag_bytes=self._log.bytes_after(self._replica.machine.applied_index)
@@ -281,7 +284,7 @@ class HealthMonitor:
     # Assessing and reporting.
 
     def update(self, now_ns: int) -> None:
-        """Assess the evidence, and send what is due. The replica calls this after a tick, and when ``is_due``."""
+        """Reassess the members' health, and send any reports that are due. Called after each tick, and when ``is_due``."""
         # An idle replica skips the assessment, which would reach the same result at every tick.
         if self.is_due or self._settled_at != self._raft.log.last_index or self._replica.applying.is_renewing:
             self._assess(now_ns)
@@ -375,7 +378,7 @@ class HealthMonitor:
         self._channel.send(leader.peer_id, self._report(now_ns))
 
     def _is_active(self) -> bool:
-        """Return whether anything is going on that calls for periodic reports."""
+        """Return whether this member should send periodic health reports, because something is changing or pending."""
         if self._view is None or self._unanswered_ns or self._is_report_wanted:
             return True
         if self._replica.applying.news_ns > self._reported_ns or self._condition is health.DISK_FULL:

@@ -30,7 +30,7 @@ BACKLOG_BYTES: Final = 1 << 20
 
 
 def shares_health(replica: Replica, member: Member) -> bool:
-    """Return whether ``member`` has announced a release that sends reports and views."""
+    """Return whether ``member`` runs a release that supports health reports."""
     row = replica.machine.system.replicas.get(member.peer_id)
     return row is not None and levels.newest_of(row.supported) >= levels.SHARES_HEALTH
 
@@ -47,7 +47,7 @@ class ClusterHealth:
         channel: Channel,
         own: Callable[[int], MemberHealth],
     ) -> None:
-        """``own`` returns the leader's own health at the given time."""
+        """Start assessing the members. ``own`` is a function that returns the leader's own health at a given time."""
         self.term = replica.raft.term
         self.followers: dict[Member, FollowerHealth] = {}
         self._replica, self._log, self._timeline, self._limits = replica, log, timeline, limits
@@ -58,7 +58,10 @@ class ClusterHealth:
         self._is_view_confirmed = False  # by every member that can
 
     def assess(self, own: MemberHealth, now_ns: int) -> None:
-        """Assess every follower, and send the view to those who lack it. ``own`` is the leader's own condition."""
+        """Reassess each follower's health, and send the result to those that lack it.
+
+        ``own`` is the leader's own state.
+        """
         replica = self._replica
         if replica.raft.membership is not self._membership:
             self._adopt_membership(now_ns)
@@ -127,7 +130,7 @@ class ClusterHealth:
         self._channel.send(member.peer_id, frame, bulk=is_bulk)
 
     def ask_for_reports(self) -> None:
-        """Make the next call of ``assess`` send a new view, which each follower confirms with a report."""
+        """Request a health report from each follower, by making the next call of ``assess`` send them a new view."""
         self._summary = []
 
     def reported(self, member: Member, report: Report, now_ns: int) -> None:
@@ -144,7 +147,7 @@ class ClusterHealth:
         return found | {self._replica.me: self._own(now_ns)}
 
     def _measured(self, follower: FollowerHealth, now_ns: int) -> MemberHealth:
-        """Return a follower's condition together with its numbers."""
+        """Return a follower's health state together with its lag and disk timing."""
         index, log = follower.stored_index, self._log
         report = follower.current_report
         if index + 1 < log.first_index():

@@ -62,7 +62,10 @@ class FollowerHealth:
         return has_returned
 
     def is_at_work(self, now_ns: int) -> None:
-        """Record that a part of a large message was transferred, behind which heartbeats may be queued."""
+        """Record progress in transferring a large message.
+
+        This shows that the member is alive, although its heartbeats may be queued behind that message.
+        """
         if not self._is_away:
             self._unanswered, self.heard_ns, self.stored.advanced_ns = 0, now_ns, now_ns
 
@@ -81,9 +84,10 @@ class FollowerHealth:
     # The assessment.
 
     def assess(self, match: Index, first_index: Index, is_connected: bool, now_ns: int) -> MemberHealth:
-        """Update and return ``condition``.
+        """Recompute and return the follower's health state.
 
-        ``match`` is the last index that the member has acknowledged, and ``first_index`` begins the leader's log.
+        ``match`` is the last log index that it has acknowledged, and ``first_index`` is the first index in the leader's
+        log.
         """
         self.stored.observe(match, now_ns)
         condition = self._condition(first_index, is_connected, now_ns)
@@ -131,14 +135,14 @@ class FollowerHealth:
 
     @property
     def stored_index(self) -> Index:
-        """Return the end of the member's log, as far as it is known.
+        """Return the best estimate of the last index in the follower's log.
 
-        Until the member has acknowledged something in this term, its own word counts. One that has not even answered
-        lacks at least what was written since the leader began to wait for it.
+        If the follower has acknowledged nothing in this term, use the index that it reported itself. If it has not
+        replied at all, assume that it lacks everything written since the leader started waiting for it.
         """
         return self.stored.position or (self._newest_at_first if self._says is None else self._says.last_index)
 
     def is_prompt(self, now_ns: int) -> bool:
-        """Return whether the member has no heartbeat or entry outstanding for more than a moment."""
+        """Return whether the member is answering heartbeats and acknowledging entries without delay."""
         silent_ns = now_ns - self._unanswered_since_ns if self._unanswered else 0
         return max(silent_ns, self.stored.lag_ns(now_ns)) <= self._limits.caught_up_ns // 2

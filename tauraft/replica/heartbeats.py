@@ -138,7 +138,7 @@ class Rounds:
         return None if reading is None else reading.boot
 
     def answered(self, voter: Member, says: MemberSays, voters: Collection[Member]) -> bool:
-        """Record a voter's heartbeat reply. Return True if it gives a newer round its quorum, counting the leader."""
+        """Record a voter's heartbeat reply. Return True if a quorum has now answered a newer round than before."""
         before = self._readings.get(voter)
         sent_ns = self._sent_ns.get(says.round)
         if sent_ns is None or (before is not None and says.round < before.round):

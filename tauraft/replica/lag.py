@@ -67,9 +67,9 @@ class Phase(Enum):
 
 
 class LagTracker:
-    """Follows one position in the log, such as the last index that a member has stored, and assigns it a ``Phase``.
+    """Tracks a member's progress through the log, and classifies it as catching up, keeping up or behind.
 
-    The limit for falling behind is higher than the limit for catching up, so that the phase does not flap.
+    The threshold for falling behind is higher than the one for catching up, so that the result does not flap.
     """
 
     def __init__(self, timeline: Timeline, limits: HealthLimits, now_ns: int) -> None:
@@ -82,9 +82,9 @@ class LagTracker:
         self._late_since_ns: int | None = None
 
     def restart(self, target: Index, now_ns: int) -> None:
-        """Begin to catch up, which ends no sooner than at index ``target``.
+        """Mark the member as catching up until it has reached at least the log index ``target``.
 
-        Without the target, a member that has just returned would count as up to date if all that it missed was recent.
+        Without a target, a member that has just returned would count as up to date if all that it missed was recent.
         """
         self.phase, self._target, self.advanced_ns, self._late_since_ns = Phase.CATCHING_UP, target, now_ns, None
 
@@ -113,5 +113,5 @@ class LagTracker:
         return 0 if self._lacks_since_ns is None else now_ns - self._lacks_since_ns
 
     def is_stalled(self, now_ns: int) -> bool:
-        """Return whether there has been something to do for a while, and no progress."""
+        """Return whether the member has had entries to process for a while without making any progress."""
         return min(self.lag_ns(now_ns), now_ns - self.advanced_ns) >= self._limits.silent_ns

@@ -52,7 +52,7 @@ class Leadership:
             self._proposer.look_at_timers()
 
     def start_round(self, now_ns: int) -> int:
-        """Begin a round of ordinary or brief heartbeats, and return the cluster time that they carry."""
+        """Begin a round of heartbeats, and return the cluster time to send with them."""
         cluster_now, _ = self._cluster_clock.stamp()
         self.rounds.start(now_ns)
         self._watch.start_round(self.rounds.number, self._raft.acknowledged())
@@ -81,7 +81,7 @@ class Leadership:
         return self._watch.heard(member, says)
 
     def heard_clocks(self, member: Member, says: MemberSays, now_ns: int) -> None:
-        """Process the round and the clocks of a reply, which is all that the reply to a brief heartbeat has."""
+        """Process the round number and clock readings of a heartbeat reply. Coalesced replies contain nothing else."""
         self._watch.answered(member, says.round)
         self._heard_ns[member.peer_id] = self._cluster_clock.greatest_now_ns
         voters = self._raft.membership.voters
@@ -93,7 +93,10 @@ class Leadership:
             self._proposer.look_at_timers()
 
     def lapsed_rests(self) -> list[EndRest]:
-        """Return a command for the sessions that rest at silent or removed members, which cannot time them any more."""
+        """Return a command that resumes normal expiry for idle sessions whose member is silent or was removed.
+
+        That member was answering their keepalives, and can no longer report if they stop.
+        """
         now_ns = self._cluster_clock.greatest_now_ns
         if now_ns < self._check_rests_ns:
             return []

@@ -1,13 +1,11 @@
-"""Keeps a replica in touch with the others while it applies an entry that takes long.
+"""Keeps sending heartbeats and replies while a replica applies a log entry that takes a long time.
 
-An atomic command cannot be split, and a replica reads no messages while it applies one. If it also sent none, the
-followers would learn of the commit only when the leader had finished. They would start an election in the meantime, or
-else keep their own callers waiting a second time.
+A replica reads no messages while it applies an entry. If it also sent none, the followers would start an election. They
+would also learn of the commit late, and begin the same long work only after the leader had finished.
 
-The tables therefore report their progress (``TableSet.on_progress``), and this module then sends the Raft core's signs
-of life. All replicas apply the entry at the same time, and none takes another for dead. A handler that is slow without
-changing rows reports no progress, and one that writes without end is covered only for ``LONGEST_NS``. A leader that
-hangs is therefore still replaced.
+The tables therefore report progress during a command (``TableSet.on_progress``), and this module sends Raft messages
+from that callback. It does so for at most ``LONGEST_NS``, and only while the handler is changing rows, so a leader that
+hangs is still replaced.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ LONGEST_NS: Final = 30 * SECOND_NS  # no signs of life are sent once an entry ha
 
 
 class LongApply:
-    """Sends signs of life while an entry is applied, at most once in ``BATCH_NS``."""
+    """Sends heartbeats or replies while a long log entry is being applied, at most once in ``BATCH_NS``."""
 
     def __init__(self, raft: Raft, clock: Clock, send_now: Callable[[Sequence[Message]], object]) -> None:
         self.began_ns = 0  # when the current entry began
@@ -34,9 +32,9 @@ class LongApply:
         self._raft, self._clock, self._send_now = raft, clock, send_now
 
     def progressed(self) -> None:
-        """Send signs of life if they are due. This is called from within a plugin's handler.
+        """Send a heartbeat or reply if one is due. This is called from within a plugin's handler.
 
-        An exception would become the command's answer on this replica alone, so it is stored in ``failure`` instead.
+        An exception would become the command's result on this replica alone, so it is stored in ``failure`` instead.
         """
         now_ns = self._clock.monotonic_ns()
         if now_ns - self.since_ns < BATCH_NS or now_ns - self.began_ns > LONGEST_NS or not has_spare_stack():

@@ -72,11 +72,11 @@ class Pacer:
         self.has_heard_leader = True
 
     def quiesce_until(self, next_tick_ns: int) -> None:
-        """Make a leader quiescent, with its next tick at the node's next beat."""
+        """Put an idle leader on the node's shared heartbeat timer, and schedule its next tick for when that fires."""
         self.is_quiescent, self.next_tick_ns, self._pace = True, next_tick_ns, IDLE_PACE
 
     def heard_brief_heartbeat(self, now_ns: int) -> None:
-        """Make a follower quiescent, and postpone its next tick as the heartbeat of an idle leader would."""
+        """Record a coalesced heartbeat: mark this follower as idle, and postpone its next tick."""
         self.is_quiescent, self._heard_ns, self._pace = True, now_ns, IDLE_PACE * 3 // 2
         self.leader_heard_ns, self.next_tick_ns = now_ns, now_ns + self._pace * self._heartbeat_ns
 

@@ -335,10 +335,10 @@ def _unknown_cost_ns(kind: _Kind) -> float:
 
 
 def _waits(item: Item, queue: deque[Item]) -> bool:
-    """Return whether a copy of ``item`` is already in ``queue``.
+    """Return whether a duplicate of ``item`` is already in ``queue``.
 
-    A copy that was queued out of order may be missed, which is harmless because a duplicate command has no effect. An
-    item that lists the answers to keep (``kept``) never counts as a copy, because the queued one may lack that list.
+    This may miss a duplicate that was queued out of order, which is harmless because a command runs only once. An item
+    with a ``kept`` list never counts as a duplicate, because the queued copy may lack that list.
     """
     if not item.session or item.sequence > queue[-1].sequence or item.kept:
         return False

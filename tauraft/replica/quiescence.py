@@ -1,13 +1,11 @@
-"""Decides when an idle replica stops its own ticks, and leaves its heartbeats to the node (docs/internals/idle.md).
+"""Decides when an idle replica stops its own timer and uses the node's shared one (docs/internals/idle.md).
 
-A *quiescent* replica runs no turns by itself. A leader gives the node's ``Coalescer`` a brief heartbeat instead, as
-often as an idle leader sends ordinary ones. A follower confirms it if it has applied the same log and has nothing to do.
-The exchange resets the same Raft timers and confirms the cluster's clock in the same way as an ordinary heartbeat round,
-so no timeout changes.
+Such a replica is *quiescent*. As a leader, it sends its heartbeats through the node's ``Coalescer``, at the usual idle
+rate. As a follower, it accepts them if it has applied the leader's whole log and has no other work. These heartbeats
+reset the same timers as ordinary ones, so no timeout changes.
 
-The members never agree to be quiescent, and nobody has to wake anybody. Commands, reads and messages are handled at once
-as usual. Whenever a replica finds something to do, or a member refuses or stays silent, the replica returns to
-ordinary ticks and heartbeats.
+Each replica decides this for itself, and handles commands, reads and messages without delay. It returns to ordinary
+heartbeats when it has work to do, or when a member rejects a heartbeat or does not reply.
 """
 
 from __future__ import annotations
@@ -67,9 +65,9 @@ class Quiescence:
     # On the leader.
 
     def leader_ticked(self, leadership: Leadership, now_ns: int) -> None:
-        """Become quiescent if possible. Call this after each tick of a leader that has had no recent writes.
+        """Switch an idle leader to coalesced heartbeats if possible. Call this after each of its ticks.
 
-        The heartbeats of that tick tell the followers that the whole log is committed.
+        The ordinary heartbeats of that tick have told the followers that the whole log is committed.
         """
         raft, coalescer = self._raft, self.coalescer
         if not coalescer.is_worthwhile or now_ns < self._not_before_ns or not self._is_leader_idle(leadership):
@@ -89,7 +87,10 @@ class Quiescence:
         return self._raft.is_quiet and not leadership.is_comparing_states and not self._has_work()
 
     def beat(self, now_ns: int) -> BriefHeartbeat | None:
-        """Stand in for the tick that is due, or end quiescence. Return the heartbeat to send, if any."""
+        """Perform an idle replica's tick on the shared timer, and return the heartbeat to send, if any.
+
+        If the replica is no longer idle, return it to its own timer instead.
+        """
         raft, leadership = self._raft, self._leadership
         if not raft.is_leader:
             self._wait_for_leader(now_ns)
@@ -129,7 +130,7 @@ class Quiescence:
         return leadership.rounds.have_answered(members.values(), leadership.rounds.number - late_rounds)
 
     def hear_reply(self, sender: str, reply: BriefReply, monotonic_ns: int, wall_ns: int, now_ns: int) -> None:
-        """Count a reply to a brief heartbeat. ``monotonic_ns`` and ``wall_ns`` are the sender's clocks."""
+        """Record a reply to a coalesced heartbeat. ``monotonic_ns`` and ``wall_ns`` are the sender's clock readings."""
         raft, leadership, member = self._raft, self._leadership, self._members.get(sender)
         if leadership is None or member is None or not (raft.is_leader and self.pacer.is_quiescent):
             return
@@ -148,7 +149,10 @@ class Quiescence:
     # On a follower.
 
     def hear_heartbeat(self, sender: str, heartbeat: BriefHeartbeat, now_ns: int) -> int:
-        """Accept a brief heartbeat and return this process's boot id, or return ``REFUSED``."""
+        """Handle a coalesced heartbeat.
+
+        Return this process's boot id to accept it, or ``REFUSED`` to ask for ordinary ones.
+        """
         raft = self._raft
         leader = raft.leader
         if leader is None or leader.peer_id != sender or raft.is_leader:

@@ -41,9 +41,9 @@ def capacity_bytes(memory: MemoryRow) -> int:
 
 
 class QuotaKeeper:
-    """Decides which commands about the quota one replica should propose.
+    """Decides when a replica should report its memory size or adjust the cluster's storage quota.
 
-    ``own_memory`` returns this node's memory, or None if it is unknown, as in a simulation.
+    ``own_memory`` returns this node's memory size, or None if it is unknown, as in a simulation.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class QuotaKeeper:
         self._logged_percent = 0
 
     def commands(self) -> list[Message[Any]]:
-        """Return the commands that are due, and log a warning if the state has grown close to its limit."""
+        """Return the quota commands to propose now, and log a warning if the state is close to its size limit."""
         machine, raft, memory = self._machine, self._raft, self.own_memory()
         looked_at = machine.applied_index, raft.is_leader, memory
         if looked_at == self._none_due_at or machine.applied_term != raft.term:
@@ -76,7 +76,7 @@ class QuotaKeeper:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether a command may become due without another entry being applied."""
+        """Whether this object needs periodic calls, because it may have a command to propose even in an idle cluster."""
         return self._is_pending or self.own_memory() != self._seen_memory
 
     @property
@@ -91,7 +91,10 @@ class QuotaKeeper:
         )
 
     def capacities(self) -> dict[Member, int]:
-        """Return the capacity of each member whose memory is known. Below level 3, that is only this one."""
+        """Return the largest safe state size of each member whose memory is known.
+
+        Below cluster level 3, members do not report their memory, so the result has only this member.
+        """
         reported, me = self._machine.system.memory, self._raft.me
         known = {
             member: reported.get(member.peer_id) or (self.own_memory() if member == me else None)
@@ -100,7 +103,7 @@ class QuotaKeeper:
         return {member: capacity_bytes(memory) for member, memory in known.items() if memory is not None}
 
     def history_budget_bytes(self) -> int | None:
-        """Return how much memory history may use for rows that it has not written yet, or None if that is unknown."""
+        """Return the memory limit for rows that wait to be written to the history files, or None if it is unknown."""
         memory = self.own_memory()
         return None if memory is None else capacity_bytes(memory) // 2
 
@@ -135,9 +138,9 @@ class QuotaKeeper:
         return []
 
     def automatic_bytes(self) -> int:
-        """Return the quota that suits the smallest member, or 0 if no member's memory is known.
+        """Return the quota that fits the member with the least memory, or 0 if no member's memory is known.
 
-        A learner that is too small for the state as it is does not count. Stopping all writes would not help it, and
+        A learner that is already too small for the current state is ignored. Refusing all writes would not help it, and
         the cluster works without it.
         """
         quota, learners = self._machine.system.quota, self._raft.membership.learners

@@ -477,7 +477,7 @@ class Replica:
         return self.upkeep.is_settled and not membership.learners and not membership.is_joint
 
     def _has_work(self) -> bool:
-        """Return whether anything besides Raft's timers depends on ticks, so that the replica cannot be quiescent."""
+        """Return whether the replica has periodic work besides Raft's timers, and so must keep its own timer running."""
         applying = self.applying
         return bool(
             self.proposer.queue.count
@@ -775,7 +775,7 @@ class Replica:
         return True
 
     def send_now(self, messages: Sequence[RaftMessage]) -> None:
-        """Send Raft messages in the middle of a turn."""
+        """Send Raft messages immediately, without waiting for the current round of processing to end."""
         self._send(messages)
         self._flush()
 

@@ -95,7 +95,10 @@ class ServedReplica(Protocol):
         """
 
     def has_grants(self, session: int, below: int, kept: Sequence[int], /) -> bool:
-        """Return whether the end of the session would withdraw an answer below ``below`` that is not in ``kept``."""
+        """Return whether any of these unacknowledged answers is a grant that the end of the session would undo.
+
+        This considers the sequence numbers below ``below``, except those in ``kept``.
+        """
 
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
         """Return whether the peer ``peer_id`` may use ``session`` with this ``secret`` (SAFETY 34).

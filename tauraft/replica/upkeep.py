@@ -137,7 +137,7 @@ class Upkeep:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether a command may become due without another entry being applied."""
+        """Whether this object needs periodic calls, because it may have a command to propose even in an idle cluster."""
         system = self._machine.system
         row = system.replicas.rows.get(self._me.peer_id)
         is_busy = self._awaits_plugins or bool(system.trials.rows) or self._quota_keeper.needs_ticks
@@ -226,9 +226,9 @@ class Upkeep:
         return due
 
     def _due_descriptions(self) -> list[Describe]:
-        """Return a command for each active plugin whose schema in this process adds something to the stored one.
+        """Return a ``Describe`` command for each plugin whose installed schema adds something to the stored schema.
 
-        Only the leader stores the first schema of a version, so that the members do not all send the same one.
+        If no schema is stored yet, only the leader proposes one, so that the members do not all send the same command.
         """
         machine, system = self._machine, self._machine.system
         checked_at = machine.applied_index, self._raft.is_leader
@@ -278,9 +278,7 @@ class Upkeep:
         return [step for activation in wanted if (step := self._next_step(activation)) is not None]
 
     def _due_resumptions(self) -> list[Resume]:
-        """Return ``Resume`` commands for plugins that are suspended because a process without them restored their
-        rows.
-        """
+        """Return ``Resume`` commands for plugins that were suspended because a restore ran without them."""
         return [Resume(name) for name, active in self._machine.system.manifest.items() if active.suspended == AWAITED]
 
     def _next_step(self, activation: Activate) -> Activate | TryVersion | None:

@@ -68,10 +68,10 @@ class Withheld:
             self._since_ns, self.due_ns = now_ns, now_ns + WITHHELD_NS
 
     def before_entry(self, now_ns: int) -> None:
-        """Send the deferred messages along with the entry that is about to be proposed, or postpone them.
+        """Send the messages deferred for slower followers together with the next log entry, or defer them further.
 
-        Combining them with an entry saves a separate message to the majority. While commits follow each other, they
-        therefore wait for an entry that is proposed after the allowed lag has passed.
+        Sending them with an entry saves a separate message. Under a steady write load, they wait for the first entry
+        that is proposed after the allowed delay has passed.
         """
         if self.due_ns == NEVER_NS:
             return

@@ -103,9 +103,9 @@ class SimulatedClock:
         self._started_s = self._world_s()
 
     def spend(self, duration_s: float) -> None:
-        """Let time pass within a blocking call, during which the world's time cannot advance.
+        """Simulate a blocking call that takes time, although simulated time cannot advance during a call.
 
-        This clock jumps ahead to ``busy_until_s``, and stands still until the world's time has caught up.
+        This node's clock jumps ahead to ``busy_until_s``, and stands still until the simulation has caught up.
         """
         self.busy_until_s = max(self._world_s(), self.busy_until_s) + duration_s
 

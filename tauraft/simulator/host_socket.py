@@ -1,4 +1,4 @@
-"""Simulates a node's Unix socket with a stream of the in-memory network, under a namespace of its own."""
+"""Simulates a node's Unix socket, using a stream of the in-memory network with a separate namespace."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SOCKET: Final = "/socket"  # The suffix of that namespace.
 
 
 async def serve_socket(service: CommandService, stream: MessageStream) -> None:
-    """Serve the client at the other end of ``stream`` as a process on the node's host. Its name is its presence."""
+    """Serve the client on ``stream`` as if it were a process on the node's host, identified by its peer name."""
     local: Any = _LocalStream(stream, service.peer_id)
     await service.serve_stream(local, presence=stream.peer_id)
 

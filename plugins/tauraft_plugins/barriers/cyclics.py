@@ -196,7 +196,7 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
             context.answer(arrival.ticket, Arrived(actor, act))
 
     def _trip(self, name: str, size: int, context: Context) -> None:
-        """Release the first ``size`` parties, and expect their sessions in the next round."""
+        """Complete a round: release the first ``size`` waiters, and expect their sessions again in the next round."""
         row = self.barriers[name]
         expected: dict[int, Expected] = {}
         for place, (key, arrival) in enumerate(list(islice(self.arrivals.under(name), size))):
@@ -218,7 +218,8 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
     def _break(self, name: str, who: Owner | None, context: Context, *, but: int = 0) -> None:
         """Break the barrier, and send ``BrokenBarrier`` to its waiters.
 
-        ``who`` is the party to blame. ``but`` is the revision of a party that gave up and needs no answer.
+        ``who`` is the party that caused the break. ``but`` identifies, by its revision, a waiter that has given up and
+        needs no answer.
         """
         row = self.barriers[name]
         told = list(self.arrivals.under(name))

@@ -1,4 +1,4 @@
-"""`tauraft counter add|get`."""
+"""The commands ``tauraft counter add`` and ``tauraft counter get``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tauraft cron list|put|show|next|history|trigger|pause|resume|delete|watch`."""
+"""The ``tauraft cron`` commands, which manage scheduled jobs and show their runs."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ SKIP_GRACE_US: Final = 5 * SECOND_US
 
 
 def next_undecided(row: JobRow, stand: Stand, after_us: int) -> int | None:
-    """Return the first tick after ``after_us`` that has not been decided yet, or None if there is none."""
+    """Return the job's first scheduled time after ``after_us`` that was neither run nor skipped yet, or None."""
     policy = row.policy
     at_us = next_tick(row.schedule, after_us, policy.gap, policy.repeat)
     for low, high in stand.islands:
@@ -50,9 +50,9 @@ def jitter_us(job: str, row: JobRow, stand: Stand, at_us: int) -> int:
 
 
 def what_is_due(job: str, row: JobRow, stand: Stand, wall_us: int) -> tuple[list[int], tuple[int, int] | None]:
-    """Return the due ticks to decide individually, and the (first, last) range of any further missed ticks.
+    """Return the scheduled times that are due now, and the (first, last) range of any further missed ones.
 
-    The ticks in that range are skipped and share one row.
+    Each due time is run or skipped individually. The times in the range are all skipped, and share one history row.
     """
     most = MAX_CAUGHT_UP if row.policy.misfire == "all" else MAX_SKIPPED_ROWS
     due: list[int] = []
@@ -82,10 +82,9 @@ def _latest(row: JobRow, high_us: int, known_us: int) -> int:
 
 
 def set_back(stand: Stand, wall_us: int) -> Stand:
-    """Adjust a job's progress if the wall clock was set back.
+    """Adjust a job's progress if the wall clock was set back, so that the job continues from the current time.
 
-    The job continues from the current time. The range that was already decided is saved as an island, so that its ticks
-    do not run twice.
+    The range of times that were already run or skipped is remembered, so that they do not run twice.
     """
     if wall_us >= stand.mark_us:
         return stand
@@ -93,9 +92,9 @@ def set_back(stand: Stand, wall_us: int) -> Stand:
 
 
 def advanced(stand: Stand, due: list[int], folded: tuple[int, int] | None, chosen: list[int]) -> Stand:
-    """Return a job's progress after the ``chosen`` ticks among ``due`` were fired.
+    """Return a job's new progress after the scheduled times ``chosen``, a subset of ``due``, were started.
 
-    Missed ticks are not recorded as decided, so they can still run if the clock is set back.
+    Missed times are not recorded as handled, so they can still run if the clock is set back.
     """
     if not due:
         return stand

@@ -481,9 +481,9 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             context.schedule(f"grace/{order}", ends_ns, GraceEnds(job, micros(at), order))
 
     def _is_open(self, job: str, at: datetime) -> bool:
-        """Return whether this tick can still be fired or skipped.
+        """Return whether this scheduled run is still undecided, so that it can be started or skipped.
 
-        That is so if it has no row, or if it was skipped as a misfire while the clock was ahead. The old row is then
+        It is if it has no row, or if it was skipped as missed while the clock was ahead. In that case the old row is
         deleted.
         """
         tick = self.ticks.get((job, at))

@@ -27,11 +27,11 @@ class JobRow:
 
 @dataclass(frozen=True, slots=True)
 class Stand:
-    """A job's progress through its schedule.
+    """Records how far a cron job has progressed through its schedule.
 
-    All ticks up to ``mark_us`` have been decided, that is, fired or skipped. If the clock is set back, only the ticks
-    in the range (``since_us``, ``mark_us``] and in ``islands``, which are further ranges of the same form, stay
-    decided. Missed ticks are in none of these ranges.
+    All scheduled times up to ``mark_us`` have been handled, that is, run or skipped. If the clock is set back, the
+    times in (``since_us``, ``mark_us``] and in the further ranges in ``islands`` must not run again. Missed times are
+    in none of these ranges.
     """
 
     mark_us: int

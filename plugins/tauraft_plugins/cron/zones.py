@@ -138,8 +138,9 @@ class _Yearly:
         return self._at(utc_s, year, 0)
 
     def _at(self, moment_s: int, year: int, offset_s: int) -> int:
-        """Return the UTC offset at ``moment_s``, a time on a clock that is ``offset_s`` ahead of UTC at the
-        transitions.
+        """Return the UTC offset at ``moment_s``.
+
+        ``moment_s`` is read from a clock that is ``offset_s`` ahead of UTC when daylight saving time starts or ends.
         """
         if self._begin is None:
             return self._standard_s

@@ -1,4 +1,4 @@
-"""`tauraft election run`, `info`, `list` and `watch`."""
+"""The ``tauraft election`` commands, which show elections and run a program as the leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tauraft group join|members|watch|partitions`."""
+"""The ``tauraft group`` commands, which show groups and partitions, and join a group."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tauraft kv put|get|delete|keys|watch`."""
+"""The ``tauraft kv`` commands, which read, write, list and watch keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tauraft queue put|list|stats|peek|get|cancel|reschedule|dead|redrive|purge|delete|pause|resume|watch`."""
+"""The ``tauraft queue`` commands, which add items, inspect queues and handle dead letters."""
 
 from __future__ import annotations
 

@@ -166,7 +166,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return list(ready)
 
     def _add(self, id_: str, order: int, body: bytes, command: Enqueue, context: Context) -> list[Place]:
-        """Store a new item with the options of ``command``. The caller must count it and offer it."""
+        """Store a new item with the options of ``command``. The caller must update the counts and call ``_offer``."""
         queue = command.queue
         key = queue, id_
         row = ItemRow(

@@ -1,4 +1,4 @@
-"""Read-write locks in the console."""
+"""The console page for read-write locks."""
 
 from typing import Final
 

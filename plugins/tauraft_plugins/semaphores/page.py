@@ -1,4 +1,4 @@
-"""Semaphores in the console."""
+"""The console page for semaphores."""
 
 from typing import Final
 

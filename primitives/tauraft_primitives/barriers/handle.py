@@ -239,9 +239,9 @@ class AsyncDoubleBarrier:
             self._blocks.pop(sys._getframe(1), None)
 
     def _left_here(self) -> int | None:
-        """Return the place in the barrier that belongs to the ``with`` block being exited.
+        """Return the barrier entry of the party whose ``with`` block is being exited.
 
-        The place is looked up by stack frame, because a generator may finish in a different task or thread from the one
+        The entry is looked up by stack frame, because a generator may finish in a different task or thread from the one
         it started in.
         """
         return self._blocks.get(sys._getframe(2), self._mine())

@@ -224,7 +224,7 @@ class AsyncSchedules:
         return await self._holder.query(query)
 
     async def _after_declarations(self) -> None:
-        """Wait until the jobs that ``cluster.cron`` has just added are declared, so that this call sees them."""
+        """Wait until the jobs just added with ``cluster.cron`` have reached the cluster, so that this call sees them."""
         cron = self._holder.background(AsyncCron, create=False)
         if cron is not None:
             await cron.tasks.settled()
@@ -280,7 +280,7 @@ class AsyncCron(AsyncBackgroundWork):
         return decorate
 
     async def on_start(self) -> None:
-        """Declare the jobs and begin to ask for ticks. Raise the error with which a declaration is refused."""
+        """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
         self._has_begun = True
         if self._is_closing:  # the cluster object is restarting after a close
             self._runs, self._is_closing, self._serves = AsyncTasks(), False, False
@@ -289,7 +289,7 @@ class AsyncCron(AsyncBackgroundWork):
             await self._join()
 
     def on_closing(self) -> None:
-        """Unregister, so that other processes get the ticks from now on."""
+        """Unregister this process from its cron jobs, so that other processes get the future runs."""
         self._is_closing = True
         if self._serves and not self.tasks.is_closed:
             self.holder.submit_soon(Register((), self.holder.whoami()))

@@ -380,7 +380,7 @@ class History(Checked, Query[tuple[TickRow, ...]], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class Due(Command[None], fsm=CRON, by_timer=True):
-    """Fire the job's ticks that are due. Sent by a timer."""
+    """Create the runs of a cron job that have become due. Sent by a timer."""
 
     job: str
 

@@ -97,7 +97,7 @@ class Proclaim(Checked, Command[None], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class TenureEnds(Command[None], fsm=ELECTIONS, by_timer=True):
-    """Elect the next leader, now that the previous term's ``min_tenure`` has passed. Sent by a timer."""
+    """Elect the next leader once the minimum time between elections (``min_tenure``) has passed. Sent by a timer."""
 
     name: str
 

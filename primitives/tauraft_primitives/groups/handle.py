@@ -213,9 +213,9 @@ class AsyncGroup:
 
 
 class _Present:
-    """Maintains a sorted list of members from the frames of a watch.
+    """Maintains a sorted list of a group's members from the changes that a watch delivers.
 
-    Each change costs one binary search, and each frame one copy of the list.
+    Each change costs one binary search, and each batch of changes one copy of the list.
     """
 
     def __init__(self) -> None:

@@ -1,5 +1,5 @@
 # Generated from tauraft_primitives.holds.handle by `python -m tauraft.twin`; change that file, not this one.
-"""Keeps handles working that were written against releases up to 0.3. New code imports ``tauraft.holds``."""
+"""Re-exports ``tauraft.holds`` under its old name, for plugins that were written for release 0.3 or earlier."""
 
 from tauraft.holds.blocking import (
     Acquirable as ByName,

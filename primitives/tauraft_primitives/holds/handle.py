@@ -1,4 +1,4 @@
-"""Keeps handles working that were written against releases up to 0.3. New code imports ``tauraft.holds``."""
+"""Re-exports ``tauraft.holds`` under its old name, for plugins that were written for release 0.3 or earlier."""
 
 from tauraft.holds import (
     AsyncAcquirable as AsyncByName,

@@ -50,11 +50,13 @@ class Begun:
 
 @dataclass(frozen=True, slots=True)
 class Begin(Checked, Command[Begun], fsm=ONCE):
-    """Wait until the work is done, or until it is this caller's turn to run it.
+    """Wait until the work is done, or until this caller is chosen to run it.
 
     ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
-    instead of waiting. ``expires`` announces that the result will have a ttl. It has no effect, except that a cluster
-    whose members do not all support a ttl refuses this command, before the work has run.
+    instead of waiting.
+
+    Set ``expires`` if the result will have a TTL. A cluster whose members do not all support TTLs then refuses this
+    command, instead of refusing the result after the work has run.
     """
 
     name: Name

@@ -543,7 +543,10 @@ class Queue:
                 return claims
 
     def _confirmed(self, taken: Sequence[Claimed], visibility: float, started: float) -> list[Claim]:
-        """Build the claims that are certain to be valid. This is all of ``taken``, unless the answer came very late."""
+        """Build the claims for the items in ``taken``.
+
+        If the answer arrived late, extend the claims first, and leave out those that have expired.
+        """
         holder = self._holder
         claims: list[Claim] = []
         try:
@@ -597,7 +600,7 @@ class Queue:
 
 @contextmanager
 def _needs_level(action: str) -> Iterator[None]:
-    """Explain the refusal of a cluster with older members, whose own message only names a field that they lack."""
+    """Turn an error about an unknown field into one that says that this call needs all members to be upgraded."""
     try:
         yield
     except errors.InvalidCommand as error:

@@ -153,8 +153,8 @@ class QueueStats:
 class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
     """Add an item, unless the queue already has its ``id``. If ``id`` is None, the queue generates one.
 
-    ``more`` is for ``put_many``, and needs cluster level 3. It holds the bodies of further items with the same options.
-    They take the revisions that follow the answer's, and the ids that ``generated_id`` returns for those.
+    For ``put_many``, ``more`` holds the bodies of further items with the same options, which needs cluster level 3.
+    They get consecutive revisions after the first item's, and ids from ``generated_id``.
     """
 
     queue: Name
@@ -179,7 +179,7 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
 
 
 def generated_id(revision: int) -> str:
-    """Return the id of an item that was put at ``revision`` without one, unless another item has that id."""
+    """Return the id that the queue generates for an item that was put at ``revision``, provided that it is not taken."""
     return f"revision-{revision}"
 
 
@@ -354,7 +354,7 @@ class Stats(Checked, Command[QueueStats], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Peeked(Item):
-    """The answer to ``Peek``. Without ``info``, it is encoded like the ``Item`` that earlier releases expect."""
+    """The answer to ``Peek``. If ``info`` is not set, its encoding equals that of ``Item``, which older clients expect."""
 
     info: ItemInfo | None = None
 
@@ -468,12 +468,18 @@ class ItemRow:
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether ``cancel`` accepted this item. If it was claimed then, it may still be claimed, or be acked."""
+        """Whether the item was cancelled.
+
+        An item that was cancelled while claimed may still be claimed or acknowledged.
+        """
         return bool(self.history) and self.history[-1] == CANCELLED
 
     @property
     def status(self) -> ItemStatus:
-        """The state that users see. Earlier releases watch these rows, so a cancelled item is stored as purged."""
+        """The item's state as shown to users.
+
+        Cancelled items are stored as purged, so that older clients can read them.
+        """
         return "cancelled" if self.state == "purged" and self.is_cancelled else self.state
 
 

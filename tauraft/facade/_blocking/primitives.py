@@ -254,12 +254,13 @@ class Primitives(With):
         since_revision: int | None = None,
         with_state: bool = False,
     ) -> Watch[Frame[K, V] | State[K, V]]:
-        """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``. None means no
-        bound.
+        """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``.
+
+        None means no bound.
 
         The watch yields the changes from the moment it is entered, or all changes after ``since_revision``. With
-        ``with_state``, it first yields the current rows as a ``State``. No frame is skipped or repeated, even after a
-        reconnection. If some frames are no longer kept, it yields a ``State`` instead.
+        ``with_state``, it first yields the current rows as a ``State``. No change is skipped or repeated, even after a
+        reconnection. If some changes are no longer available, it yields a ``State`` instead.
         """
         request = watch_request(
             table, key=key, low=low, high=high, since_revision=since_revision, with_state=with_state
@@ -291,10 +292,11 @@ class Primitives(With):
     def tenure(
         self, *, ttl: float | None, started: float, renewal: Command[Any] | None, recall: Recall | None = None
     ) -> EngineTenure:
-        """Begin to track a hold that was just granted. This is for the authors of handles.
+        """Start tracking a lock or other hold that was just granted. This is for the authors of plugins.
 
-        With ``ttl=None`` the hold lasts as long as the session. Otherwise ``renewal`` keeps it alive. ``started`` is
-        ``now()`` from before the command that acquired it. Pass ``recall`` if others may take the hold away.
+        With ``ttl=None`` the hold lasts as long as the session. Otherwise the command ``renewal`` is sent to keep it
+        alive. ``started`` is the value of ``now()`` from before the hold was requested. Pass ``recall`` if the hold can
+        be revoked.
         """
         return self._caller.tenure(ttl=ttl, started=started, renewal=renewal, recall=recall)
 
@@ -558,7 +560,10 @@ class Primitives(With):
     # ---- the cluster ----
 
     def barrier(self, timeout: float = 10) -> int:
-        """Commit an entry and return its revision. The connected replica has then applied everything committed before."""
+        """Wait until the connected replica has applied all earlier writes, and return the current revision.
+
+        This commits an empty command.
+        """
         if isinstance(timeout, bool) or not isinstance(timeout, int | float):
             raise TypeError(f"timeout must be a number of seconds, not {type(timeout).__name__}")
         if not 0 < timeout <= MAX_BARRIER_S:
