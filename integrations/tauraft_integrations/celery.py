@@ -156,7 +156,7 @@ class TauraftScheduler(Scheduler):
                 pass
 
     def _write_down_what_is_sent(self) -> None:
-        """Record the tasks that were sent but not yet marked as sent, because a shutdown came between the two steps."""
+        """Mark as sent the tasks that were sent just before a shutdown, but are not recorded as sent yet."""
         if self._term is None:
             return
         for name, task_id in self._to_send.items():

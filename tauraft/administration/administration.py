@@ -301,10 +301,11 @@ class Administration:
         return was
 
     async def _retire_plugin(self, arguments: dict[str, Any]) -> Any:
-        """Retire a plugin, ask every member for a snapshot, and return ``{"index", "writing", "away"}``.
+        """Remove a plugin from the cluster, and ask every member to take a snapshot.
 
-        The caller repeats the request with that index while ``writing`` is not 0. Until a member has a snapshot from
-        after the retirement, it needs the plugin to replay its log.
+        Until a member has a newer snapshot, it still needs the plugin to replay its log. The result is a dict with
+        ``index``, ``writing`` and ``away``. While ``writing`` is not 0, the caller repeats the request with that
+        ``index``.
         """
         must_lead(self._replica)
         if arguments["name"] not in self._replica.machine.system.retired:

@@ -83,7 +83,7 @@ def browse(
 
 
 def _the_one(table: Table[Any, Any], shape: TableShape, key: Sequence[Any], longest: int | None) -> list[bytes]:
-    """Look up a single row. In a table whose keys have only one part, ``under`` is the whole key."""
+    """Look up a single row by its full key. In a table whose keys have only one part, that key is ``under``."""
     row = table.get(key[0], ABSENT) if len(key) == 1 and isinstance(key[0], _KEYS) else ABSENT
     return [] if row is ABSENT else [_packed(shape, key[0], row, longest)]
 

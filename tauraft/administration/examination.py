@@ -92,8 +92,10 @@ class Examination:
         }
 
     async def _ask_one(self, member: Member, told: Facts) -> None:
-        """Add a member's facts to ``told``. If its clock agrees with ours, its time lies between ``asked_ns`` and
-        ``answered_ns``.
+        """Ask one member for its diagnostics, and add them to ``told``.
+
+        ``asked_ns`` and ``answered_ns`` record when the request was sent and answered, so that clock skew can be
+        estimated.
         """
         told["asked_ns"] = self._clock.wall_ns()
         try:

@@ -57,8 +57,8 @@ class MembershipChanges:
         """Add ``member``, replacing any older incarnation of its peer, and wait until this replica has applied the
         change.
 
-        This takes no roll call. A new learner cannot harm the quorum, and neither can the removal of an incarnation
-        whose disk is gone.
+        This does not check first that the quorum is healthy. A new learner cannot harm the quorum, and neither can the
+        removal of an incarnation whose disk is gone.
 
         Raises ``NotLeader`` on a follower, ``IdentityInUse`` if the older incarnation is alive, ``Refused`` while
         another change is in progress, and ``Unavailable`` after the timeout.
@@ -112,9 +112,10 @@ class MembershipChanges:
         must_lead(replica)
 
     async def _refuse_if_unsafe(self, step: Step, refusal: str) -> None:
-        """Raise ``Refused``, beginning with the text ``refusal``, unless ``step`` leaves a working quorum.
+        """Raise ``Refused`` unless the membership change ``step`` leaves a working quorum.
 
-        The verdict is based on the membership at the time of the return, so propose the change without awaiting.
+        The error message begins with ``refusal``. The check is valid only at the moment when this returns, so propose
+        the change without awaiting anything in between.
         """
         raft = self._replica.raft
         in_progress = Objection("another membership change is in progress")

@@ -1,8 +1,8 @@
-"""Decides whether a membership change, or stopping a member, leaves a quorum that works.
+"""Decides whether the cluster keeps a working quorum after a membership change, or after a member is stopped.
 
-These are pure functions of the membership and of each member's ``Standing``, which ``roll_call`` collects. A step is
-safe if writes can go on afterwards without waiting for any member to return or catch up. Giving up a member that
-contributes nothing is also safe while the others commit entries, however slowly.
+These are pure functions of the membership and of each member's current status (``Standing``), which ``roll_call``
+collects. A step is safe if writes can continue without waiting for any member to return or catch up. Removing or
+stopping a member that is already dead is also safe, as long as the others can commit.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Standing:
 
     @property
     def problem(self) -> str:
-        """The reason why the cluster cannot fully rely on the member, as a sentence, or an empty string."""
+        """A sentence that says why the cluster cannot fully rely on the member, or an empty string if it can."""
         if self.reserved_s:
             return f"{self.name} is about to be stopped (reserved for another {self.reserved_s:.0f} s)"
         if not (self.health.counts_for_quorum and self.health.is_ready):
@@ -48,10 +48,10 @@ Standings: TypeAlias = Mapping[Member, Standing]
 
 @dataclass(frozen=True, slots=True)
 class Objection:
-    """The reason why a step is not safe now.
+    """The reason why removing, promoting or stopping a member is unsafe now.
 
-    ``away`` lists the members that are to blame. ``is_final`` means that the step is unsafe even if all members are
-    healthy, so waiting does not help.
+    ``away`` lists the members whose absence is the cause. ``is_final`` means that the step would be unsafe even if all
+    members were healthy, so waiting does not help.
     """
 
     reason: str
@@ -91,10 +91,10 @@ def objection_to_stop(membership: Membership, member: Member, standings: Standin
 
 
 def _objection_to_election(membership: Membership, leader: Member, standings: Standings) -> Objection | None:
-    """Object unless the other voters are certain to elect a successor of ``leader``.
+    """Return an ``Objection`` unless the other voters could certainly elect a successor to ``leader``.
 
-    Following a leader takes less than electing one. The followers must be connected to each other. A voter that cannot
-    lead does not count either: if its log happens to be the longest, it votes for nobody.
+    An election needs more than replication does: the remaining voters must be connected to each other. A voter that
+    cannot lead does not count, because if its log is the longest, it votes for nobody.
     """
     remaining = _voters(membership) - {leader}
     fit = {member for member in remaining if not standings[member].problem}
@@ -113,7 +113,7 @@ def _objection_to_election(membership: Membership, leader: Member, standings: St
 
 
 def _objection_to(membership: Membership, stopped: Collection[Member], standings: Standings) -> Objection | None:
-    """Object unless ``membership`` has a working quorum without the members in ``stopped``."""
+    """Return an ``Objection`` unless ``membership`` has a working quorum without the members in ``stopped``."""
     usable = {
         member: standing.health
         for member, standing in standings.items()

@@ -52,7 +52,7 @@ def facts(replica: Replica) -> dict[str, Any]:
 
 
 def warnings(replica: Replica) -> list[str]:
-    """Warn if the state is close to the quota, or close to what a member can hold that the quota does not protect."""
+    """Return warnings if the state is close to its quota, or to a member's memory capacity that is below the quota."""
     tables, limit_bytes = replica.machine.tables, quota_bytes(replica)
     used_bytes, said = tables.size_bytes(), []
     if limit_bytes is not None and 100 * used_bytes >= QUOTA_WARN_PERCENT * limit_bytes:

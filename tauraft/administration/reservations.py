@@ -1,7 +1,7 @@
-"""Remembers that an operator has been given permission to stop this member, so that others do not count on it.
+"""Records that an operator was cleared to stop this member, so that other ``can-stop`` checks count it as stopped.
 
-A reservation is kept in the memory of the member that it concerns. It therefore survives a change of leader, and ends
-with the process. From then on, the member's health shows whether the cluster can count on it.
+The reservation is kept in this member's own memory, so it survives a change of leader and ends when the process stops.
+From then on, the member's health shows whether it is available.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ RESERVATION_NS: Final = 60 * SECOND_NS  # ends a reservation whose operator neve
 
 
 class Reservations:
-    """The reservations of one replica. Each has the id of its request, so that no request can release another's."""
+    """The pending permissions to stop this replica. Each has its request's id, so only that request can release it."""
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         self._clock_ns = clock_ns

@@ -28,7 +28,7 @@ ASK_AGAIN_S: Final = 0.2
 
 
 def own_answer(replica: Replica, reservations: Reservations) -> dict[str, Any]:
-    """Return what this member says in a roll call: for how long it is reserved, and which members it cannot reach."""
+    """Return this member's reply to a quorum check: its remaining stop reservation, and the members it cannot reach."""
     others = sorted(replica.raft.membership.all_members() - {replica.me})
     return {
         "reserved_s": reservations.remaining_s(),
@@ -37,7 +37,7 @@ def own_answer(replica: Replica, reservations: Reservations) -> dict[str, Any]:
 
 
 class RollCall:
-    """One check of the voters, and of the learners in ``also``."""
+    """One check of which members are working right now. It covers the voters, and the learners in ``also``."""
 
     def __init__(
         self, replica: Replica, around: Surroundings, reservations: Reservations, also: Collection[Member] = ()
@@ -49,9 +49,9 @@ class RollCall:
         self._cut_off_from: dict[Member, frozenset[str]] = {}
 
     async def objection(self, judge: Callable[[Standings], Objection | None]) -> Objection | None:
-        """Collect answers until ``judge`` has no objection or the time is up, and return its last verdict.
+        """Collect the members' replies until ``judge`` finds the step safe or the time is up. Return its last result.
 
-        No other task runs between that verdict and the return, so the caller can act on it. Raises ``NotLeader`` if the
+        No other task runs between that result and the return, so the caller can act on it. Raises ``NotLeader`` if the
         leader changes meanwhile.
         """
         replica, raft = self._replica, self._replica.raft
@@ -110,7 +110,7 @@ class RollCall:
                 await self._replica.members_changed.wait()
 
     async def _newest_index(self) -> Index:
-        """Return the index that a member must reach to be confirmed. A leader appends a new entry for this."""
+        """Return the log index that a member must store to count as working. A leader appends a new entry for this."""
         replica = self._replica
         if not self._is_leader:
             await confirm_read(replica)
@@ -123,7 +123,7 @@ class RollCall:
             await trio.sleep(ASK_AGAIN_S)
 
     async def _call(self, member: Member, index: Index) -> None:
-        """Confirm ``member`` once it has reached ``index`` and has said whether it is reserved."""
+        """Mark ``member`` as working once it has stored ``index`` and has reported any planned stop."""
         replica = self._replica
         if member == replica.me:
             self._confirm(member, own_answer(replica, self._reservations))
@@ -142,7 +142,7 @@ class RollCall:
         self._cut_off_from[member] = frozenset(answer.get("cut_off_from", ()))
 
     async def _answer_of(self, member: Member) -> dict[str, Any]:
-        """Return the ``own_answer`` of ``member``, or an empty one if it cannot give any."""
+        """Ask ``member`` for its stop reservation and connectivity. Return an empty answer if it cannot report them."""
         health = self._replica.health.members().get(member)
         if self._around.ask is None or (health is not None and health.state is HealthState.MISSING_PLUGIN):
             return {}  # a member without a plugin answers no requests, so nobody can have reserved it

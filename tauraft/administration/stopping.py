@@ -60,9 +60,9 @@ class Stopping:
         return self._verdict(member, Objection("the leader did not answer in time"))
 
     async def _ask_node(self, member: Member, arguments: dict[str, Any]) -> Verdict | None:
-        """Return the verdict of the member's own node, or None if only this namespace can be checked.
+        """Ask the member's own node whether it can be stopped, which covers all of its namespaces.
 
-        That is the case if the member is down, lacks a plugin, has a full disk, or runs release 0.3.0 or earlier.
+        Return None if that node cannot answer: it is down, lacks a plugin, has a full disk, or runs 0.3.0 or earlier.
         """
         is_working = self._is_working(member)
         if self._around.forward is None or not (is_working or self._replica.is_connected(member.peer_id)):
@@ -78,7 +78,7 @@ class Stopping:
         return None
 
     async def _judge_node(self, arguments: dict[str, Any]) -> Verdict:
-        """Combine the verdicts of all namespaces that this node runs."""
+        """Return whether this node can be stopped, by combining the results for all namespaces that it runs."""
         parts = self._around.stopping_of_node() or {self._replica.namespace: self}
         first, *others = sorted(parts)
         verdicts: dict[str, Verdict] = {}
@@ -118,7 +118,7 @@ class Stopping:
         return refusal
 
     async def _ask_leader(self, member: Member, arguments: dict[str, Any]) -> Verdict:
-        """Return the verdict on ``member`` for this namespace. A missing leader is a reason to refuse."""
+        """Ask this namespace's leader whether ``member`` can be stopped. If there is no leader, it cannot."""
         replica, leader = self._replica, self._replica.leader
         if leader is None:
             membership = replica.raft.membership
@@ -135,7 +135,10 @@ class Stopping:
             return self._verdict(member, Objection(str(error)))
 
     async def judge(self, arguments: dict[str, Any]) -> Verdict:
-        """Take a roll call in this namespace. With a ``request_id``, reserve the member if it can be stopped."""
+        """Check, as the leader, whether this namespace can spare the member.
+
+        If it can and ``request_id`` is set, reserve the stop, so that other checks count the member as stopped.
+        """
         member, request_id = member_named(self._replica, arguments["member"]), arguments.get("request_id")
         if member is None:  # it has been removed
             return self._verdict(Member(arguments["member"], 0), None)
@@ -156,7 +159,7 @@ class Stopping:
         return self._verdict(member, objection) | {"is_reserved": objection is None and bool(is_reserved)}
 
     async def reservation(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Add or release a reservation of this member if the request says so, and return its answer to a roll call."""
+        """Add or release this member's stop reservation as requested, and return its reply to a quorum check."""
         if arguments.get("add") is not None:
             self._reservations.add(arguments["add"])
         if arguments.get("release") is not None:
@@ -174,7 +177,10 @@ class Stopping:
         return await RollCall(self._replica, self._around, self._reservations).objection(judge)
 
     async def _tell(self, member: Member, arguments: dict[str, Any]) -> bool | None:
-        """Send ``stop_reservation``. Return False if the member has no reservations, and None if it did not answer."""
+        """Ask a member to add or release a stop reservation.
+
+        Return False if the member does not support reservations, and None if it did not answer.
+        """
         if member == self._replica.me:
             await self.reservation(arguments)
             return True

@@ -80,9 +80,9 @@ def _successor(replica: Replica, former: str, wanted: str | None) -> LeaderInfo:
 
 
 def _target(replica: Replica, name: str | None, avoid: Collection[Member], failed: Collection[Member] = ()) -> Member:
-    """Return the voter called ``name``, or the fittest other voter. Raises ``Refused`` if it cannot take over.
+    """Choose the next leader: the voter called ``name``, or else the most suitable other voter.
 
-    The voters in ``failed`` have not taken up an earlier attempt, and are chosen last.
+    Raises ``Refused`` if it cannot take over. The voters in ``failed`` ignored an earlier attempt, and are chosen last.
     """
     voters, progress = replica.raft.membership.voters, replica.raft.status().progress
     if name is not None:

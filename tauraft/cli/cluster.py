@@ -154,8 +154,8 @@ def can_stop(target: Target, member: str | None, wait: float, reserve: bool) -> 
 
     MEMBER is a peer id, or the short id, label or host that `members` shows. All namespaces of its node are checked.
 
-    Pass --reserve if you are going to stop it. No other member is then cleared on the assumption that this one runs,
-    until it has restarted or for at most a minute.
+    Pass --reserve if you are going to stop it. Checks for other members then count it as stopped, until it has
+    restarted or for at most a minute.
     """
     until_s = time.monotonic() + wait
     with target.client(stale=True, connect_s=wait) as client:

@@ -99,7 +99,7 @@ def lines_by_revision(
     *,
     begins_with_state: bool,
 ) -> Iterator[list[Line]]:
-    """Yield the lines of each revision that has any."""
+    """Group the output lines of a watch by revision, and yield each group that is not empty."""
     from tauraft.handle import State
 
     is_asked_for = begins_with_state
@@ -111,7 +111,7 @@ def lines_by_revision(
 
 
 def state_line(name: str, revision: int, is_resync: bool, present: dict[str, Any], words: str) -> Line:
-    """Make the line for the whole state of ``name``: ``present`` has its JSON fields, and ``words`` its text."""
+    """Build the watch output for the state of ``name``, from its JSON fields ``present`` and its text ``words``."""
     line = {"event": "resync" if is_resync else "state", "name": name, "revision": revision}
     return line | present, f"{revision} {name}{RESYNC if is_resync else ''}: {words}"
 

@@ -1,8 +1,8 @@
 """Tracks which answers a client has acknowledged to the cluster, and decides what each message acknowledges.
 
 The cluster stores an answer until it is acknowledged. If the session ends before that, the cluster assumes that the
-caller never saw the answer and withdraws what it granted. So an answer must be acknowledged soon after its caller has
-taken it, and never before. ``session.py`` decides when to send a command that only acknowledges.
+caller never saw the answer, and undoes anything that it granted. An answer must therefore be acknowledged soon after
+the application has received it, and never before. ``session.py`` decides when to send a separate acknowledgement.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ ACKNOWLEDGE_EVERY: Final = 1_024
 
 
 class Acknowledging:
-    """The client's record of its acknowledgements. ``sequence in acknowledging`` is true if a message has carried one.
+    """Tracks which sequence numbers the client has acknowledged. Test for one with ``sequence in acknowledging``.
 
-    In all methods, ``outstanding`` holds the sequences that are not finished, and ``end`` is the next unused sequence.
+    In all methods, ``outstanding`` holds the numbers of unfinished commands, and ``end`` is the next unused number.
     """
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Acknowledging:
         return sequence in self._told
 
     def below(self, outstanding: Collection[int], end: int) -> int:
-        """Return the lowest unfinished sequence. The caller must send it as ``acked_below``."""
+        """Return the sequence number of the oldest unfinished command, to be sent as ``acked_below``."""
         floor = self._floor
         while floor < end and floor not in outstanding:
             floor += 1
@@ -47,10 +47,11 @@ class Acknowledging:
     def with_command(
         self, sequence: int, outstanding: Mapping[int, Submission], end: int
     ) -> tuple[int, tuple[int, ...]]:
-        """Return ``acked_below`` and ``kept`` for the command with that ``sequence``.
+        """Return the acknowledgement to send with command number ``sequence``, as the pair (``acked_below``, ``kept``).
 
-        Commands usually finish in order, and then one number is enough. A command that waits would hold that number
-        back, so later commands skip it and list it in ``kept``.
+        It covers all commands below ``acked_below`` except those in ``kept``. Commands usually finish in order, so
+        ``kept`` is empty. One that waits, for example for a lock, is listed there so that later ones can still be
+        acknowledged.
         """
         floor = self.below(outstanding, end)
         if floor == sequence:
@@ -79,13 +80,13 @@ class Acknowledging:
         self._answered_bytes += size_bytes
 
     def may_be_lost(self) -> None:
-        """Note that the last command that listed the unfinished sequences may not have been applied."""
+        """Record that the last acknowledgement may not have reached the cluster, so that it is sent again."""
         self._listed_at = 0
 
     def begin_anew(self, sequence: int) -> None:
-        """Continue in a new session, starting at ``sequence``.
+        """Start over in a new session, at the number ``sequence``.
 
-        Sequences are never reused, so those of the old session count as acknowledged if a caller still refers to one.
+        Numbers are never reused, so those of the old session count as acknowledged if a caller still refers to one.
         """
         self._floor, self._listed_at, self._answered_bytes = sequence, 0, 0
         self._told.add(sequence)

@@ -365,7 +365,7 @@ class Connector:
             attempt.link.close()
 
     async def _until_next(self, attempt: _Attempt, nursery: trio.Nursery) -> _Attempt | None:
-        """Wait until a better link is ready and return it, or return None when this one closes."""
+        """Wait until a connection to a better replica is ready and return it, or return None if this one closes."""
         while True:
             timeout_s = float("inf")
             if self.dialer.has_choice and not self._is_settled():

@@ -1,7 +1,7 @@
-"""Selects the commands that a session repeats when it continues in another cluster.
+"""Selects the commands that a client must resend after it has moved to another cluster.
 
-This happens when its cluster was dissolved into another one before anybody wrote to it (docs/internals/forming.md), or
-when it replaces a session that was lost in another cluster.
+This happens if its empty cluster was merged into another one (docs/internals/forming.md), or if it replaces a session
+that was lost in another cluster. It resends *declarations*, such as cron jobs and queue settings.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MAX_DECLARED: Final = 1_000
 
 
 class Declared:
-    """The most recent ``MAX_DECLARED`` declarations of this client, in the order in which they were answered."""
+    """This client's last ``MAX_DECLARED`` declarations, such as cron jobs and queue settings, in order."""
 
     def __init__(self) -> None:
         self._payloads: dict[bytes, None] = {}
@@ -33,7 +33,7 @@ class Declared:
                 del self._payloads[next(iter(self._payloads))]
 
     def again(self) -> list[Submission]:
-        """Return the submissions to send first in the other cluster."""
+        """Return the declarations, such as cron jobs, that must be sent again after moving to another cluster."""
         again = [Submission(payload, False, 0, NEVER, _declared_again) for payload in self._payloads]
         for submission in again:
             submission.is_unwatched = submission.declares = True

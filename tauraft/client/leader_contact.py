@@ -23,9 +23,10 @@ CUT_OFF_AFTER_NS: Final = 4 * SECOND_NS
 
 
 class LeaderContact:
-    """Sends one probe at a time between ``start`` and ``stop``. The owner calls ``on_time`` at ``due_ns``.
+    """Periodically checks that the client's replica can reach a leader, with one probe in flight at a time.
 
-    ``reschedule`` is called when ``due_ns`` moves forward, and ``changed`` when ``is_cut_off`` changes.
+    It runs between ``start`` and ``stop``, and the owner calls ``on_time`` at ``due_ns``. The callback ``reschedule``
+    is called when ``due_ns`` changes, and ``changed`` when ``is_cut_off`` does.
     """
 
     def __init__(
@@ -48,7 +49,7 @@ class LeaderContact:
         self._is_started, self.is_cut_off, self.due_ns = False, False, NEVER
 
     def take_over(self, other: LeaderContact) -> None:
-        """Continue where the contact of a lost session left off, so that an outage does not seem to end with it."""
+        """Copy the probing state of a lost session, so that an ongoing outage is still reported in the new session."""
         self._is_started, self._is_probing = other._is_started, other._is_probing
         self.is_cut_off, self.due_ns = other.is_cut_off, other.due_ns
         other.stop()

@@ -11,9 +11,10 @@ from tauraft.limits import SECOND_NS
 
 
 def margin_ns(ttl_ns: int) -> int:
-    """Return how much earlier than the cluster a holder must treat a hold of ``ttl_ns`` as expired.
+    """Return how much earlier than the cluster a client must treat a lock with ``ttl_ns`` as expired.
 
-    The margin covers a drift of 1 % in each of two clocks, and the factor 1.01 of SAFETY 18.
+    The margin covers a drift of 1 % in each of two clocks, and the 1 % by which the cluster's clock may run fast
+    (SAFETY 18).
     """
     return max(ttl_ns * 3 // 100, SECOND_NS // 10)
 

@@ -24,7 +24,7 @@ class Numbers:
         self._metrics: dict[str, dict[_Labels, deque[tuple[float, float]]]] = {"tauraft_revision": {}}
 
     def keep(self, names: Iterable[str]) -> None:
-        """Keep the samples of these metrics from now on."""
+        """Start recording the samples of these metrics."""
         for name in names:
             self._metrics.setdefault(name, {})
 
@@ -39,7 +39,10 @@ class Numbers:
                 del metric[labels]
 
     def of(self, name: str, by: str = "", **labels: str) -> Mapping[str, list[tuple[datetime, float]]]:
-        """Return the lines for a ``Plot``: the series of ``name`` that have ``labels``, named by their label ``by``."""
+        """Return the lines for a ``Plot``: one for each series of the metric ``name`` that matches ``labels``.
+
+        Each line is named after the value of its label ``by``.
+        """
         found = {}
         for pairs, points in self._metrics.get(name, {}).items():
             present = dict(pairs)

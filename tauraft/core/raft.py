@@ -259,7 +259,7 @@ class Raft:
 
     @property
     def is_quiet(self) -> bool:
-        """Return whether the whole log is applied, so that heartbeats would only show that the members are alive.
+        """Return whether this member is idle: its whole log is applied, so heartbeats would only prove liveness.
 
         On a leader, every member must also have the whole log, and no read or transfer may be in progress.
         """
@@ -312,9 +312,9 @@ class Raft:
         self._state.tick(ticks)
 
     def tick_quietly(self, ticks: int) -> None:
-        """Advance the timers of a member that ``is_quiet``, without sending heartbeats.
+        """Advance the timers of an idle member (see ``is_quiet``) without sending heartbeats.
 
-        The driver must exchange signs of life by other means, and report them with ``peer_at_work``.
+        The driver must check that peers are alive by other means, and report them with ``peer_at_work``.
         """
         state = self._state
         if isinstance(state, Leader):
@@ -439,9 +439,9 @@ class Raft:
             self.start_campaign(is_transfer=False)
 
     def peer_at_work(self, peer_id: str) -> None:
-        """Count a peer as alive without a message from it.
+        """Count a peer as alive although no Raft message has arrived from it.
 
-        Its heartbeats or replies may be queued behind a large message, or be replaced by others (``tick_quietly``).
+        Its heartbeats or replies may be queued behind a large message, or be sent outside Raft (``tick_quietly``).
         """
         state = self._state
         if isinstance(state, Leader):
@@ -497,10 +497,9 @@ class Raft:
             self._state.send_withheld()
 
     def signs_of_life(self) -> tuple[Message, ...]:
-        """Return messages to send at once, which show that this member is alive although it reads no messages.
+        """Return heartbeat messages to send while this member is too busy applying entries to read its messages.
 
-        The driver may call this while it applies committed entries. A leader sends heartbeats and its commit index. A
-        follower sends a heartbeat reply that confirms no read.
+        A leader sends heartbeats and its commit index. A follower sends a heartbeat reply that confirms no read.
         """
         state = self._state
         if isinstance(state, Leader):

@@ -217,7 +217,7 @@ class Formation:
         )
 
     async def ask_again(self, known: Sequence[KnownPeer]) -> tuple[messages.MemberAddresses, ...]:
-        """Ask the cluster that this node's stored data belongs to to admit the node again.
+        """Ask this node's former cluster to admit it again, in case it was removed.
 
         Return the cluster's members if the node is now a member, or still was one. Otherwise return an empty tuple.
         """

@@ -183,9 +183,7 @@ class ChangeLog:
         return max(self.base, self._reshaped_at.get(table.partition("/")[0], 0))
 
     def number_after(self, revision: int) -> int:
-        """Return the number of the first recorded change set that ends after ``revision``, which must be at least
-        ``base``.
-        """
+        """Return the number of the first change set that ends after ``revision``, which must be at least ``base``."""
         return self._cut + bisect_right(self._frames, revision, lo=self._gone, key=_last_revision)
 
     def frames(self, start: int, most: int | None = None) -> Sequence[RevisionChanges]:

@@ -212,9 +212,7 @@ class Registry:
             ) from None
 
     def addition_to(self, name: str, version: int, stored: StoredSchema | None) -> Describe | None:
-        """Return a command that adds this package's new fields to the cluster's stored schema, or None if there are
-        none.
-        """
+        """Return a command that adds this package's new fields to the stored schema, or None if there are none."""
         if not self.has(name, version):
             return None
         command = Describe(name, version, self._schema(name, version))

@@ -102,11 +102,10 @@ class Timers:
         return None if first is None else first[0][0]
 
     def hold_back(self, now_ns: int, wall_ns: int, at_once: int = AT_ONCE) -> tuple[int, int]:
-        """Return timestamps for the next entry, no later than ``now_ns`` and ``wall_ns``, that limit how many timers
-        fire.
+        """Return timestamps for the next entry that limit how many timers it fires.
 
-        At most ``at_once`` timers are due at the returned times. These are never before the earliest deadline, so
-        timers always make progress.
+        They are the latest times, up to ``now_ns`` and ``wall_ns``, at which at most ``at_once`` timers are due. They
+        are never before the earliest deadline, so timers always make progress.
         """
         system = self._system
         return _held_back(system.timers, now_ns, at_once), _held_back(system.wall_timers, wall_ns, at_once)

@@ -57,7 +57,10 @@ class PluginFailures:
 
 
 def missing_from_plugins(option: str, name: str, failed: Sequence[str]) -> InvalidOption:
-    """Return the error for a discoverer or log store that no plugin provides. ``failed`` lists the hooks that raised."""
+    """Return the error for a discoverer or log store that no plugin provides.
+
+    ``failed`` lists the plugins' hooks that raised an exception.
+    """
     if failed:
         return InvalidOption(f"{option}={name!r}: no plugin provided it, and {'; '.join(failed)}", option=option)
     return InvalidOption(

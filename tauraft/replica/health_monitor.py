@@ -88,7 +88,7 @@ class HealthMonitor:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether all members are healthy and no health message awaits a reply, so that no periodic checks are needed."""
+        """Whether all members are healthy and no health message awaits a reply, so that no timer is needed."""
         if self._condition is not health.HEALTHY or self.is_due:
             return False
         if self._cluster is not None:
@@ -284,7 +284,10 @@ class HealthMonitor:
     # Assessing and reporting.
 
     def update(self, now_ns: int) -> None:
-        """Reassess the members' health, and send any reports that are due. Called after each tick, and when ``is_due``."""
+        """Reassess the members' health, and send any reports that are due.
+
+        The replica calls this after each tick, and whenever ``is_due`` is set.
+        """
         # An idle replica skips the assessment, which would reach the same result at every tick.
         if self.is_due or self._settled_at != self._raft.log.last_index or self._replica.applying.is_renewing:
             self._assess(now_ns)

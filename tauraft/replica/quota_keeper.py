@@ -76,7 +76,7 @@ class QuotaKeeper:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether this object needs periodic calls, because it may have a command to propose even in an idle cluster."""
+        """Whether periodic calls are needed, because a command may become due even in an idle cluster."""
         return self._is_pending or self.own_memory() != self._seen_memory
 
     @property

@@ -137,7 +137,7 @@ class Upkeep:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether this object needs periodic calls, because it may have a command to propose even in an idle cluster."""
+        """Whether periodic calls are needed, because a command may become due even in an idle cluster."""
         system = self._machine.system
         row = system.replicas.rows.get(self._me.peer_id)
         is_busy = self._awaits_plugins or bool(system.trials.rows) or self._quota_keeper.needs_ticks

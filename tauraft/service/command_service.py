@@ -412,7 +412,10 @@ class CommandService:
                 end.fail("the replica is closing")
 
     async def _watch_sessions(self) -> None:
-        """Run the tasks that end sessions and rests. They would retry forever on a state that no longer changes."""
+        """Run the tasks that close the sessions of dead or silent clients.
+
+        They are stopped once the replica no longer applies entries, because they would retry forever.
+        """
         with self._watching_sessions:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._dead_processes.run)
@@ -519,8 +522,8 @@ class CommandService:
     def _next_renewal_ns(self, now: int) -> int:
         """Return when to ask the clients for their next keepalives.
 
-        Namespaces whose sessions all rest choose the same moments, so that the node wakes once for all of them. Others
-        do not, because their syncs would come in bursts.
+        Namespaces whose sessions are all idle use the same moments, so that the node wakes once for all of them. Other
+        namespaces are spread out, because their disk syncs would otherwise come in bursts.
         """
         interval_ns, has_renewed, self._has_renewed = self._shortest_ttl_ns // 3, self._has_renewed, False
         return now + interval_ns if has_renewed or self._rests is None else (now // interval_ns + 1) * interval_ns

@@ -1,12 +1,11 @@
-"""Serves the clients on this host through another member while this one cannot (docs/internals/relaying.md).
+"""Serves this host's clients through another member while the local one cannot (docs/internals/relaying.md).
 
-``relay_route`` decides when that happens, and ``relayed_link`` carries one client's messages. This module moves the
-clients, and decides for each message whether it is relayed, refused, or answered by this member after all.
+``relay_route`` decides when to relay, and ``relayed_link`` forwards one client's messages. This module switches clients
+over, and decides for each message whether it is relayed, refused or answered locally.
 
-A client is moved by closing its connection. It reconnects to this node, and resends whatever is unanswered. Each
-connection therefore has one route for its whole life, and a move needs nothing that a reconnection does not.
-
-Only clients on this host are relayed. The other member sees a client from elsewhere, so relays cannot form a chain.
+To switch a client, it closes the connection. The client reconnects to this node and resends its unanswered requests, so
+each connection keeps one route for its whole life. Only clients on this host are relayed, so a relayed connection is
+never relayed again.
 """
 
 from __future__ import annotations
@@ -48,13 +47,13 @@ class RelayHost(Protocol):
         """Disconnect all clients and drop all work, because the replica applies no more entries."""
 
     def serve_here(self, messages: Sequence[tuple[ClientEnd, ToReplica]]) -> None:
-        """Handle messages that were held back, before any that have arrived since."""
+        """Handle locally the messages that were held back for relaying, ahead of any that have arrived since."""
 
     def relay_ended(self) -> None: ...
 
 
 class Relay:
-    """The relay of one replica, which its ``CommandService`` runs. The arguments are the same as for that class."""
+    """Relays a replica's local clients to another member. It takes the same arguments as ``CommandService``."""
 
     def __init__(
         self,
@@ -78,7 +77,7 @@ class Relay:
 
     @property
     def may_serve(self) -> bool:
-        """Whether the clients are relayed, or may be in a moment."""
+        """Whether this host's clients are being relayed to another member, or may be shortly."""
         return bool(self.route.through) or self._hold_until_s is not None
 
     async def run(self, host: RelayHost) -> None:
@@ -90,7 +89,7 @@ class Relay:
             self._became_unable()
 
     def greets(self, end: ClientEnd, start: Callable[[Callable[[], Awaitable[object]]], object]) -> None:
-        """Choose the route of a connection that has just sent ``Hello``. ``start`` runs a background task."""
+        """Decide whether a new connection is served locally or relayed. ``start`` runs a background task."""
         # A relayed client acts with this node's identity, so it must have that identity here as well.
         is_own = end.is_of_host and end.rank is Rank.MEMBER and end.peer_id == self._replica.peer_id
         if is_own and self.route.through:
@@ -119,7 +118,7 @@ class Relay:
         return True
 
     def forget(self, end: ClientEnd) -> None:
-        """Drop the path of a connection that has closed."""
+        """Discard the relaying state of a connection that has closed."""
         self._unopened.pop(end, None)
         link = self.links.pop(end, None)
         if link is not None:
@@ -127,12 +126,12 @@ class Relay:
             self.route.suspect()  # The client's process or the other member may have died.
 
     def dead_sessions_are_closed(self) -> None:
-        """Let new sessions open, because those of the processes that died before this node started are gone."""
+        """Allow new sessions to open, now that the sessions of this host's dead processes have been closed."""
         self._has_closed_dead_sessions = True
         self._open_sessions()
 
     def answer(self, end: ClientEnd, call: Call, close: Callable[[int], object]) -> Response | Failed:
-        """Answer a call of a member that relays through this one. ``close`` closes a session."""
+        """Answer a call from a member that relays its clients through this one. ``close`` closes a session."""
         return answer_relay_call(end, call, self._replica.machine.sessions.presences, close)
 
     # Calls of the route (``RouteUser``).
@@ -161,7 +160,7 @@ class Relay:
     # Messages.
 
     def _stays_here(self, message: ToReplica) -> bool:
-        """Return whether a message asks about this member, or is a read that its own state can answer."""
+        """Return whether a message needs no relaying: it asks about this member, or the local state can answer it."""
         match message:
             case Hello():
                 return True
@@ -217,10 +216,10 @@ class Relay:
     # New sessions.
 
     def _may_open(self, end: ClientEnd) -> bool:
-        """Return whether a new session may open through the other member now.
+        """Return whether a new session may be opened through the relay now.
 
-        It waits until the sessions of dead processes are closed (SAFETY 44). One in the node's own process also waits
-        while this member catches up after its start, because programs take the end of ``start()`` to mean that it has.
+        It must wait until the sessions of dead processes are closed (SAFETY 44). A session in the node's own process
+        also waits for the member to catch up after startup, because programs rely on that when ``start()`` returns.
         """
         replica = self._replica
         can_catch_up = replica.leader is not None and replica.suspension is None and replica.missing_plugin is None

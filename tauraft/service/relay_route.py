@@ -1,8 +1,8 @@
 """Decides when a member relays the clients on its host, and through which other member (docs/internals/relaying.md).
 
-One test covers every cause, from a broken link to a long catch-up: a member can serve if it confirms a linearizable
-read in time. Clients are relayed while this member fails that test and another member passes it. They return when this
-member has passed it for a while, and that time doubles whenever the trouble comes back.
+A member is tested by making a linearizable read, which must complete in time. This detects every cause of failure, from
+a broken link to a long catch-up. Clients are relayed while this member fails that test and another member passes it.
+They return when this member has passed it for a while, and that time doubles whenever the trouble comes back.
 
 Nothing runs while all is well. The owner calls ``suspect`` when something looks wrong, which starts the tests.
 ``relay.py`` moves the clients. All durations here are multiples of the election timeout, so that they suit the network.
@@ -46,27 +46,27 @@ CONNECTION_ERRORS: Final = (TransportError, MalformedFrame, TauraftError, OSErro
 
 
 class RouteUser(Protocol):
-    """The side that moves the clients. ``RelayRoute.run`` calls it."""
+    """The callbacks through which ``RelayRoute.run`` switches clients between the local member and a relay target."""
 
     @property
     def has_calls_in_flight(self) -> bool:
-        """Whether moving the clients now would leave the outcome of an administrative call unknown."""
+        """Whether an administrative call is in flight, whose result a disconnection would lose."""
 
     def route_changed(self) -> None:
-        """Move the clients, because ``RelayRoute.through`` has changed."""
+        """Switch the clients to the member in ``RelayRoute.through``, which has changed."""
 
     def route_checked(self, *, has_closed_dead_sessions: bool) -> None:
-        """Note that the other member has passed the test again."""
+        """Handle another successful health probe of the member that the clients are relayed to."""
 
     def no_route(self) -> None:
-        """Note that a search has found no member that can serve."""
+        """Handle a search for a relay target that found no working member."""
 
     def outage_ended(self) -> None:
-        """Note that this member serves again, or that it has no other member to turn to."""
+        """Handle the end of relaying: the local member works again, or there is no other member to relay to."""
 
 
 class _OwnTest:
-    """Tests this member, with one read in flight at a time."""
+    """Probes whether the local member can complete linearizable reads, with one read in flight at a time."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -76,11 +76,11 @@ class _OwnTest:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether this member is known to fail, so that waiting for it is pointless."""
+        """Whether the local member is known to be unable to serve, so that waiting for a probe is pointless."""
         return self._replica.suspension is not None or self._replica.missing_plugin is not None
 
     def passed_for_s(self) -> float | None:
-        """Return for how long this member has passed every test, or None if it fails."""
+        """Return for how many seconds the local member has passed every probe, or None if it is failing."""
         now_s = trio.current_time()
         if self.is_blocked or (self._asked_s is not None and now_s - self._asked_s > self._limit_s):
             self._passed_since_s = None
@@ -103,7 +103,7 @@ class _OwnTest:
 
 
 class RelayRoute:
-    """Chooses the member to relay through. ``has_ended`` is the same as in ``CommandService``."""
+    """Chooses the member to relay clients to. ``has_ended`` reports whether a local process has exited."""
 
     def __init__(self, replica: Replica, connect: Connect, has_ended: Callable[[str], bool] | None) -> None:
         self._replica, self._connect, self._has_ended = replica, connect, has_ended
@@ -128,7 +128,7 @@ class RelayRoute:
         return list(dict.fromkeys(one.peer_id for one in members if one.peer_id != self._replica.peer_id))
 
     def suspect(self) -> None:
-        """Test this member soon, or the other member if the clients are relayed."""
+        """Schedule a health probe of the local member or, if clients are being relayed, of the relay target."""
         self._wake.set()
 
     async def run(self, user: RouteUser) -> None:
@@ -141,7 +141,7 @@ class RelayRoute:
                 await self._wake.wait()
 
     async def _follow_outage(self, user: RouteUser) -> None:
-        """Relay the clients whenever that helps, until this member serves them again."""
+        """Relay the clients to any working member for as long as the local member cannot serve them."""
         self._own.forget()
         wait = WAIT_AT_START if self.is_starting else READ_WITHIN if self._replica.leader else WAIT_WITHOUT_LEADER
         if not self._own.is_blocked and await self._recovers_within(wait):
@@ -165,7 +165,10 @@ class RelayRoute:
         return self._own.passed_for_s() is not None
 
     async def _relay(self, member: str, user: RouteUser) -> bool:
-        """Relay through ``member`` and its successors. Return whether that ended because this member has recovered."""
+        """Relay to ``member``, and to others if it fails.
+
+        Return True if relaying ended because the local member recovered.
+        """
         is_relapse = trio.current_time() - self._returned_s < FORGIVE_AFTER * self._election_s
         self._return_after = min(2 * self._return_after, LONGEST_RETURN_AFTER) if is_relapse else RETURN_AFTER
         while member and not self._may_return(user):
@@ -220,7 +223,7 @@ class RelayRoute:
         return "cannot reach the leader" if replica.leader is None else "is not up to date"
 
     async def _search(self) -> str:
-        """Return the connected member that passes the test first, or "" if none does in time."""
+        """Probe the connected members, and return the first that can serve, or "" if none answers in time."""
         found: list[str] = []
 
         async def test(member: str) -> None:
@@ -237,7 +240,10 @@ class RelayRoute:
         return found[0] if found else ""
 
     async def _check(self, member: str, user: RouteUser) -> bool:
-        """Return whether ``member`` still passes the test, and close the sessions of dead processes through it."""
+        """Return whether the relay target ``member`` can still serve.
+
+        Also have it close the sessions of dead processes.
+        """
         has_passed = has_closed = False
         with suppress(*CONNECTION_ERRORS), trio.move_on_after(READ_WITHIN * self._election_s) as timeout:
             async with self._calls_to(member) as calls:

@@ -30,8 +30,10 @@ FULL_STREAM_PAUSE_S: Final = 0.02
 
 
 class RelayedLink:
-    """The path of the client at ``end``. It connects at the first message, so a client that asks only for this member's
-    status needs no other member.
+    """Forwards the messages of one local client (``end``) to another member.
+
+    It connects only when the first message must be relayed, so a client that asks for local status needs no other
+    member.
     """
 
     def __init__(self, end: ClientEnd, replica: ServedReplica, connect: Callable[[], Awaitable[MessageStream]]) -> None:

@@ -134,7 +134,7 @@ class Requests:
             self._replica.read_index(partial(self._confirmed, asked, self._asks))
 
     def sweep(self) -> bool:
-        """Count one periodic check, and return whether a read has been unconfirmed for several of them."""
+        """Called periodically. Return whether a read has been waiting for confirmation for several of these calls."""
         self._sweeps += 1
         return self._sweeps - next(iter(self.asked.values()), self._sweeps) >= OVERDUE_AFTER_SWEEPS
 

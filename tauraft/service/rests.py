@@ -30,7 +30,7 @@ RETRY_NS: Final = SECOND_NS  # the time after which an ``EndRest`` that has had 
 
 @dataclass(slots=True)
 class _Quiet:
-    """A series of keepalives of one session that arrived on one link, while the state did not change."""
+    """Tracks a session's consecutive keepalives on one connection, during which the cluster's state did not change."""
 
     link: int
     revision: int
@@ -42,7 +42,10 @@ class _Quiet:
 
 
 class Rests:
-    """Decides which keepalives of one replica need a log entry. It ends lapsed rests only while ``run`` is running."""
+    """Decides which keepalives must be written to the log, and which this replica may answer by itself.
+
+    While ``run`` is running, it also lets idle sessions expire when their keepalives stop.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica, self._machine, self._clock = replica, replica.machine, replica.clock_ns
@@ -52,10 +55,11 @@ class Rests:
         self._has_news = trio.Event()
 
     def answers_here(self, session_id: int, serial: int, link: int, *, is_busy: bool) -> bool:
-        """Record a keepalive, and return whether it may be answered at once. Otherwise pass it to ``commands``.
+        """Record a keepalive, and return whether it may be answered without a log entry.
 
-        ``link`` identifies the client's connection. ``is_busy`` says whether any client here waits for a command to be
-        applied.
+        If not, pass it to ``commands``.
+
+        ``link`` identifies the client's connection. ``is_busy`` says whether any client here has a pending command.
         """
         machine, now_ns = self._machine, self._clock()
         session, quiet = machine.sessions.get(session_id), self._quiet.get(session_id)
@@ -85,7 +89,10 @@ class Rests:
         return False
 
     def command_refused(self, session_id: int, link: int) -> None:
-        """Never let the session rest on this link, because a copy of the command from another link may still run."""
+        """Require this session's keepalives on this connection to be logged from now on.
+
+        One of its commands was refused here, but a copy sent on an earlier connection may still be applied.
+        """
         self._refused[session_id] = link
 
     def session_ended(self, session_id: int) -> None:
@@ -114,7 +121,7 @@ class Rests:
                 await self._has_news.wait()
 
     def _end_lapsed(self) -> float:
-        """End the rests of the sessions whose keepalives no longer arrive here. Return the time of the next check."""
+        """Resume the normal expiry of idle sessions whose keepalives have stopped, and return when to check next."""
         machine, now_ns = self._machine, self._clock()
         lapsed, due_ns = [], math.inf
         silent_ns = {}
@@ -140,5 +147,5 @@ class Rests:
 
 
 def _lapse_ns(heard_ns: int, ttl_ns: int) -> int:
-    """Return the time at which a session's next keepalive is overdue. A client sends it after half the ttl at most."""
+    """Return when a session's next keepalive is overdue. A client sends one at least every half TTL."""
     return heard_ns + ttl_ns * 3 // 4

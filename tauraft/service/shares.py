@@ -29,7 +29,7 @@ class Shares:
         return self._taken.get(taker, (0, 0))[1]
 
     def take(self, taker: object, size_bytes: int = 0) -> bool:
-        """Acquire a slot for ``taker``. Return False if that would exceed its quota."""
+        """Acquire a slot for the client ``taker``. Return False if that would exceed its share."""
         count, size = self._taken.get(taker, (0, 0))
         if count >= self.free or size + size_bytes > self._free_bytes:
             return False

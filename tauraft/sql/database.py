@@ -438,7 +438,10 @@ def _one(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
 
 
 def _unreadable(plugin: str, revision: int) -> str:
-    """Return a source of rows that fails when it is read, so that only the queries which need this plugin's past fail."""
+    """Return an SQL row source that raises an error when it is read.
+
+    It stands in for a plugin's unavailable history, so that only queries on that plugin's tables fail.
+    """
     why = f"the plugin {plugin} was upgraded or retired at revision {revision}; its tables cannot be read as of an earlier one"
     return f"(SELECT text AS view, text AS key, text AS value FROM (SELECT CAST(error({literal(why)}) AS VARCHAR) AS text))"
 

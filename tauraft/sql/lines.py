@@ -27,7 +27,10 @@ _SYSTEM_TABLES: Final = f"{SYSTEM}/"
 
 
 class Block(NamedTuple):
-    """Whole lines of history. ``last`` is the frame that they complete, or None if they end within a revision."""
+    """A batch of complete history lines.
+
+    ``last`` is the last change set that the batch completes, or None if the batch ends in the middle of a revision.
+    """
 
     lines: bytes
     last: RevisionChanges | None

@@ -446,7 +446,10 @@ class Recorder:
                 self._write_block(lines, HistoryEnd(last.revision, known.index, last.wall_ns // 1_000))
 
     def _write_unfinished(self, lines: bytes) -> None:
-        """Write lines that end within a revision. They count only when ``_write_block`` has written the rest."""
+        """Write history lines that end in the middle of a revision.
+
+        They are ignored until ``_write_block`` has written the rest of that revision.
+        """
         with self._costs_only_history():
             if self._files is not None:
                 self._files.append(lines, self._files.stand)

@@ -120,7 +120,7 @@ class Coverage:
         self._tallies[name] = _Tally(name, if_never_called)
 
     def _tally(self, role: str, subject: Any) -> _Tally:
-        """Return the tally of a handler. Messages of other state machines get one that is discarded."""
+        """Return the call statistics of a handler. For another state machine's message, return a throwaway object."""
         name = self._names.get((role, subject))
         return _Tally("", "") if name is None else self._tallies[name]
 

@@ -30,7 +30,7 @@ MAX_TICKS: Final = 20  # in one step, because a timer may reschedule itself fore
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """A session submits a command or asks a query."""
+    """A test step in which a session submits a command or a query."""
 
     session: int
     message: Message[Any]
@@ -41,7 +41,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """A session withdraws its last command, as after a timeout or a cancellation."""
+    """A test step in which a session cancels its last command, as it would after a timeout."""
 
     session: int
 
@@ -51,7 +51,7 @@ class GiveUp:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """A session ends. Unless it has acknowledged its answers, the machine withdraws them."""
+    """A test step in which a session ends. Grants that it has not acknowledged are undone."""
 
     session: int
     has_acknowledged: bool
@@ -62,7 +62,7 @@ class Leave:
 
 @dataclass(frozen=True, slots=True)
 class Advance:
-    """Time passes, and timers fire."""
+    """A test step in which time passes and timers fire."""
 
     duration_ns: int
 
@@ -72,7 +72,7 @@ class Advance:
 
 @dataclass(frozen=True, slots=True)
 class Upgrade:
-    """The cluster activates another version of a state machine."""
+    """A test step in which the cluster activates another version of a state machine."""
 
     fsm: type[FSM]
 
@@ -86,7 +86,7 @@ Input: TypeAlias = tuple[bool, bytes]  # (False, a log entry) or (True, an encod
 
 @dataclass(slots=True)
 class Effects:
-    """What one step caused."""
+    """The observable effects of one test step."""
 
     answers: list[Any] = field(default_factory=list)  # to the step's own message first, then to waiting commands
     error: BaseException | None = None  # of the step's own message
@@ -96,7 +96,11 @@ class Effects:
 
 
 class Replica:
-    """One machine. ``inputs`` lists everything that it ran, and ``results`` has a comparable result for each."""
+    """One replica of the state machine under test.
+
+    ``inputs`` lists the entries and queries that it ran, and ``results`` their outcomes, for comparison with other
+    replicas.
+    """
 
     def __init__(self, registry: Registry) -> None:
         self.machine = Machine(registry)
@@ -126,7 +130,7 @@ class Replica:
         return result
 
     def _read_past(self, table: Table[Any, Any], revision: int) -> Any:
-        """Note a call of ``context.at``. Replicas keep different amounts of history, so its result may differ."""
+        """Record that a query read a past revision, which may give different results on different replicas."""
         self._has_read_past = True
         return ChangeLog.at(self.machine.change_log, table, revision)
 
@@ -176,9 +180,10 @@ class _Session:
 
 
 class Player:
-    """Acts as the leader and the clients of one replica, which starts at the newest level and with ``first`` active.
+    """Plays test steps on one replica, acting as both its leader and its clients.
 
-    Sessions are numbered from 0, and open when a step first uses them.
+    The replica starts at the newest cluster level, with the state machine ``first`` active. Sessions are numbered from
+    0, and open when a step first uses them.
     """
 
     def __init__(self, registry: Registry, first: type[FSM]) -> None:
@@ -249,7 +254,7 @@ class Player:
             self._propose(Withdraw(session.id, below - 1, below))
 
     def _advance(self, target_ns: int) -> None:
-        """Tick at each deadline on the way, as a leader does."""
+        """Advance the time, and apply an empty entry at each timer's deadline on the way, as a leader does."""
         for _ in range(MAX_TICKS):
             wait_ns = self.until_next_timer_ns()
             if wait_ns is None or self._now_ns + wait_ns >= target_ns:

@@ -116,7 +116,7 @@ class _Memory:
         self._before = [read() for _, read in self._places]
 
     def changed(self) -> str:
-        """Name the first place that differs from the copy, or return an empty string."""
+        """Return the name of the first attribute or global that a handler has changed, or an empty string."""
         for (place, read), before in zip(self._places, self._before, strict=True):
             if read() != before:
                 return place

@@ -126,11 +126,11 @@ def constants_in(classes: Iterable[type]) -> list[Any]:
 
 @dataclass(frozen=True, slots=True)
 class Generator:
-    """Draws the recipe of one message.
+    """Generates the field values of one test message.
 
-    ``samples`` are the user's own values, and ``constants`` come from ``constants_in``. ``facts`` holds what the
-    earlier steps showed. With probability ``fidelity``, a field looks for its value only in the step ``focus``, so
-    that the fields belong together, like the name of a lock and its token.
+    It draws from the user's ``samples``, from ``constants`` in the handlers' code, and from ``facts``, the values seen
+    in earlier steps. With probability ``fidelity``, a field is taken only from the step ``focus``, so that related
+    fields match, like the name of a lock and its token.
     """
 
     random: Random
@@ -141,7 +141,7 @@ class Generator:
     fidelity: float
 
     def draw(self, schema: Schema, name: str = "") -> Recipe:
-        """Return a recipe for a value of ``schema``, for a field called ``name``."""
+        """Choose how to generate the field ``name`` of type ``schema``, and return that choice as a ``Recipe``."""
         random, key = self.random, _key_of(schema)
         if name and (borrowed := self._borrow(key, name)):
             return borrowed
@@ -193,9 +193,9 @@ class Generator:
         return lambda facts: value
 
     def _borrow(self, kind: Any, name: str) -> Recipe | None:
-        """Return a recipe for an earlier value of type ``kind``, or None if a fresh value should be used.
+        """Return a ``Recipe`` that reuses a value of type ``kind`` from an earlier step, or None to use a fresh value.
 
-        A value from a field of the same name is the best match. An answer is next, because it is often a new id.
+        It prefers a value from a field of the same name, and then an answer, which is often a new id.
         """
         random = self.random
         is_faithful = self.focus is not None and random.random() < self.fidelity

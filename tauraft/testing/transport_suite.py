@@ -197,7 +197,7 @@ async def a_frame_to_an_unknown_peer_is_dropped(harness: TransportHarness) -> No
 
 
 async def a_peer_that_wrote_can_be_answered(harness: TransportHarness) -> None:
-    """A learner hears from a leader that is not in its membership yet."""
+    """Check that a node can reply to a peer that it does not list as a member, as a new learner must to its leader."""
     async with AsyncExitStack() as stack:
         a = await stack.enter_async_context(harness.start("a"))
         b = await stack.enter_async_context(harness.start("b"))
@@ -309,7 +309,10 @@ async def frames_sent_later_keep_their_order(harness: TransportHarness) -> None:
 
 
 async def addresses_are_tried_in_their_order_whoever_is_connected(harness: TransportHarness) -> None:
-    """A client relies on this to move away from a node that is reachable but cannot serve it."""
+    """Check that ``connect`` tries the given addresses in order, even if a later one is already connected.
+
+    A client relies on this to move away from a node that is reachable but cannot serve it.
+    """
     async with AsyncExitStack() as stack:
         a, b, c = [await stack.enter_async_context(harness.start(name)) for name in "abc"]
         for node in b, c:

@@ -171,7 +171,7 @@ class _Search:
         return min((at for at in found if at is not None), default=None), False
 
     def _begin_of_steady(self, begin: datetime, end: datetime) -> int | None:
-        """Convert the local time ``begin`` to UTC microseconds. Return None if the UTC offset changes before ``end``."""
+        """Convert the local time ``begin`` to UTC microseconds, or return None if the offset changes before ``end``."""
         offset = self._offset(begin, 0)
         is_steady = all(self._offset(at, fold) == offset for at, fold in ((begin, 1), (end, 0), (end, 1)))
         return _utc_us(begin, offset) if is_steady else None
@@ -240,9 +240,7 @@ class _Search:
         return ((self._end_of_gap(_utc_us(at, behind), first, behind), False),) if self._runs_after_gap else ()
 
     def _end_of_gap(self, low_us: int, high_us: int, behind: timedelta) -> int:
-        """Find the instant in (``low_us``, ``high_us``] at which a daylight saving change sets the UTC offset to
-        ``behind``.
-        """
+        """Find the instant in (``low_us``, ``high_us``] at which the zone's UTC offset changes to ``behind``."""
         while high_us - low_us > SECOND_US:
             middle = (low_us + high_us) // (2 * SECOND_US) * SECOND_US
             if moment(middle).astimezone(self._zone).utcoffset() == behind:

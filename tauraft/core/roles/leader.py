@@ -237,7 +237,10 @@ class Leader:
         return not (self.transferee or self.is_leaving or self.reads.has_waiting or self.reads.is_round_in_flight)
 
     def tick_quietly(self, ticks: int) -> bool:
-        """Check the quorum when that is due, but send no heartbeats. Return False if the leader has stepped down."""
+        """Advance an idle leader's timers without sending heartbeats.
+
+        Return False if it lost its quorum and stepped down.
+        """
         raft = self._raft
         raft.election_elapsed += ticks
         if raft.election_elapsed >= raft.config.election_ticks:

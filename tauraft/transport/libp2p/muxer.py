@@ -147,10 +147,10 @@ class Muxer:
             del self._carriers[carrier.peer_id]
 
     def make_room(self, newcomer: Carrier) -> None:
-        """Evict a connection if there are too many, now that ``newcomer`` has authenticated.
+        """Close a connection if there are too many, now that ``newcomer`` has authenticated.
 
-        The newest connection of the non-member peer that has the most is evicted. An application that never closes its
-        clients is thus refused further connections, and cannot lock out anyone else.
+        The non-member peer with the most connections loses its newest one. An application that never closes its clients
+        is thus refused further connections, and cannot lock out anyone else.
         """
         count, raw = len(self.carriers()), newcomer.raw
         if count <= MAX_CONNECTIONS and (raw is None or not is_among_the_last(raw.socket, spare=MAX_UNAUTHENTICATED)):
