@@ -184,12 +184,12 @@ def reachable(listening: Sequence[str], interfaces: Callable[[], Iterable[str]])
         if not is_wildcard(place):
             found[place] = None
             continue
-        _, kind, _, _, port = place.split("/")
+        _, kind, _, rest = place.split("/", 3)
         for ip in interfaces():
             version = ip_address(ip).version
             # "::" accepts IPv4 connections, too.
             if kind == "ip6" or version == 4:
-                found[place_at(ip, port)] = None
+                found[f"/ip{version}/{ip_address(ip)}/{rest}"] = None
     return tuple(place for place in found if not is_loopback(place)) or tuple(found)
 
 

@@ -90,6 +90,9 @@ class ClusterOptions:
     on_close: Literal["stay", "leave"] = "stay"
     label: str | None = None
     switch_interval: float | None = SWITCH_INTERVAL_S
+    host: Any = None
+    host_discovery: Any = None
+    libp2p: tuple[str, ...] = ()
 
     @property
     def timing(self) -> Preset:
@@ -125,6 +128,14 @@ class NodeOptions:
     insecure: bool = False
     plugins: tuple[object, ...] = ()
     switch_interval: float | None = SWITCH_INTERVAL_S
+    host: Any = None
+    host_discovery: Any = None
+    libp2p: tuple[str, ...] = ()
+
+    @property
+    def is_on_mesh(self) -> bool:
+        """Whether the node runs on a py-libp2p host, which is the application's or its own."""
+        return self.host is not None or bool(self.libp2p)
 
     def __repr__(self) -> str:
         return f"NodeOptions(data_dir={self.data_dir!r}, listen={self.listen!r}, peers={self.peers!r})"
@@ -145,6 +156,8 @@ class ClientOptions:
     timeout: float = 10.0
     label: str | None = None
     switch_interval: float | None = SWITCH_INTERVAL_S
+    host: Any = None
+    host_discovery: Any = None
 
     def __repr__(self) -> str:
         return f"ClientOptions(namespace={self.namespace!r}, addresses={self.addresses!r})"
@@ -178,6 +191,7 @@ def cluster_options(namespace: object, given: Mapping[str, Any]) -> ClusterOptio
             "expect= and force_bootstrap= cannot be used together; set only one of them", option="force_bootstrap"
         )
     _check_keys(options.encryption_key)
+    _check_mesh(options)
     _check_network(options)
     return options
 
@@ -191,6 +205,7 @@ def node_options(given: Mapping[str, Any]) -> NodeOptions:
     if not options.data_dir:
         raise InvalidOption("a node needs a data_dir; pass data_dir= or set TAURAFT_DATA_DIR", option="data_dir")
     _check_keys(options.encryption_key)
+    _check_mesh(options)
     _check_network(options)
     return options
 
@@ -213,27 +228,59 @@ def _check_keys(keys: Sequence[Key]) -> None:
             )
 
 
+def _check_mesh(options: ClusterOptions | NodeOptions) -> None:
+    """Reject options that contradict a py-libp2p host, through which all of the node's connections go."""
+    chosen = [name for name in ("listen", "libp2p", "host") if getattr(options, name) not in (None, ())]
+    if len(chosen) > 1:
+        raise InvalidOption(
+            f"{chosen[0]}= and {chosen[1]}= cannot be used together, because each of them says where the node is "
+            "reached; set only one of them",
+            option=chosen[0],
+        )
+    if chosen in ([], ["listen"]):
+        return
+    if options.join_token is not None and options.storage == "memory":
+        raise InvalidOption(
+            'join_token= cannot be used with storage="memory", because the node must store the key that it receives',
+            option="join_token",
+        )
+    if any(way.startswith("rendezvous:") for way in options.discovery):
+        raise InvalidOption(
+            f"discovery by rendezvous does not work with {chosen[0]}=; use peers=, another discovery method, or "
+            "libp2p's own rendezvous through host= and host_discovery=",
+            option="discovery",
+        )
+
+
+def check_credentials(options: ClusterOptions | NodeOptions, option: str, addresses: Sequence[str]) -> None:
+    """Raise ``InvalidOption`` if a node without credentials would listen beyond loopback (SAFETY 33)."""
+    if not options.insecure and not options.encryption_key and not options.allow and not options.join_token:
+        for address in addresses:
+            if not is_loopback(address):
+                where = f"the host's address {address}" if option == "host" else f"{option}={address!r}"
+                raise InvalidOption(
+                    f"{where} can be reached from other machines, so anyone there could join the cluster; "
+                    "set encryption_key= or allow=, or set insecure=True to accept that risk",
+                    option=option,
+                )
+
+
 def _check_network(options: ClusterOptions | NodeOptions) -> None:
     """Validate the network options against each other.
 
     A node without credentials may listen only on loopback (SAFETY 33). A node that searches for peers on other hosts
     should listen on an address that those hosts can reach.
     """
-    if not options.insecure and not options.encryption_key and not options.allow and not options.join_token:
-        for address in options.listen:
-            if not is_loopback(address):
-                raise InvalidOption(
-                    f"listen={address!r} can be reached from other machines, so anyone there could join the cluster; "
-                    "set encryption_key= or allow=, or set insecure=True to accept that risk",
-                    option="listen",
-                )
-    if all(map(is_loopback, options.listen)):
-        remedy = 'set listen=["0.0.0.0:4001"], or another address and port of this host'
+    option, listen = ("libp2p", options.libp2p) if options.libp2p else ("listen", options.listen)
+    check_credentials(options, option, listen)
+    # The addresses of an application's host are known only when the node starts, and are checked then.
+    if options.host is None and all(map(is_loopback, listen)):
+        remedy = f'set {option}=["0.0.0.0:4001"], or another address and port of this host'
         for way in filter(leads_elsewhere, options.discovery):
             raise InvalidOption(
                 f"discovery={way!r} finds nodes on other hosts, but they cannot reach this node because it listens "
                 f"only on loopback; {remedy}",
-                option="listen",
+                option=option,
             )
         elsewhere = [plain(address) for address in options.peers if not is_loopback(address)]
         # This is only a warning, because the peers may be gone permanently, and the list may contain this host's own
@@ -259,6 +306,12 @@ def client_options(namespace: object, given: Mapping[str, Any]) -> ClientOptions
     Raises ``TypeError``, ``InvalidNamespace`` or ``InvalidOption``.
     """
     checked = _gather(ClientOptions, given)
+    if given.get("data_dir") is not None and given.get("host") is not None:
+        raise InvalidOption(
+            "data_dir= and host= cannot be used together for a client, because data_dir= selects the node on this "
+            "machine; set only one of them",
+            option="data_dir",
+        )
     if given.get("data_dir") is not None and "addresses" not in given:
         checked.pop("addresses", None)  # the data_dir argument has already selected the node
     return ClientOptions(meant_namespace(namespace), **checked)
@@ -267,6 +320,7 @@ def client_options(namespace: object, given: Mapping[str, Any]) -> ClientOptions
 def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
     names = {field.name for field in fields(kind)} - {"namespace"}
     every = {field.name for field in fields(ClusterOptions)} | {field.name for field in fields(ClientOptions)}
+    every -= {"host", "host_discovery"}  # these are objects, which only an argument can pass
     of_file: dict[str, tuple[str, Any]] = {}
     for name, value in _of_file().items():
         if name not in every:
@@ -306,6 +360,10 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
         checked["encryption_key"] = _keys_in(found["key_file"][0], checked["key_file"])
     if checked.get("encryption_key", ()) is None:
         checked["encryption_key"] = ()
+    if checked.get("host") is not None and "discovery" in names:
+        checked.setdefault("discovery", ())  # the host's peers take the place of the nodes on this machine
+    if checked.get("host_discovery") is not None and checked.get("host") is None:
+        raise InvalidOption("host_discovery= needs host=, the libp2p host that it belongs to", option="host_discovery")
     return checked
 
 
@@ -507,6 +565,29 @@ def _listen(where: str, value: Any) -> tuple[str, ...]:
     return found
 
 
+def _libp2p(where: str, value: Any) -> tuple[str, ...]:
+    found = _listen(where, value)
+    if found:
+        _require_libp2p(where)
+    return found
+
+
+def _of_libp2p(where: str, value: Any) -> Any:
+    """Accept an object of py-libp2p. ``tauraft.mesh.options`` checks its type, because that imports the library."""
+    _require_libp2p(where)
+    return value
+
+
+def _require_libp2p(where: str) -> None:
+    from importlib.util import find_spec
+
+    if find_spec("libp2p") is None:
+        raise _refuse(
+            where,
+            "this option needs py-libp2p: run `pip install 'tauraft[libp2p]'`, which requires Python 3.13 or earlier",
+        )
+
+
 def _discoverers(where: str, value: Any) -> tuple[str, ...]:
     return tuple(dict.fromkeys(_converted(where, way, check_way) for way in _texts(where, value)))
 
@@ -577,9 +658,12 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "on_close": _choice("stay", "leave"),
     "label": _optional(_label),
     "switch_interval": _optional(_number(0.00001, 1)),
+    "host": _optional(_of_libp2p),
+    "host_discovery": _optional(_of_libp2p),
+    "libp2p": _libp2p,
 }
 # For these options, an empty environment variable means "none" instead of "use the default".
 _MAY_BE_EMPTY: Final = frozenset(
     {"data_dir", "listen", "peers", "addresses", "discovery", "expect", "max_level", "bootstrap_timeout"}
-    | {"encryption_key", "key_file", "allow", "join_token", "snapshot_dir", "label", "switch_interval"}
+    | {"encryption_key", "key_file", "allow", "join_token", "snapshot_dir", "label", "switch_interval", "libp2p"}
 )

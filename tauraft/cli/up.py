@@ -37,6 +37,12 @@ COLLECT_AFTER = 10_000
 @click.command()
 @click.argument("namespace_argument", metavar="NAMESPACE", required=False)
 @click.option("--listen", multiple=True, help="IP:PORT to listen on; 127.0.0.1:0 by default.")
+@click.option(
+    "--libp2p",
+    multiple=True,
+    metavar="ADDRESS",
+    help="Run a stock libp2p host on this IP:PORT or multiaddr, in place of --listen. Needs tauraft[libp2p].",
+)
 @click.option("--peer", "peers", multiple=True, help="HOST:PORT of another node; may be repeated.")
 @click.option(
     "--discovery",

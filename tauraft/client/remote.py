@@ -13,8 +13,9 @@ Clients that share a node's data directory use its Unix socket instead, through 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
+from typing import TypeAlias
 
 import trio
 
@@ -23,21 +24,30 @@ from tauraft.errors import WrongKey
 from tauraft.protocol import LeaderIs, Link, LinkUser
 from tauraft.transport.transport import MessageStream, PeerUnreachable, Transport
 
+# Returns the addresses of the members that a discovery method has found so far.
+Find: TypeAlias = Callable[[], Sequence[str]]
+
 
 class AddressHost:
     """Dials ``addresses`` of ``namespace`` over ``transport``. The caller opens and closes the transport."""
 
-    def __init__(self, transport: Transport, namespace: str, addresses: Sequence[str], random: Random) -> None:
+    def __init__(
+        self, transport: Transport, namespace: str, addresses: Sequence[str], random: Random, find: Find | None = None
+    ) -> None:
         self.fatal_error: BaseException | None = None
         self._has_found = False
         self.has_failed = trio.Event()
         self.seen = Seen()
         self._transport = transport
         self._namespace = namespace
-        self._addresses = tuple(addresses)
+        self._given, self._find = tuple(addresses), find
         self._random = random
         self._with_other_key: set[str] = set()  # The addresses whose peers have another key.
         self._dialer = _AddressDialer(self)
+
+    @property
+    def _addresses(self) -> tuple[str, ...]:
+        return self._given if self._find is None else (*self._given, *self._find())
 
     @property
     def dialer(self) -> Dialer:
@@ -46,7 +56,11 @@ class AddressHost:
     @property
     def unavailable_reason(self) -> str:
         """A hint that an address may be mistyped, for as long as no node has answered. It is empty afterwards."""
-        return "" if self._has_found else f"no node of {self._namespace} answers at {', '.join(self._addresses)}"
+        if self._has_found:
+            return ""
+        if not self._addresses:
+            return f"no peer of the libp2p host runs a node of {self._namespace}"
+        return f"no node of {self._namespace} answers at {', '.join(self._addresses)}"
 
     async def raise_fatal_error(self) -> None:
         """Wait until ``fatal_error`` is set, and raise it."""

@@ -11,7 +11,7 @@ import trio
 
 from tauraft.addresses import is_loopback
 from tauraft.client.connector import Dialer, StreamDialer
-from tauraft.client.remote import AddressHost
+from tauraft.client.remote import AddressHost, Find
 from tauraft.config import ClientOptions
 from tauraft.engine.engine import Engine
 from tauraft.facade.caller_core import Host
@@ -21,7 +21,7 @@ from tauraft.storage.data_dir import default_data_directory, why_halted, why_hol
 from tauraft.storage.presence import Presence
 from tauraft.storage.user_key import user_key
 from tauraft.transport.local_socket import connect_local
-from tauraft.transport.transport import MessageStream
+from tauraft.transport.transport import MessageStream, Transport
 
 
 class SocketHost:
@@ -58,11 +58,11 @@ class SocketHost:
 
 @asynccontextmanager
 async def open_host(options: ClientOptions, engine: Engine) -> AsyncIterator[Host]:
-    """Open a client's route to the cluster: the local socket, or libp2p if ``options`` has addresses.
+    """Open a client's route to the cluster: the local socket, or libp2p if ``options`` has addresses or a host.
 
     If the cluster is unreachable, the client keeps trying and logs why. Raises ``WrongKey`` if its key is refused.
     """
-    if not options.addresses:
+    if not options.addresses and options.host is None:
         directory = options.data_dir or default_data_directory(options.namespace)
         async with trio.open_nursery() as nursery:
             with closing(SocketHost(directory, options.namespace, nursery)) as of_this_host:
@@ -71,22 +71,48 @@ async def open_host(options: ClientOptions, engine: Engine) -> AsyncIterator[Hos
         return
     # Imported here, so that a client of this machine's node does not load libp2p.
     from tauraft.client.key_file import follow_key_file
-    from tauraft.transport.libp2p.transport import Libp2pTransport
 
     random = Random(os.urandom(16))
-    keys = [key.encode() for key in options.encryption_key]
-    if not keys and not options.insecure and all(map(is_loopback, options.addresses)):
-        keys = [user_key()]  # the key of this user's nodes that listen on loopback
-    # The random identity only proves that all streams belong to the same client.
-    async with Libp2pTransport(os.urandom(32), random=random, listen=(), encryption_keys=keys) as transport:
+    open_transport = _open_own_transport if options.host is None else _open_mesh_transport
+    async with open_transport(options, random) as (transport, find):
 
         def use(keys: Sequence[Key]) -> None:
             transport.use_keys([key.encode() for key in keys])
 
-        host = AddressHost(transport, options.namespace, options.addresses, random)
+        host = AddressHost(transport, options.namespace, options.addresses, random, find)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(host.raise_fatal_error)
             if options.key_file is not None:
                 nursery.start_soon(follow_key_file, options.key_file, options.encryption_key, use)
             yield host
             nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def _open_own_transport(options: ClientOptions, random: Random) -> AsyncIterator[tuple[Transport, Find | None]]:
+    from tauraft.transport.libp2p.transport import Libp2pTransport
+
+    keys = _keys(options, options.addresses)
+    # The random identity only proves that all streams belong to the same client.
+    async with Libp2pTransport(os.urandom(32), random=random, listen=(), encryption_keys=keys) as transport:
+        yield transport, None
+
+
+@asynccontextmanager
+async def _open_mesh_transport(options: ClientOptions, random: Random) -> AsyncIterator[tuple[Transport, Find | None]]:
+    from tauraft.mesh.options import identity_of, listen_addresses
+    from tauraft.mesh.transport import MeshTransport
+
+    keys = _keys(options, [*options.addresses, *listen_addresses(options.host)])
+    identity = identity_of(options.host) or os.urandom(32)
+    async with (
+        MeshTransport(identity, random=random, host=options.host, encryption_keys=keys, is_client=True) as transport,
+        transport.search(options.namespace, options.host_discovery) as search,
+    ):
+        yield transport, search.addresses
+
+
+def _keys(options: ClientOptions, addresses: Sequence[str]) -> list[bytes]:
+    if not options.encryption_key and not options.insecure and all(map(is_loopback, addresses)):
+        return [user_key()]  # the key of this user's nodes that listen on loopback
+    return [key.encode() for key in options.encryption_key]

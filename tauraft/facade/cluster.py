@@ -58,6 +58,14 @@ def _given(local: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in local.items() if value is not UNSET and name not in others}
 
 
+def _prepare_mesh(options: config.ClusterOptions | config.NodeOptions | config.ClientOptions) -> None:
+    """Load the support for py-libp2p if ``options`` need it. That takes a second, too long for the engine's thread."""
+    if options.host is not None or (not isinstance(options, config.ClientOptions) and options.libp2p):
+        from tauraft.mesh.options import prepare
+
+        prepare(options.host, options.host_discovery)
+
+
 def _check_flag(value: object, option: str) -> bool:
     if not isinstance(value, bool):
         raise TypeError(f"{option} must be a bool, got {type(value).__name__}")
@@ -309,6 +317,12 @@ class AsyncCluster(AsyncAdministration):
     - ``allow`` lists the peer ids that may connect.
     - ``insecure=True`` runs without a key.
 
+    Options for libp2p, which need ``tauraft[libp2p]``:
+
+    - ``host`` is a running py-libp2p host. The node uses its connections and its peer id, and opens no port.
+    - ``host_discovery`` is that host's ``KadDHT`` or ``RendezvousDiscovery``, in which members look for the namespace.
+    - ``libp2p`` lists addresses on which the node runs a py-libp2p host of its own, in place of ``listen``.
+
     Options of the cluster:
 
     - ``expect`` is the number of nodes that form the cluster. Setting it rules out a second cluster.
@@ -353,11 +367,15 @@ class AsyncCluster(AsyncAdministration):
         on_close: Literal["stay", "leave"] = UNSET,
         label: str | None = UNSET,
         switch_interval: float | None = UNSET,
+        host: object = UNSET,
+        host_discovery: object = UNSET,
+        libp2p: Sequence[str] = UNSET,
         on_session: Callable[[AsyncSession], object] | None = None,
         signals: bool = False,
         _open_host: OpenHost | None = None,
     ) -> None:
         self.options = config.cluster_options(namespace, _given(locals()))
+        _prepare_mesh(self.options)
         caller = AsyncCaller(
             _open_host or self._enter_node,
             timeout=self.options.timeout,
@@ -483,7 +501,7 @@ class AsyncNode:
 
     If another process already runs the node of this directory, this object is its standby and uses that node.
     ``data_dir``, ``preset``, ``listen``, ``peers``, ``discovery``, ``encryption_key``, ``key_file``, ``insecure``,
-    ``plugins`` and ``switch_interval`` are as for ``AsyncCluster``.
+    ``plugins``, ``switch_interval``, ``host``, ``host_discovery`` and ``libp2p`` are as for ``AsyncCluster``.
     """
 
     def __init__(
@@ -499,8 +517,12 @@ class AsyncNode:
         insecure: bool = UNSET,
         plugins: Sequence[object] = UNSET,
         switch_interval: float | None = UNSET,
+        host: object = UNSET,
+        host_discovery: object = UNSET,
+        libp2p: Sequence[str] = UNSET,
     ) -> None:
         self.options = config.node_options(_given(locals()))
+        _prepare_mesh(self.options)
         self._clusters: list[AsyncCluster] = []
         self._keeper = AsyncHostKeeper(self._enter)
 
@@ -578,7 +600,8 @@ class AsyncClient(AsyncAdministration):
     """Uses a cluster's primitives from a process that is not a member.
 
     ``addresses`` lists nodes to connect to. Without any, the client uses the node on this machine, or the one of
-    ``data_dir`` if that is passed.
+    ``data_dir`` if that is passed. With ``host``, a running py-libp2p host, it connects through that host, and also
+    looks for members among the host's peers and in ``host_discovery``.
 
     With ``stale=True``, the client is read-only and has no session. Each node then answers from its own state, even
     when the cluster has lost its majority.
@@ -601,11 +624,14 @@ class AsyncClient(AsyncAdministration):
         timeout: float = UNSET,
         label: str | None = UNSET,
         switch_interval: float | None = UNSET,
+        host: object = UNSET,
+        host_discovery: object = UNSET,
         on_session: Callable[[AsyncSession], object] | None = None,
         signals: bool = False,
         _open_host: OpenHost | None = None,
     ) -> None:
         self.options = config.client_options(namespace, _given(locals()))
+        _prepare_mesh(self.options)
         caller = AsyncCaller(
             _open_host or self._enter_client,
             timeout=self.options.timeout,
@@ -617,7 +643,7 @@ class AsyncClient(AsyncAdministration):
         super().__init__(self.options.namespace, caller, on_session, signals)
 
     def _has_own_node(self) -> bool:
-        return not self.options.addresses
+        return not self.options.addresses and self.options.host is None
 
     def _enter_client(self, engine: Engine) -> HostManager:
         opened: HostManager = import_module("tauraft.facade.client_host").open_host(self.options, engine)

@@ -20,13 +20,13 @@ import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
 from tauraft.addresses import is_loopback
 from tauraft.client.key_file import follow_key_file
-from tauraft.config import PRESETS, ClusterOptions, NodeOptions, cluster_options, shared_options
+from tauraft.config import PRESETS, ClusterOptions, NodeOptions, check_credentials, cluster_options, shared_options
 from tauraft.discovery.discovery import Discoverer, OwnNode
 from tauraft.discovery.rendezvous import PROTOCOL as RENDEZVOUS
 from tauraft.discovery.ways import Ways
@@ -53,6 +53,9 @@ from tauraft.storage.file_system import FileSystem, MemoryFileSystem, RealFileSy
 from tauraft.storage.user_key import user_key
 from tauraft.transport.local_socket import LocalSocketServer, LocalStream
 from tauraft.transport.transport import Transport
+
+if TYPE_CHECKING:
+    from tauraft.mesh.transport import MeshTransport
 
 TRY_LOCK_S = 0.1
 SILENT_HOLDER_S = 3.0
@@ -134,6 +137,8 @@ class NodeHost:
         self._machine_id, self._device = "memory", 0
         self.snapshot_secret = b""  # a snapshot with a seal by this secret was written by this node
         self._transport: Transport | None = None
+        self.mesh: MeshTransport | None = None  # the transport, if it runs on a py-libp2p host
+        self._listening = options.listen or options.libp2p  # or the addresses of the application's host
         self._nursery: trio.Nursery | None = None
         self._local: LocalSocketServer | None = None
         self._ways: Ways | None = None  # None: in memory, or not running
@@ -246,10 +251,11 @@ class NodeHost:
         ours = [] if self._ways is None else self._ways.discoverers(namespace, [key.secret for key in self.keys])
         config = DiscoveryConfig(namespace, options.discovery, options.peers, self._data_dir)
         theirs = self.hook_calls.discoverers(config)
-        async with trio.open_nursery() as nursery:
+        searching = nullcontext() if self.mesh is None else self.mesh.search(namespace, options.host_discovery)
+        async with searching as search, trio.open_nursery() as nursery:
             for discoverer in theirs:
                 nursery.start_soon(discoverer.keep_announcing)
-            yield [*ours, *theirs]
+            yield [*ours, *theirs] if search is None else [*ours, *theirs, search]
             nursery.cancel_scope.cancel()
 
     @property
@@ -329,10 +335,16 @@ class NodeHost:
     # Start and end.
 
     def prepare(self, namespace: str) -> None:
-        """Check the data directory before anything is started."""
+        """Check the data directory and the application's libp2p host before anything is started."""
+        if self.options.host is not None:
+            from tauraft.mesh.options import listen_addresses
+
+            self._listening = listen_addresses(self.options.host)
+            check_credentials(self.options, "host", self._listening)
         if self.options.storage == "memory":
             return
         self._directory = DataDirectory.prepare(self.options.data_dir or default_data_directory(namespace))
+        self._identity_of_host()  # a standby is checked too, because it may take over
         self._machine_id = machine.whereabouts(self._directory.machine_id)
         self._device = self._directory.device
         self._presence = presence.Presence(self._directory.path, self.random)
@@ -516,14 +528,14 @@ class NodeHost:
         These are the keys received through a join token, or else the token itself. A node that listens only on loopback
         uses this user's key.
         """
-        if self.options.insecure or self._directory is None:
+        if self.options.insecure or (self._directory is None and not self.options.is_on_mesh):
             return ()
         if self.options.join_token is not None:
-            saved = join_tokens.saved_keys(self._directory.path)
+            saved = join_tokens.saved_keys(self.data_dir)
             if saved:
                 self._has_saved_keys.set()
             return saved or (self.options.join_token,)
-        return (Key(Rank.MEMBER, user_key()),) if all(map(is_loopback, self.options.listen)) else ()
+        return (Key(Rank.MEMBER, user_key()),) if all(map(is_loopback, self._listening)) else ()
 
     def join_proof(self, peer_id: str) -> tuple[bytes, bytes]:
         """Return the join token's contents and the proof that this node has it. Both are empty once it has the member
@@ -557,15 +569,37 @@ class NodeHost:
         if self._ways is not None:
             self._ways.use_keys(secrets)
 
+    def _identity_of_host(self) -> bytes | None:
+        """Return the identity of the application's libp2p host, or None if there is no such host.
+
+        Raises ``InvalidOption`` or ``DataDirectoryError`` if the node cannot have that identity.
+        """
+        if self.options.host is None:
+            return None
+        from tauraft.mesh.options import member_identity
+
+        return member_identity(self.options.host, self._directory)
+
     def _make_transport(self, keys: tuple[bytes, ...]) -> Any:
         options = self.options
         if self._directory is None:
-            identity = self.random.randbytes(32)
+            identity = self._identity_of_host() or self.random.randbytes(32)
         else:
-            found = self._directory.read_identity()
-            identity = os.urandom(32) if found is None else found
+            identity = self._identity_of_host() or self._directory.read_identity() or os.urandom(32)
             self._directory.bind(identity)
         self.snapshot_secret = hmac.digest(identity, b"tauraft snapshots 1", "sha256")
+        if options.is_on_mesh:
+            from tauraft.mesh.transport import MeshTransport
+
+            self.mesh = MeshTransport(
+                identity,
+                random=self.random,
+                host=options.host,
+                listen=options.libp2p,
+                encryption_keys=keys,
+                admit=self._admit,
+            )
+            return self.mesh
         theirs = self.hook_calls.transport(
             TransportConfig(identity, options.listen, keys, self._data_dir, self._admit, self.random)
         )

@@ -5,8 +5,8 @@ Without ``listen`` and the key, it would run the node on loopback only, and memb
 ``refuse_to_hide`` refuses such a program at its start. A program that passes ``listen`` is never refused, so an
 operator can isolate a node on purpose with ``127.0.0.1:0``.
 
-The file in the data directory has one address per line, and the line ``with a key`` if a key was set. It does not exist
-while the node has only run with the defaults.
+The file in the data directory has one address per line, the line ``with a key`` if a key was set, and the line ``on a
+libp2p host`` if the node ran on one. It does not exist while the node has only run with the defaults.
 """
 
 from __future__ import annotations
@@ -23,20 +23,22 @@ from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomic
 
 _FILE: Final = "reached-at"
 _WITH_A_KEY: Final = "with a key"
+_ON_MESH: Final = "on a libp2p host"
 _files: Final = RealFileSystem()
 _log = get_logger("tauraft.node")
 
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """The ``listen`` option as it was passed, and whether the node had a key that other nodes know."""
+    """The ``listen`` option as it was passed, whether the node had a shared key, and whether it ran on a libp2p host."""
 
     listen: tuple[str, ...] = ()
     has_key: bool = False
+    is_on_mesh: bool = False
 
     @classmethod
     def by(cls, options: NodeOptions) -> Reach:
-        return cls(options.listen, bool(options.encryption_key or options.join_token))
+        return cls(options.listen, bool(options.encryption_key or options.join_token), options.is_on_mesh)
 
 
 def remember(data_dir: str, options: NodeOptions) -> None:
@@ -44,7 +46,7 @@ def remember(data_dir: str, options: NodeOptions) -> None:
     reach = Reach.by(options)
     if reach == _remembered(data_dir):
         return
-    lines = [*reach.listen, *[_WITH_A_KEY] * reach.has_key]
+    lines = [*reach.listen, *[_WITH_A_KEY] * reach.has_key, *[_ON_MESH] * reach.is_on_mesh]
     try:
         write_atomically(_files, os.path.join(data_dir, _FILE), "".join(f"{line}\n" for line in lines).encode())
     except OSError as error:  # a full disk must not keep a member from voting
@@ -56,10 +58,11 @@ def refuse_to_hide(data_dir: str, options: NodeOptions) -> None:
     before, now = _remembered(data_dir), Reach.by(options)
     was_open = not all(map(is_loopback, before.listen))
     lost_its_key = before.has_key and not now.has_key and not options.insecure
-    if now.listen or not (was_open or lost_its_key):
+    if now.listen or now.is_on_mesh or not (was_open or before.is_on_mesh or lost_its_key):
         return
     listen = f"listen=[{', '.join(repr(plain(address)) for address in before.listen)}]"
-    lacking = " and ".join([listen] * was_open + ["the node's encryption_key or key_file"] * lost_its_key)
+    network = [listen] * was_open + ["host= or libp2p=, with which the node ran before"] * before.is_on_mesh
+    lacking = " and ".join(network + ["the node's encryption_key or key_file"] * lost_its_key)
     raise DataDirectoryError(
         f"other hosts connect to the node of {data_dir}, and could no longer do so if this program ran it: it was not "
         f"given {lacking}. Nothing was started. Pass that too, or use tauraft.Client(..., data_dir=...), which never "
@@ -73,4 +76,5 @@ def _remembered(data_dir: str) -> Reach:
         lines = read_whole(_files, os.path.join(data_dir, _FILE)).decode().splitlines()
     except FileNotFoundError:
         return Reach()
-    return Reach(tuple(line for line in lines if line != _WITH_A_KEY), _WITH_A_KEY in lines)
+    listen = tuple(line for line in lines if line not in (_WITH_A_KEY, _ON_MESH))
+    return Reach(listen, _WITH_A_KEY in lines, _ON_MESH in lines)

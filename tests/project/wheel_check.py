@@ -38,7 +38,9 @@ def import_everything() -> int:
         module.name
         for package in PACKAGES
         for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}.")
-        if not module.name.endswith("__main__") and module.name not in LOADED_BY_PYTEST | NEED_AN_EXTRA
+        if not module.name.endswith("__main__")
+        and module.name not in LOADED_BY_PYTEST | NEED_AN_EXTRA
+        and not module.name.startswith("tauraft.mesh.")  # all of it needs the extra libp2p
     ]
     for name in names:
         importlib.import_module(name)

@@ -53,8 +53,11 @@ async def has_key(stream: GuardedStream, ring: KeyRing | None) -> bool:
 
     If the peer does not knock, its first bytes remain unread.
     """
-    if not await stream.begins_with(KNOCK):
-        return False
+    return await stream.begins_with(KNOCK) and await answer_knock(stream, ring)
+
+
+async def answer_knock(stream: GuardedStream, ring: KeyRing | None) -> bool:
+    """Continue ``has_key`` after the bytes of ``KNOCK`` have been read."""
     responder = Responder(ring, _CONTEXT, os.urandom(NONCE_BYTES))
     answer = responder.answer(await stream.read_exactly(1 + NONCE_BYTES))
     await stream.write(len(answer).to_bytes(2, "big") + answer)

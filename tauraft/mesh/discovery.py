@@ -1,0 +1,205 @@
+"""Finds the members of a namespace among the peers of a py-libp2p host, and in the application's own discovery.
+
+A connected peer is a member if it accepts the namespace's protocol. Each peer is asked, because the protocols that it
+listed in libp2p's identify exchange are out of date if its node started later. A node asks all peers when it starts,
+and each new connection at once. Of any two members, the later one thus finds the other, so asking again is rare.
+
+The application's discovery is a ``KadDHT`` or a ``RendezvousDiscovery``, or has the same methods as one of them. Its key
+is the namespace. The searches run in the host's loop, and the engine reads their results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from itertools import islice
+from typing import Any, Final
+
+import trio
+
+from tauraft.addresses import is_wildcard, split_address
+from tauraft.discovery.discovery import Found
+from tauraft.limits import MAX_TOLD_ADDRESSES
+from tauraft.logs import get_logger
+from tauraft.mesh.dialer import Dialer
+from tauraft.mesh.host_loop import HostLoop
+from tauraft.mesh.peer_host import MEMBER_PROTOCOL
+from tauraft.mesh.tunnel import reset
+from tauraft.records import dataclass
+
+log = get_logger("tauraft.mesh")
+
+TICK_S: Final = 0.25
+PROBES_PER_TICK: Final = 32  # each costs the host's loop about 3 ms
+FIRST_PAUSE_S: Final = 0.5
+LONGEST_PROBE_PAUSE_S: Final = 300.0
+# Members do not ask clients, so a client that has found nobody must keep asking.
+LONGEST_CLIENT_PAUSE_S: Final = 4.0
+LONGEST_LOOKUP_PAUSE_S: Final = 30.0
+ADVERTISE_INTERVAL_S: Final = 60.0  # half of the shortest lifetime of a rendezvous registration
+MAX_FOUND: Final = 100
+
+
+def check_discovery(discovery: Any) -> None:
+    """Raise ``TypeError`` unless ``discovery`` is None or has the methods of one of the supported kinds."""
+    kinds = (("provide", "find_providers"), ("advertise", "find_peers"))
+    if discovery is not None and not any(all(hasattr(discovery, name) for name in kind) for kind in kinds):
+        raise TypeError(
+            "host_discovery must have provide() and find_providers() like a KadDHT, or advertise() and find_peers() "
+            f"like a RendezvousDiscovery, got {type(discovery).__name__}"
+        )
+
+
+@dataclass(slots=True)
+class _Probe:
+    """What is known about one connection."""
+
+    asked_s: float = float("-inf")
+    pause_s: float = FIRST_PAUSE_S / 2
+    is_running: bool = False
+    is_member: bool = False
+
+
+class MeshSearch:
+    """The ``Discoverer`` of one namespace on a host. It searches between ``start`` and ``stop``."""
+
+    name = "libp2p"
+    minimum_s = 2.0
+
+    def __init__(self, loop: HostLoop, dialer: Dialer, namespace: str, discovery: Any, *, is_client: bool) -> None:
+        self._loop, self._dialer, self._discovery = loop, dialer, discovery
+        self._namespace, self._is_client = namespace, is_client
+        # Used in the engine's loop.
+        self._found: tuple[Found, ...] = ()
+        self._changed = trio.Event()
+        # Used in the host's loop.
+        self._probes: dict[Any, _Probe] = {}  # by connection
+        self._listed: dict[str, tuple[str, ...]] = {}  # the peers and addresses that ``discovery`` has returned
+        self._published: tuple[Found, ...] = ()
+        self._has_stopped = trio.Event()
+
+    # Called in the engine's loop.
+
+    def start(self) -> None:
+        self._loop.call(self._loop.start_task, self._ask_peers)
+        if self._discovery is not None:
+            self._loop.call(self._loop.start_task, self._repeat, self._look_up, LONGEST_LOOKUP_PAUSE_S)
+            if not self._is_client:
+                self._loop.call(self._loop.start_task, self._keep_advertising)
+
+    def stop(self) -> None:
+        self._loop.call(self._has_stopped.set)
+
+    async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
+        """Do nothing, because ``start`` has the host advertise its own addresses."""
+
+    async def withdraw(self) -> None:
+        """Do nothing, because ``stop`` ends the advertising."""
+
+    def look(self) -> Sequence[Found]:
+        return self._found
+
+    async def find(self) -> AsyncIterator[Found]:
+        reported: tuple[Found, ...] = ()
+        while True:
+            changed, found = self._changed, self._found
+            for one in found:
+                if one not in reported:
+                    yield one
+            reported = found
+            await changed.wait()
+
+    def addresses(self) -> list[str]:
+        """Return multiaddrs of the members found so far. That of a connected peer consists only of its peer id."""
+        return [f"{place}/p2p/{one.peer_id}" for one in self._found for place in one.addresses or ("",)]
+
+    def _set_found(self, found: tuple[Found, ...]) -> None:
+        self._found = found
+        changed, self._changed = self._changed, trio.Event()
+        changed.set()
+
+    # Called in the host's loop.
+
+    def _publish(self) -> None:
+        peers = {
+            str(one.muxed_conn.peer_id): tuple[str, ...]() for one, probe in self._probes.items() if probe.is_member
+        }
+        peers |= self._listed
+        peers.pop(self._loop.peer_id, None)
+        if self._is_client and MEMBER_PROTOCOL + self._namespace in self._loop.host.get_mux().get_protocols():
+            peers[self._loop.peer_id] = ()
+        found = tuple(Found(peer_id, places) for peer_id, places in peers.items())
+        if found != self._published:
+            self._published = found
+            self._loop.call_engine(self._set_found, found)
+
+    async def _pause(self, seconds: float) -> None:
+        with trio.move_on_after(seconds):
+            await self._has_stopped.wait()
+
+    async def _ask_peers(self) -> None:
+        while not self._has_stopped.is_set():
+            self._probes = {one: self._probes.get(one) or _Probe() for one in self._loop.network.get_connections()}
+            self._publish()
+            is_eager = self._is_client and not self._published
+            longest_s, now_s = LONGEST_CLIENT_PAUSE_S if is_eager else LONGEST_PROBE_PAUSE_S, trio.current_time()
+            due = [
+                (connection, probe)
+                for connection, probe in self._probes.items()
+                if not probe.is_running and now_s >= probe.asked_s + min(probe.pause_s, longest_s)
+            ]
+            for connection, probe in sorted(due, key=lambda one: one[1].asked_s)[:PROBES_PER_TICK]:
+                probe.is_running, probe.asked_s, probe.pause_s = True, now_s, min(probe.pause_s * 2, longest_s)
+                self._loop.start_task(self._ask, connection, probe)
+            await self._pause(TICK_S)
+
+    async def _ask(self, connection: Any, probe: _Probe) -> None:
+        try:
+            await reset(await self._dialer.open_on(connection, MEMBER_PROTOCOL + self._namespace))
+        except Exception:  # the peer does not serve the protocol, or the connection has ended
+            probe.is_member = False
+        else:
+            probe.is_member = True
+        probe.is_running = False
+        self._publish()
+
+    async def _repeat(self, step: Callable[[], Awaitable[bool]], longest_s: float) -> None:
+        """Call ``step`` with growing pauses, until it returns True or the search stops."""
+        pause_s, has_warned = FIRST_PAUSE_S, False
+        while not self._has_stopped.is_set():
+            try:
+                if await step():
+                    return
+            except Exception as error:  # the discovery is the application's, and may raise anything
+                if not has_warned:
+                    log.warning("%s: host_discovery failed, and is tried again: %r", self._namespace, error)
+                has_warned = True
+            await self._pause(pause_s)
+            pause_s = min(pause_s * 1.5, longest_s)
+
+    async def _look_up(self) -> bool:
+        if hasattr(self._discovery, "find_providers"):
+            peers = await self._discovery.find_providers(self._namespace)
+        else:
+            peers = [peer async for peer in self._discovery.find_peers(self._namespace)]
+        listed = {str(peer.peer_id): _places(peer.addrs) for peer in islice(peers, MAX_FOUND)}
+        self._listed = dict(sorted(listed.items()))
+        self._publish()
+        return False
+
+    async def _keep_advertising(self) -> None:
+        while not self._has_stopped.is_set():
+            await self._repeat(self._advertise, LONGEST_LOOKUP_PAUSE_S)
+            await self._pause(ADVERTISE_INTERVAL_S)
+        if hasattr(self._discovery, "unregister"):
+            await self._discovery.unregister(self._namespace)
+
+    async def _advertise(self) -> bool:
+        if hasattr(self._discovery, "provide"):
+            return bool(await self._discovery.provide(self._namespace))  # False while the DHT has no peers
+        await self._discovery.advertise(self._namespace)
+        return True
+
+
+def _places(addresses: Sequence[Any]) -> tuple[str, ...]:
+    places = (split_address(str(address))[0] for address in addresses[:MAX_TOLD_ADDRESSES])
+    return tuple(place for place in places if not is_wildcard(place))

@@ -1,0 +1,69 @@
+"""Registers stream handlers on a py-libp2p host, and passes their streams to the engine as tunnels.
+
+Several nodes and clients of one process may share a host. This module keeps two of them from serving the same protocol,
+and connects a client to a node on its own host, which the host itself cannot dial. It is called in the engine's loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from tauraft.errors import InvalidOption
+from tauraft.mesh.host_loop import HostLoop, contained
+from tauraft.mesh.tunnel import Tunnel, TunnelEnd, pump, reset, socket_pair, tunnel_ends
+from tauraft.transport.sockets import is_among_the_last
+from tauraft.transport.transport import PeerUnreachable
+
+_of_hosts: WeakKeyDictionary[Any, dict[str, Callable[[Tunnel], object]]] = WeakKeyDictionary()
+
+
+class Handlers:
+    """The protocols that this process serves on the host of ``loop``."""
+
+    def __init__(self, loop: HostLoop) -> None:
+        self._loop = loop
+        self._takers = _of_hosts.setdefault(loop.host, {})
+
+    def add(self, protocol: str, take: Callable[[Tunnel], object]) -> None:
+        """Call ``take`` for each stream that a peer opens for ``protocol``. It must not block, and must close it."""
+        if protocol in self._takers:
+            raise InvalidOption(
+                f"another node of this process already serves {protocol} on this libp2p host, and a host can be only "
+                "one member of a cluster; pass the same data_dir to share that node, or use tauraft.Client",
+                option="host",
+            )
+        self._takers[protocol] = take
+        self._loop.call(self._loop.host.set_stream_handler, protocol, partial(contained, self._handle, protocol))
+
+    def remove(self, protocol: str) -> None:
+        del self._takers[protocol]
+        self._loop.call(self._loop.host.remove_stream_handler, protocol)
+
+    def connect_here(self, protocol: str) -> TunnelEnd:
+        """Open a tunnel to this host's own handler of ``protocol``. Raises ``PeerUnreachable`` if it has none."""
+        if protocol not in self._takers:
+            raise PeerUnreachable(f"this libp2p host does not serve {protocol}")
+        ours, theirs = (TunnelEnd(sock, self._loop.peer_id) for sock in socket_pair())
+        self._deliver(protocol, theirs)
+        return ours
+
+    async def _handle(self, protocol: str, stream: Any) -> None:
+        """Handle a stream in the host's loop, until it ends."""
+        try:
+            end, sock = tunnel_ends(stream)
+        except OSError:  # the process has no free file descriptors
+            await reset(stream)
+            raise
+        if is_among_the_last(sock) or not self._loop.call_engine(self._deliver, protocol, end):
+            end.close()
+        await pump(stream, sock)
+
+    def _deliver(self, protocol: str, end: TunnelEnd) -> None:
+        take = self._takers.get(protocol)
+        if take is None:
+            end.close()
+        else:
+            take(Tunnel(self._loop, end, protocol, is_inbound=True))

@@ -1,0 +1,150 @@
+"""The py-libp2p host that a node runs for itself with ``libp2p=``. It runs in the engine's loop.
+
+It is a stock host that answers identify and ping, with no bootstrap peers, mDNS or UPnP. It differs from a default
+``new_host()`` only where that one is unsafe on an open port:
+
+- It does not offer the plaintext protocol, with which a peer can claim any id.
+- tauraft accepts its TCP connections (``guarded_tcp``), so handshakes are rate-limited, the port is not shared with
+  another process, and a peer that stops reading cannot block a writer. py-libp2p's own listener would also refuse all
+  connections after the 250th of its lifetime.
+- Peers that have not proven a key share a limited number of connections, and cannot lock out members.
+- An exception in a stream handler ends only that stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any, Final
+from weakref import WeakSet
+
+import trio
+from libp2p import new_host
+from libp2p.crypto import ed25519, x25519
+from libp2p.io.abc import ReadWriteCloser
+from libp2p.io.exceptions import ConnectionClosedError
+from libp2p.network.config import ConnectionConfig, RetryConfig
+from libp2p.network.connection.raw_connection import RawConnection
+from libp2p.security.noise import transport as noise
+from libp2p.security.tls import transport as tls
+from libp2p.transport.tcp.tcp import TCP
+from multiaddr import Multiaddr
+
+from tauraft.addresses import end_point, place_at, reachable
+from tauraft.engine.resolver import interface_ips
+from tauraft.mesh.host_loop import contained
+from tauraft.transport.libp2p.guarded_tcp import ConnectionBroken, GuardedStream, dial
+from tauraft.transport.sockets import Unauthenticated, origin_of
+
+MAX_STRANGERS: Final = 256  # connections of peers that have not proven a key
+MAX_HOST_CONNECTIONS: Final = 1_000  # the limit of py-libp2p's default resource manager
+STOP_TIMEOUT_S: Final = 2.0
+
+
+class OwnHost:
+    """A stock host with the identity ``private_key``. ``listening`` returns the addresses of the node's ports."""
+
+    def __init__(self, private_key: bytes, listening: Callable[[], Sequence[str]]) -> None:
+        keys = ed25519.create_new_key_pair(private_key)
+        self._tcp = _GuardedTcp()
+        self._strangers = Unauthenticated(MAX_STRANGERS)
+        self.host = new_host(
+            key_pair=keys,
+            sec_opt={
+                noise.PROTOCOL_ID: noise.Transport(keys, noise_privkey=x25519.create_new_key_pair().private_key),
+                tls.PROTOCOL_ID: tls.TLSTransport(keys),
+            },
+            transports=[self._tcp],
+            # With these watermarks, the host does not close connections by itself.
+            connection_config=ConnectionConfig(
+                min_connections=0,
+                low_watermark=0,
+                high_watermark=MAX_HOST_CONNECTIONS,
+                max_connections=MAX_HOST_CONNECTIONS,
+            ),
+            addrs_factory=lambda _: [Multiaddr(place) for place in reachable(listening(), interface_ips)],
+            disable_identify_address_discovery=True,
+        )
+        self._network = self.host.get_network()
+        self._network.retry_config = RetryConfig(max_retries=0)  # the transport has its own backoff
+        self._network.set_stream_handler(partial(contained, self._network.common_stream_handler))
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Run the host for the length of the block."""
+        shielded, is_done = trio.CancelScope(shield=True), trio.Event()
+
+        async def run(task_status: Any) -> None:
+            with shielded:  # a host that is cancelled does not clean up
+                async with self.host.run([]):
+                    await self._network.auto_connector.stop()  # it would dial every peer that has ever connected
+                    task_status.started()
+                    await is_done.wait()
+
+        async with trio.open_nursery() as nursery:
+            try:
+                await nursery.start(run)
+                yield
+            finally:
+                is_done.set()
+                shielded.deadline = trio.current_time() + STOP_TIMEOUT_S
+                for stream in list(self._tcp.streams):
+                    stream.close_now()
+
+    async def serve(self, stream: GuardedStream) -> None:
+        """Pass an accepted TCP connection to the host, and return when it is closed."""
+        address = stream.remote_address
+        if address is None:
+            return  # the peer has already disconnected
+        raw = RawConnection(_Stream(stream), False)
+        peer = (await self.host.upgrade_inbound_connection(raw, Multiaddr(place_at(*address)))).peer_id
+
+        def evict() -> None:
+            if not self._network.is_protected(peer):  # an authenticated tunnel protects its peer
+                stream.close_now()
+
+        stream.peer_is_known()  # from here on, the limits apply to each of the peer's streams
+        self._strangers.enter(stream, evict, origin_of(address[0]))
+        try:
+            await stream.closed.wait()
+        finally:
+            self._strangers.leave(stream)
+
+
+class _GuardedTcp(TCP):
+    """Dials the host's connections as ``GuardedStream`` objects."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.streams: WeakSet[GuardedStream] = WeakSet()
+
+    async def dial(self, maddr: Any) -> Any:
+        stream = await dial(*end_point(str(maddr)))
+        self.streams.add(stream)
+        return RawConnection(_Stream(stream), True)
+
+
+class _Stream(ReadWriteCloser):
+    """Presents a ``GuardedStream`` to py-libp2p, and raises the errors that py-libp2p expects."""
+
+    def __init__(self, stream: GuardedStream) -> None:
+        self._stream = stream
+
+    async def read(self, n: int | None = None) -> bytes:
+        try:
+            return b"" if n == 0 else await self._stream.read(n)
+        except ConnectionBroken as error:
+            raise ConnectionClosedError(str(error)) from error
+
+    async def write(self, data: bytes) -> None:
+        try:
+            await self._stream.write(data)
+        except ConnectionBroken as error:
+            raise ConnectionClosedError(str(error)) from error
+
+    async def close(self) -> None:
+        self._stream.close_now()
+
+    def get_remote_address(self) -> tuple[str, int] | None:
+        return self._stream.remote_address

@@ -1,0 +1,147 @@
+"""Makes a stream of a py-libp2p host available to the engine as a socket, which is called a *tunnel*.
+
+``pump`` runs in the host's loop, and copies between the stream and one end of a socket pair. The engine wraps the other
+end in a ``Tunnel``. The socket pair provides backpressure in both directions. It also lets the engine cancel and close
+at any moment, which is not safe on the stream itself (see ``host_loop``).
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Any, Final
+
+import trio
+from libp2p.network.stream.exceptions import StreamEOF
+from libp2p.peer.id import ID
+from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID
+
+from tauraft.forks import keep_from_children
+from tauraft.mesh.host_loop import HostLoop
+from tauraft.records import dataclass
+from tauraft.transport.libp2p.guarded_tcp import GuardedStream
+
+# With its header, a write of this size fits into one Noise message. Larger writes would delay the host's other streams.
+CHUNK_BYTES: Final = 65_000
+# How long a stream waits for the peer to close its side, and after a reset for a read that is still in progress.
+LINGER_S: Final = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class TunnelEnd:
+    """The engine's end of a socket pair, and what the host knows about the peer behind it."""
+
+    socket: socket.socket
+    peer_id: str
+    remote_address: tuple[str, int] | None = None
+    is_secured: bool = True
+
+    def close(self) -> None:
+        self.socket.close()
+
+
+class Tunnel(GuardedStream):
+    """A stream of the libp2p host for ``protocol``, as the engine uses it.
+
+    ``peer_id`` is the id that the host reports. Anyone can forge it if ``is_secured`` is false, which means that the
+    connection uses libp2p's plaintext protocol. Once the peer has authenticated, the host is asked not to close the
+    connection when it trims its connections.
+    """
+
+    def __init__(self, loop: HostLoop, end: TunnelEnd, protocol: str, *, is_inbound: bool) -> None:
+        super().__init__(end.socket)
+        self.peer_id, self.remote_address, self.is_secured = end.peer_id, end.remote_address, end.is_secured
+        self.protocol, self.is_inbound = protocol, is_inbound
+        self._loop = loop
+        self._tag: str | None = None
+
+    def peer_is_known(self) -> None:
+        super().peer_is_known()
+        if self._tag is None and not self.closed.is_set():
+            self._tag = f"tauraft-{id(self):x}"
+            self._loop.call(_protect, self._loop.network.protect, self.peer_id, self._tag)
+
+    def close_now(self) -> None:
+        if self._tag is not None and not self.closed.is_set():
+            self._loop.call(_protect, self._loop.network.unprotect, self.peer_id, self._tag)
+        super().close_now()
+
+
+def _protect(method: Any, peer_id: str, tag: str) -> None:
+    method(ID.from_base58(peer_id), tag)
+
+
+def socket_pair() -> tuple[socket.socket, socket.socket]:
+    first, second = map(keep_from_children, socket.socketpair())
+    first.setblocking(False)
+    second.setblocking(False)
+    return first, second
+
+
+def tunnel_ends(stream: Any) -> tuple[TunnelEnd, socket.socket]:
+    """Create the socket pair for ``stream``, and return the engine's end and the end for ``pump``."""
+    peer_id, address = str(stream.muxed_conn.peer_id), stream.get_remote_address()
+    is_secured = getattr(stream.muxed_conn, "negotiated_security_protocol", None) != PLAINTEXT_PROTOCOL_ID
+    engines, pumps = socket_pair()
+    return TunnelEnd(engines, peer_id, _ip_and_port(address), is_secured), pumps
+
+
+def _ip_and_port(address: Any) -> tuple[str, int] | None:
+    """Return a stream's remote address if it has an IP address. That of a relayed stream may be anything."""
+    try:
+        return str(ip_address(address[0])), int(address[1])
+    except (TypeError, ValueError, IndexError):
+        return None
+
+
+async def pump(stream: Any, sock: socket.socket) -> None:
+    """Copy between ``stream`` and ``sock`` until the engine closes its end or the stream fails. Then close both."""
+    end = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
+    has_read_all, has_peer_closed = trio.Event(), False
+
+    async def read() -> None:
+        nonlocal has_peer_closed
+        try:
+            while data := await stream.read(CHUNK_BYTES):
+                # Once the engine has closed its end, discard the rest. An early reset could destroy its last answer.
+                with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                    await end.send_all(data)
+            has_peer_closed = True
+        except StreamEOF:
+            has_peer_closed = True
+        except Exception:  # the stream was reset, or its connection has ended
+            pass
+        # The engine may still answer, because the peer may have closed only its sending side.
+        with suppress(OSError):
+            sock.shutdown(socket.SHUT_WR)
+        has_read_all.set()
+
+    with sock:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read)
+            try:
+                async with end:
+                    await _write_all(stream, end)
+                await stream.close()
+                with trio.move_on_after(LINGER_S):
+                    await has_read_all.wait()
+            except Exception:  # the stream or its connection has failed
+                has_peer_closed = False
+            if not has_peer_closed:
+                await reset(stream)
+                # A reset does not wake the stream's reader. By the end of this wait, it is idle and safe to cancel.
+                with trio.move_on_after(LINGER_S):
+                    await has_read_all.wait()
+            nursery.cancel_scope.cancel()
+
+
+async def _write_all(stream: Any, end: trio.SocketStream) -> None:
+    with suppress(trio.BrokenResourceError):  # the engine has closed its end without reading everything
+        while data := await end.receive_some(CHUNK_BYTES):
+            await stream.write(bytes(data))
+
+
+async def reset(stream: Any) -> None:
+    with suppress(Exception):
+        await stream.reset()

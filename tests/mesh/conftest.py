@@ -1,0 +1,3 @@
+from tests.cluster.conftest import processes
+
+__all__ = ["processes"]
