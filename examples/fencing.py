@@ -29,7 +29,7 @@ class Ledger:
         with self._db:
             written = self._db.execute(ADD, {"name": "till", "amount": amount, "token": token}).fetchone()
         if written is None:
-            raise tauraft.StaleToken(f"token {token} is stale: another holds the lock now; nothing was written")
+            raise tauraft.StaleToken(f"token {token} is stale: another process holds the lock now; nothing was written")
 
     def close(self) -> None:
         self._db.close()

@@ -31,7 +31,7 @@ class FencedResource:
     >>> resource.check(6)
     Traceback (most recent call last):
     ...
-    tauraft.errors.StaleToken: token 6 is stale: 7 was seen; another holds the lock now, stop what it protects
+    tauraft.errors.StaleToken: token 6 is stale: 7 was seen; another process holds the lock now, so stop the work
     """
 
     def __init__(self, greatest: int = 0) -> None:
@@ -52,7 +52,7 @@ class FencedResource:
                 self._greatest = token
                 return
         raise StaleToken(
-            f"token {token} is stale: {greatest} was seen; another holds the lock now, stop what it protects",
+            f"token {token} is stale: {greatest} was seen; another process holds the lock now, so stop the work",
             greatest=greatest,
         )
 

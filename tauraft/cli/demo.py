@@ -66,7 +66,7 @@ class Node:
         line = self.process.stdout.readline()
         if not line:
             with open(self.log_path) as log:
-                raise click.ClickException(f"{self.name} did not start: {log.read().strip() or 'it said nothing'}")
+                raise click.ClickException(f"{self.name} did not start: {log.read().strip() or 'it printed no error'}")
         ready = json.loads(line)
         self.peer_id, self.addresses = ready["peer_id"], tuple(ready["addresses"])
 

@@ -101,23 +101,25 @@ def watch_request(
 ) -> WatchRequest:
     """Validate and encode the arguments of a watch. Raises ``TypeError`` or ``InvalidArgument``."""
     if key is not None and (low is not None or high is not None):
-        raise errors.InvalidArgument("give a key, or low and high; nothing was sent", option="key")
+        raise errors.InvalidArgument(
+            "pass either key or the range low and high, not both; nothing was sent", option="key"
+        )
     if since_revision is not None:
         if isinstance(since_revision, bool) or not isinstance(since_revision, int):
             raise TypeError(f"since_revision must be int, not {type(since_revision).__name__}")
         if since_revision < 0 or with_state:
             raise errors.InvalidArgument(
-                "since_revision must be at least 0, and goes without with_state; nothing was sent",
+                "since_revision must be at least 0, and cannot be combined with with_state; nothing was sent",
                 option="since_revision",
             )
     if not isinstance(table, TableName):
-        raise TypeError(f"a TableName is watched, not {type(table).__name__}; keys are watched by ``cluster.kv.watch``")
+        raise TypeError(f"table must be a TableName, got {type(table).__name__}; to watch keys, use cluster.kv.watch")
     codec = compile_codec(table.key)
     first = key if key is not None else low
     last = key if key is not None else high
     begin, end = (b"" if bound is None else codec.encode(bound) for bound in (first, last))
     if max(len(begin), len(end)) > MAX_KEY_BYTES:
-        raise errors.TooLarge(f"a key has at most {MAX_KEY_BYTES} bytes; nothing was sent", option="key")
+        raise errors.TooLarge(f"a key must not exceed {MAX_KEY_BYTES} bytes; nothing was sent", option="key")
     return WatchRequest(
         table,
         begin,
@@ -144,7 +146,7 @@ def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, A
         )
     except CodecError as error:
         raise errors.InvalidCommand(
-            f"the rows of {table.full} have another shape on this cluster than here: {error}; update this process"
+            f"the rows of {table.full} have different types in the cluster than in this process: {error}; update its plugin"
         ) from error
     return Frame(revision, session, now_ns, changes)
 

@@ -144,7 +144,7 @@ def moment_of(text: str | None) -> datetime | None:
         )
         return (moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)).astimezone(UTC)
     except (OverflowError, OSError, ValueError) as error:
-        raise InvalidArgument(f"{text!r:.50} is no moment", option="at") from error
+        raise InvalidArgument(f"{text!r:.50} is not a valid date and time", option="at") from error
 
 
 def _moment_form(place: Place, oldest: datetime) -> Markup:

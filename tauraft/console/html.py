@@ -88,7 +88,7 @@ class Writer:
 
     @singledispatchmethod
     def block(self, block: Any) -> Markup:
-        raise TypeError(f"{type(block).__name__} is no block of the console")
+        raise TypeError(f"{type(block).__name__} is not a console block, such as Grid or Note")
 
     @block.register
     def _(self, heading: Heading) -> Markup:

@@ -210,7 +210,7 @@ class Database:
         for name, select in short_names.items():
             try:
                 if name in self._views or name == "history":
-                    raise duckdb.CatalogException("the name is taken")
+                    raise duckdb.CatalogException("another view already has this name")
                 self._writer.execute(_view(name, select))
             except duckdb.Error as error:
                 problems.append(f"{name}: {_in_a_line(error)}")

@@ -388,7 +388,7 @@ class Recorder:
             self._views = views, batch.short_names
             names: dict[str, str] = {}
             problems = [
-                f"{name}: the name is taken"
+                f"{name}: another view already has this name"
                 for name, select in batch.short_names
                 if names.setdefault(name, select) != select
             ]

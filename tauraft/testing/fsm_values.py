@@ -225,7 +225,7 @@ def _collect(make: Callable[[list[Any]], Any], parts: Sequence[Recipe]) -> Recip
 
 
 def _no_value(facts: Facts) -> Any:
-    raise ValueError("one of its types has no values")
+    raise ValueError("no value can be generated for one of the message's field types")
 
 
 def _key_of(schema: Schema) -> Any:

@@ -29,7 +29,7 @@ def test_a_stale_token_rolls_the_transaction_back() -> None:
         earlier = cluster.lock("ledger").acquire()
         earlier.release()
         page.pay_in(cluster, engine, 10)
-        refused = pytest.raises(errors.StaleToken, match="another holds the lock of ledger")
+        refused = pytest.raises(errors.StaleToken, match="another process has locked ledger")
         with refused, Session(engine) as session, session.begin():
             session.execute(text("UPDATE balances SET amount = 0"))
             page.fence(session, "ledger", earlier.token)

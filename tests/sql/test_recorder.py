@@ -153,7 +153,7 @@ def test_a_plugin_does_not_take_the_short_name_of_a_bundled_one(caplog: pytest.L
     with desk_at(None, replica=Harness(Greedy, KeyValue)) as desk:
         desk.replica.open().run(Put("k", b"v"))
         assert [row[0] for row in desk.ask("SELECT key FROM kv")] == ["k"]
-    assert "a plugin's SQL view was left out: kv: the name is taken" in caplog.text
+    assert "a plugin's SQL view was left out: kv: another view already has this name" in caplog.text
 
 
 def test_a_query_says_up_to_where_it_saw(desk: Desk) -> None:

@@ -269,7 +269,7 @@ def test_a_table_that_is_not_there_is_refused(cluster: Primitives) -> None:
 def test_rows_of_another_shape_are_an_error_that_says_so(cluster: Primitives) -> None:
     with cluster.watch(TableName(BOARD, "notes", str, int)) as watch:
         cluster.submit(Pin("a", "x"))
-        with pytest.raises(errors.InvalidCommand, match="another shape"):
+        with pytest.raises(errors.InvalidCommand, match="have different types"):
             watch.next(5)
 
 

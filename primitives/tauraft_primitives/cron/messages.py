@@ -117,12 +117,16 @@ class Calendar:
         for name, low, high in _FIELDS:
             values = getattr(self, name)
             if not values or list(values) != sorted(set(values)) or values[0] < low or values[-1] > high:
-                raise InvalidSpec(f"{name} are numbers from {low} to {high}, in order", option="spec", field=name)
+                raise InvalidSpec(
+                    f"{name} must be numbers from {low} to {high}, in ascending order", option="spec", field=name
+                )
         for weekday, which in self.weekdays:
             if not 0 <= weekday <= 6 or not LAST <= which <= 5:
-                raise InvalidSpec("a weekday is 0 to 6", option="spec", field="day-of-week")
+                raise InvalidSpec("a weekday must be from 0 (Sunday) to 6", option="spec", field="day-of-week")
         if not self.weekdays or len(self.weekdays) > 49:
-            raise InvalidSpec("there are 1 to 49 weekdays", option="spec", field="day-of-week")
+            raise InvalidSpec(
+                "a cron schedule must have 1 to 49 day-of-week values", option="spec", field="day-of-week"
+            )
 
 
 _FIELDS: Final = (
@@ -155,19 +159,27 @@ class Schedule:
         check_name(self.text, "spec")
         check_name(self.timezone, "timezone")
         if (self.calendar is not None) + (self.every_us != 0) + (self.at_us is not None) != 1:
-            raise InvalidSpec("a schedule is a cron line, an interval or one moment", option="spec", field="spec")
+            raise InvalidSpec(
+                "a schedule must be exactly one of: a cron expression, an interval, a datetime",
+                option="spec",
+                field="spec",
+            )
         if self.every_us and not MIN_EVERY_US <= self.every_us <= LAST_MOMENT_US:
             raise InvalidSpec(
-                f"an interval of {self.every_us / SECOND_US:g} s: it is at least 1 s, and less than 8,000 years; nothing was sent",
+                f"the interval must be from 1 s to under 8,000 years, got {self.every_us / SECOND_US:g} s; nothing was sent",
                 option="spec",
                 field="every",
             )
         if self.at_us is not None and not 0 <= self.at_us <= LAST_MOMENT_US:
-            raise InvalidSpec("the moment lies outside of 1970 to 9999; nothing was sent", option="spec", field="spec")
+            raise InvalidSpec(
+                "the scheduled time must be in the years 1970 to 9999; nothing was sent", option="spec", field="spec"
+            )
         if len(self.zone) > MAX_ZONE_BYTES:
             raise TooLarge("the rules of a time zone must not exceed 64 KiB; nothing was sent", option="timezone")
         if self.zone and self.zone[:4] != b"TZif":
-            raise InvalidSpec("zone is no TZif data; nothing was sent", option="timezone", field="timezone")
+            raise InvalidSpec(
+                "the time zone's rules must be in TZif format; nothing was sent", option="timezone", field="timezone"
+            )
         if len(self.zone_version) > 32:
             raise TooLarge("zone_version must have at most 32 characters; nothing was sent", option="timezone")
 

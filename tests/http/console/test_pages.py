@@ -293,7 +293,7 @@ def test_a_page_has_the_same_values_in_the_past(operator: Visitor, cluster: taur
 @pytest.mark.parametrize("at", ["0001-01-01T00:00:00%2B14:00", "9999-12-31T23:59:59-14:00", "9" * 400])
 def test_moments_that_no_clock_has_are_refused(operator: Visitor, at: str) -> None:
     status, text, _ = operator.ask("GET", f"/console/kv?at={at}")
-    assert (status, "is no moment" in text) == (503, True)
+    assert (status, "is not a valid date and time" in text) == (503, True)
 
 
 def test_every_page_shows_the_past(operator: Visitor, cluster: tauraft.Cluster) -> None:
