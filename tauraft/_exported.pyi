@@ -60,7 +60,9 @@ from tauraft.handle import Signal as Signal
 from tauraft.handle import Submitter as Submitter
 from tauraft.handle import Watch as Watch
 from tauraft.holds.blocking import Hold as Hold
+from tauraft.holds.blocking import HoldDecorator as HoldDecorator
 from tauraft.holds import AsyncHold as AsyncHold
+from tauraft.holds import AsyncHoldDecorator as AsyncHoldDecorator
 from tauraft.hookspecs import hookimpl as hookimpl
 from tauraft.facade.primitives import AsyncPast as AsyncPast
 from tauraft.facade.primitives import AsyncPrimitives as AsyncPrimitives
@@ -160,9 +162,11 @@ from tauraft_primitives.locks.handle import AsyncLock as AsyncLock
 from tauraft_primitives.locks.handle import AsyncLockAll as AsyncLockAll
 from tauraft_primitives.locks.messages import LockBreak as LockBreak
 from tauraft_primitives.locks.messages import LockInfo as LockInfo
+from tauraft_primitives.rwlocks._blocking import RwDecorators as RwDecorators
 from tauraft_primitives.rwlocks._blocking import RwHold as RwHold
 from tauraft_primitives.rwlocks._blocking import RwLock as RwLock
 from tauraft_primitives.rwlocks._blocking import RwMode as RwMode
+from tauraft_primitives.rwlocks.handle import AsyncRwDecorators as AsyncRwDecorators
 from tauraft_primitives.rwlocks.handle import AsyncRwHold as AsyncRwHold
 from tauraft_primitives.rwlocks.handle import AsyncRwLock as AsyncRwLock
 from tauraft_primitives.rwlocks.handle import AsyncRwMode as AsyncRwMode

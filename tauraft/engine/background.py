@@ -248,7 +248,7 @@ class AsyncCalls:
         _run_by_its_call(function, what, takes)
 
     @staticmethod
-    async def of(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    async def of(function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         """Call ``function`` in the current task, await the result if it is awaitable, and return it."""
         return await _result_of(function(*arguments, **options))
 
@@ -304,7 +304,7 @@ class Calls:
             )
 
     @staticmethod
-    def of(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    def of(function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         returned = function(*arguments, **options)
         while isinstance(returned, Future):  # the function has submitted its work to an executor
             returned = returned.result()
@@ -408,10 +408,10 @@ def close_connections() -> None:
         _log.exception("could not close this thread's Django database connections")
 
 
-def check_callback(function: object, what: str, takes: Sequence[str]) -> None:
+def check_callback(function: object, what: str, takes: Sequence[str] | None) -> None:
     """Raise ``TypeError`` unless ``function`` is a plain function that accepts the arguments in ``takes``.
 
-    Both sync and async cluster objects call callbacks without awaiting them.
+    None skips the check of the arguments. Both sync and async cluster objects call callbacks without awaiting them.
     """
     if _is(_run_by_its_call(function, what, takes), inspect.iscoroutinefunction):
         raise TypeError(

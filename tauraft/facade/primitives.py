@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TypeVar, overload
 
@@ -335,6 +336,7 @@ class AsyncPrimitives(AsyncWith):
             self._kv = tauraft.AsyncKV(self)
         return self._kv
 
+    @overload
     def lock(
         self,
         name: str,
@@ -347,8 +349,39 @@ class AsyncPrimitives(AsyncWith):
         priority: int = 0,
         reason: str | None = None,
         on_loss: Literal["cancel", "signal"] = "cancel",
-    ) -> tauraft.AsyncLock:
+    ) -> tauraft.AsyncLock: ...
+    @overload
+    def lock(
+        self,
+        name: Callable[..., str],
+        *,
+        timeout: float | None = None,
+        ttl: float | None = None,
+        renew: bool = True,
+        lock_delay: float = 0,
+        reentrant: Literal["task", "thread", "session"] | None = None,
+        priority: int = 0,
+        reason: str | None = None,
+        on_loss: Literal["cancel", "signal"] = "cancel",
+    ) -> tauraft.AsyncHoldDecorator: ...
+
+    def lock(
+        self,
+        name: str | Callable[..., str],
+        *,
+        timeout: float | None = None,
+        ttl: float | None = None,
+        renew: bool = True,
+        lock_delay: float = 0,
+        reentrant: Literal["task", "thread", "session"] | None = None,
+        priority: int = 0,
+        reason: str | None = None,
+        on_loss: Literal["cancel", "signal"] = "cancel",
+    ) -> tauraft.AsyncLock | tauraft.AsyncHoldDecorator:
         """Return the distributed lock with this name. Use it as ``async with cluster.lock("x") as hold``.
+
+        It can also decorate a function. ``name`` may then be a function that computes the name for each call, from all
+        of its arguments or from some of them by name: ``@cluster.lock(lambda user: f"user/{user}")``.
 
         - ``timeout`` is how long ``with`` waits, and the default for ``acquire``. None waits forever.
         - ``ttl`` makes the hold a lease of so many seconds. By default it lasts as long as the session.
@@ -360,9 +393,9 @@ class AsyncPrimitives(AsyncWith):
         - ``on_loss`` says what happens to a block in an event loop when its hold is lost: ``cancel`` cancels the body,
           and ``signal`` only sets ``hold.lost``.
         """
-        return tauraft.AsyncLock(
+        make = partial(
+            tauraft.AsyncLock,
             self,
-            name,
             timeout=timeout,
             ttl=ttl,
             renew=renew,
@@ -372,6 +405,7 @@ class AsyncPrimitives(AsyncWith):
             reason=reason,
             on_loss=on_loss,
         )
+        return tauraft.AsyncHoldDecorator("lock", name, make) if callable(name) else make(name)
 
     def queue(self, name: str, *, max_attempts: int | None = None) -> tauraft.AsyncQueue:
         """Return the work queue with this name. An item is dead-lettered after ``max_attempts`` failed claims."""
@@ -439,27 +473,62 @@ class AsyncPrimitives(AsyncWith):
         """Return the generator of unique ids with this name. Its ``next`` reserves ``block`` ids at a time."""
         return tauraft.AsyncIds(self, name, block=block)
 
+    @overload
     def lock_all(
         self, names: Sequence[str], *, timeout: float | None = None, ttl: float | None = None
-    ) -> tauraft.AsyncLockAll:
+    ) -> tauraft.AsyncLockAll: ...
+    @overload
+    def lock_all(
+        self, names: Callable[..., Sequence[str]], *, timeout: float | None = None, ttl: float | None = None
+    ) -> tauraft.AsyncHoldDecorator: ...
+
+    def lock_all(
+        self,
+        names: Sequence[str] | Callable[..., Sequence[str]],
+        *,
+        timeout: float | None = None,
+        ttl: float | None = None,
+    ) -> tauraft.AsyncLockAll | tauraft.AsyncHoldDecorator:
         """Return a handle that acquires several locks together, and holds none of them while it waits.
 
-        ``timeout`` and ``ttl`` are as for ``lock``.
+        ``timeout`` and ``ttl`` are as for ``lock``, and so is a function that computes a list of ``names``.
         """
-        return tauraft.AsyncLockAll(self, names, timeout=timeout, ttl=ttl)
+        make = partial(tauraft.AsyncLockAll, self, timeout=timeout, ttl=ttl)
+        return tauraft.AsyncHoldDecorator("lock_all", names, make, several=True) if callable(names) else make(names)
 
-    def semaphore(self, name: str, permits: int, *, timeout: float | None = None) -> tauraft.AsyncSemaphore:
+    @overload
+    def semaphore(self, name: str, permits: int, *, timeout: float | None = None) -> tauraft.AsyncSemaphore: ...
+    @overload
+    def semaphore(
+        self, name: Callable[..., str], permits: int, *, timeout: float | None = None
+    ) -> tauraft.AsyncHoldDecorator: ...
+
+    def semaphore(
+        self, name: str | Callable[..., str], permits: int, *, timeout: float | None = None
+    ) -> tauraft.AsyncSemaphore | tauraft.AsyncHoldDecorator:
         """Return the semaphore with this name, which has ``permits`` permits for the whole cluster.
 
-        ``timeout`` is how long ``with`` waits, and the default for ``acquire``.
+        ``timeout`` is how long ``with`` waits, and the default for ``acquire``. As a decorator, it holds one permit
+        during each call, and ``name`` may be a function, as for ``lock``. Each name then has its own ``permits``.
         """
-        return tauraft.AsyncSemaphore(self, name, permits, timeout=timeout)
+        make = partial(tauraft.AsyncSemaphore, self, permits=permits, timeout=timeout)
+        return tauraft.AsyncHoldDecorator("semaphore", name, make) if callable(name) else make(name)
 
-    def rwlock(self, name: str, *, timeout: float | None = None) -> tauraft.AsyncRwLock:
+    @overload
+    def rwlock(self, name: str, *, timeout: float | None = None) -> tauraft.AsyncRwLock: ...
+    @overload
+    def rwlock(self, name: Callable[..., str], *, timeout: float | None = None) -> tauraft.AsyncRwDecorators: ...
+
+    def rwlock(
+        self, name: str | Callable[..., str], *, timeout: float | None = None
+    ) -> tauraft.AsyncRwLock | tauraft.AsyncRwDecorators:
         """Return a lock for many readers or one writer. Use it as ``async with cluster.rwlock("x").read``.
 
-        ``timeout`` is how long ``with`` waits, and the default for ``acquire``.
+        ``timeout`` is how long ``with`` waits, and the default for ``acquire``. ``read`` and ``write`` can also
+        decorate a function, and ``name`` may then be a function, as for ``lock``.
         """
+        if callable(name):
+            return tauraft.AsyncRwDecorators(self, name, timeout=timeout)
         return tauraft.AsyncRwLock(self, name, timeout=timeout)
 
     def gate(self, name: str) -> tauraft.AsyncGate:

@@ -9,7 +9,8 @@ helpers for the state machine.
   before the cluster grants it to anybody else (SAFETY 2). A lost hold is not released, because the state machine may
   treat a loss differently from a release, as locks do with ``lock_delay``.
 - ``Acquirable`` is the base class of a handle with ``acquire``, ``try_acquire`` and ``with``.
-  ``HoldBlock`` provides only the block.
+  ``HoldBlock`` provides only the block. Both also decorate functions, and ``HoldDecorator`` does so with a
+  name that is computed for each call.
 
 Leaving a block does not wait for the cluster. The engine sends the release until it is accepted, ahead of anything else
 that this process submits (docs/internals/commands.md). ``release()`` does wait.
@@ -26,15 +27,17 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import wraps
 from itertools import count
 from types import FrameType, TracebackType
-from typing import Any, Final, Generic, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from tauraft import errors, tracing
 from tauraft.fsm import Command, Query
 from tauraft.fsm.holds import Grant, QueuePosition, WouldWait
 from tauraft.fsm.uncollected import never_collect
 from tauraft.handle import (
+    Calls,
     Here,
     Holder,
     LossGuard,
@@ -46,16 +49,18 @@ from tauraft.handle import (
     check_patience,
     how_long_since,
 )
+from tauraft.holds.computed import DecoratorOnly, NameFunction, check_computed, check_name_function
 from tauraft.records import dataclass
 from tauraft.types import Owner
 
 __all__ = [
-    "ELECTION_S", "REMIND_AFTER_S", "Acquirable", "Hold", "HoldBlock", "SingleHoldBlock", "Entered",
-    "acquire_hold", "next_attempt", "wait_for",
+    "ELECTION_S", "REMIND_AFTER_S", "Acquirable", "Hold", "HoldBlock", "HoldDecorator",
+    "SingleHoldBlock", "DecoratorOnly", "Entered", "acquire_hold", "next_attempt", "wait_for",
 ]  # fmt: skip
 
 A = TypeVar("A")
 H = TypeVar("H")
+F = TypeVar("F", bound=Callable[..., Any])
 
 REMIND_AFTER_S: Final = 5.0  # a wait that lasts this long is logged
 # A handle that polls may let a call exceed its timeout by this much, so that a leader election does not fail the call.
@@ -413,6 +418,10 @@ class HoldBlock(With, Generic[H]):
         self._on_loss = on_loss
         self._entered: dict[Entered[H], None] = {}  # in order
 
+    def __call__(self, function: F) -> F:
+        """Decorate ``function`` so that each call runs inside this block."""
+        return _decorated(function, lambda args, kwargs: self)
+
     def _take(self) -> H:
         """Acquire the holds for a ``with`` block, and return the value for its ``as`` clause."""
         raise NotImplementedError
@@ -582,3 +591,65 @@ class Acquirable(SingleHoldBlock[H], Generic[H]):
         """Validate the ``timeout`` of a call, and return it, or the handle's default if it is None."""
         wait_timeout = check_patience(timeout)
         return self._timeout if wait_timeout is None else wait_timeout
+
+
+class HoldDecorator(DecoratorOnly):
+    """A decorator that computes the name of a lock for each call. ``cluster.lock(function)`` returns one.
+
+    ``compute`` takes the arguments of the decorated function, or some of them by name, and returns a name or, with
+    ``several``, a list of names. ``make`` turns that into a handle. It is also called once here with a placeholder, so
+    that invalid options are reported at once. ``accessor`` names the method that makes such decorators, for errors.
+    """
+
+    def __init__(
+        self,
+        accessor: str,
+        compute: Callable[..., object],
+        make: Callable[[Any], HoldBlock[Any]],
+        *,
+        several: bool = False,
+    ) -> None:
+        check_name_function(compute)
+        make([accessor] if several else accessor)
+        self._accessor = accessor
+        self._compute = compute
+        self._make = make
+        self._several = several
+
+    if TYPE_CHECKING:
+
+        def __call__(self, function: F, /) -> F:
+            """Decorate ``function`` so that the lock with the computed name is held during each call."""
+
+    else:
+
+        def __call__(self, function=None, /, *args, **kwargs):
+            """Decorate ``function`` so that the lock with the computed name is held during each call."""
+            if args or kwargs or not callable(function):
+                raise TypeError(
+                    f"expected one function to decorate. @cluster.{self._accessor} needs a name, or a function that "
+                    "computes one, in parentheses"
+                )
+            return self._decorate(function)
+
+    def _decorate(self, function: F) -> F:
+        compute = NameFunction(self._compute, function)
+
+        def block_for(args: tuple[Any, ...], kwargs: dict[str, Any]) -> HoldBlock[Any]:
+            name = compute(args, kwargs)
+            check_computed(name, compute.called, several=self._several)
+            return self._make(name)
+
+        return _decorated(function, block_for)
+
+
+def _decorated(function: F, block_for: Callable[[tuple[Any, ...], dict[str, Any]], HoldBlock[Any]]) -> F:
+    """Wrap ``function`` so that each call runs inside the block that ``block_for`` returns for its arguments."""
+    Calls.check(function)
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with block_for(args, kwargs):
+            return Calls.of(function, *args, **kwargs)
+
+    return cast(F, call)

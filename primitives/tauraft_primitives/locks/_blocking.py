@@ -14,14 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import wraps
 from types import MappingProxyType
-from typing import Any, Literal, TypeVar, cast
+from typing import Literal
 from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.handle import Acquisitions, Calls, Here, Holder, Recall, check_patience, never_collect
+from tauraft.handle import Acquisitions, Here, Holder, Recall, check_patience, never_collect
 from tauraft.holds.blocking import (
     Acquirable,
     Hold,
@@ -43,8 +42,6 @@ from tauraft_primitives.locks.messages import (
     Release,
     Renew,
 )
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 # The reentrant holds of each cluster object, keyed by (name, kind of scope, scope). All handles for a name share them.
 _reentrant: WeakKeyDictionary[object, dict[tuple[str, str, object], Hold]] = WeakKeyDictionary()
@@ -144,17 +141,6 @@ class Lock(Acquirable[Hold]):
                 "or when the holder's ttl or session expires"
             ) from None
         return True
-
-    def __call__(self, function: F) -> F:
-        """Decorate ``function`` so that the lock is held during each call."""
-        Calls.check(function)
-
-        @wraps(function)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            with self:
-                return Calls.of(function, *args, **kwargs)
-
-        return cast(F, call)
 
     def _enter_anew(self, wait_timeout: float | None, here: int) -> Hold:
         attempt = next_attempt()

@@ -13,14 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import wraps
 from types import MappingProxyType
-from typing import Any, Literal, TypeVar, cast
+from typing import Literal
 from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.handle import Acquisitions, AsyncCalls, AsyncHere, AsyncHolder, Recall, check_patience, never_collect
+from tauraft.handle import Acquisitions, AsyncHere, AsyncHolder, Recall, check_patience, never_collect
 from tauraft.holds import (
     AsyncAcquirable,
     AsyncHold,
@@ -42,8 +41,6 @@ from tauraft_primitives.locks.messages import (
     Release,
     Renew,
 )
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 # The reentrant holds of each cluster object, keyed by (name, kind of scope, scope). All handles for a name share them.
 _reentrant: WeakKeyDictionary[object, dict[tuple[str, str, object], AsyncHold]] = WeakKeyDictionary()
@@ -143,17 +140,6 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
                 "or when the holder's ttl or session expires"
             ) from None
         return True
-
-    def __call__(self, function: F) -> F:
-        """Decorate ``function`` so that the lock is held during each call."""
-        AsyncCalls.check(function)
-
-        @wraps(function)
-        async def call(*args: Any, **kwargs: Any) -> Any:
-            async with self:
-                return await AsyncCalls.of(function, *args, **kwargs)
-
-        return cast(F, call)
 
     async def _enter_anew(self, wait_timeout: float | None, here: int) -> AsyncHold:
         attempt = next_attempt()

@@ -8,12 +8,14 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Literal
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
 from tauraft.handle import Here, Holder, check_name
-from tauraft.holds.blocking import Acquirable, Hold, acquire_hold, next_attempt
+from tauraft.holds.blocking import Acquirable, Hold, HoldDecorator, DecoratorOnly, acquire_hold, next_attempt
 from tauraft_primitives.rwlocks.messages import (
     AcquireRw,
     Downgrade,
@@ -95,3 +97,13 @@ class RwLock:
     def info(self) -> RwLockInfo:
         """Return the lock's readers, its writer and its waiters."""
         return self._holder.query(RwInfo(self.name))
+
+
+class RwDecorators(DecoratorOnly):
+    """The decorators ``read`` and ``write`` of a read-write lock whose name ``compute`` returns for each call."""
+
+    _accessor = "rwlock"
+
+    def __init__(self, holder: Holder, compute: Callable[..., str], *, timeout: float | None = None) -> None:
+        self.read = HoldDecorator("rwlock", compute, partial(RwMode, holder, mode="read", timeout=timeout))
+        self.write = HoldDecorator("rwlock", compute, partial(RwMode, holder, mode="write", timeout=timeout))

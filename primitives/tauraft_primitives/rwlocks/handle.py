@@ -7,12 +7,14 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Literal
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
 from tauraft.handle import AsyncHere, AsyncHolder, check_name
-from tauraft.holds import AsyncAcquirable, AsyncHold, acquire_hold, next_attempt
+from tauraft.holds import AsyncAcquirable, AsyncHold, AsyncHoldDecorator, DecoratorOnly, acquire_hold, next_attempt
 from tauraft_primitives.rwlocks.messages import (
     AcquireRw,
     Downgrade,
@@ -94,3 +96,13 @@ class AsyncRwLock:
     async def info(self) -> RwLockInfo:
         """Return the lock's readers, its writer and its waiters."""
         return await self._holder.query(RwInfo(self.name))
+
+
+class AsyncRwDecorators(DecoratorOnly):
+    """The decorators ``read`` and ``write`` of a read-write lock whose name ``compute`` returns for each call."""
+
+    _accessor = "rwlock"
+
+    def __init__(self, holder: AsyncHolder, compute: Callable[..., str], *, timeout: float | None = None) -> None:
+        self.read = AsyncHoldDecorator("rwlock", compute, partial(AsyncRwMode, holder, mode="read", timeout=timeout))
+        self.write = AsyncHoldDecorator("rwlock", compute, partial(AsyncRwMode, holder, mode="write", timeout=timeout))

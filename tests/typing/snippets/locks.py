@@ -51,3 +51,11 @@ async def the_same_awaited(cluster: tauraft.AsyncCluster) -> None:
         return number
 
     assert_type(await job(1), int)
+
+    @cluster.semaphore(lambda number: f"job/{number}", 2)
+    @cluster.rwlock(lambda number: f"job/{number}").read
+    async def each(number: int) -> int:
+        return number
+
+    assert_type(await each(1), int)
+    assert_type(cluster.lock(lambda number: f"job/{number}"), tauraft.AsyncHoldDecorator)

@@ -1,0 +1,142 @@
+"""Computes the name of a lock from the arguments of a decorated function.
+
+``NameFunction`` decides which arguments the user's name function gets. Equivalent calls must produce the same name,
+whether an argument is passed by position, by keyword or not at all, so each call is first bound to the signature of the
+decorated function. ``DecoratorOnly`` explains the mistake of using such a decorator as a handle.
+
+The decorator itself is ``tauraft.holds.AsyncHoldDecorator``.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from inspect import BoundArguments, Parameter, Signature
+from typing import TYPE_CHECKING, Any, Final
+
+from tauraft.handle import check_callback
+
+_VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_Arguments = tuple[tuple[Any, ...], Mapping[str, Any]]
+
+
+class NameFunction:
+    """Calls ``compute`` with the arguments of a call to ``function``, with their defaults filled in.
+
+    If each parameter of ``compute`` has the name of a parameter of ``function``, it gets those arguments by name, and
+    may leave out the others. Otherwise it gets all arguments, in the order of the signature of ``function``. The
+    constructor raises ``TypeError`` if neither is possible.
+    """
+
+    def __init__(self, compute: Callable[..., object], function: Callable[..., object]) -> None:
+        self.called = getattr(function, "__qualname__", None) or repr(function)
+        self._compute = compute
+        self._is_wrapped = hasattr(function, "__wrapped__")
+        self._given = given = _signature(function)
+        self._by_name: Signature | None = None
+        wanted = _signature(compute)
+        if given is None or wanted is None:
+            return
+        if set(_named(wanted)) <= set(_named(given)):
+            self._by_name = wanted
+        elif len(_named(given)) == len(given.parameters) and not self._is_wrapped:
+            example = BoundArguments(given, dict.fromkeys(given.parameters))  # type: ignore[arg-type]
+            try:
+                wanted.bind(*example.args, **example.kwargs)
+            except TypeError:
+                raise TypeError(
+                    f"the name function takes ({', '.join(wanted.parameters)}), but it must take either all parameters "
+                    f"of {self.called}({', '.join(given.parameters)}), or some of them by the same names"
+                ) from None
+
+    def __call__(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> object:
+        args, kwargs = self._arguments(args, kwargs)
+        return self._compute(*args, **kwargs)
+
+    def _arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> _Arguments:
+        if self._given is None:
+            return args, kwargs
+        try:
+            call = self._given.bind(*args, **kwargs)
+        except TypeError as error:
+            if self._is_wrapped:  # Another decorator may supply arguments, which the signature does not show.
+                return args, kwargs
+            raise TypeError(f"{self.called}(): {error}") from None
+        call.apply_defaults()
+        return (call.args, call.kwargs) if self._by_name is None else _selected(self._by_name, call)
+
+
+def _selected(wanted: Signature, call: BoundArguments) -> _Arguments:
+    """Pick the arguments that ``wanted`` names. Its ``*args`` and ``**kwargs``, if it has them, get the remaining ones."""
+    values = {name: call.arguments[name] for name in _named(wanted)}
+    rest = {one.kind: one.name for one in wanted.parameters.values() if one.kind in _VARIADIC}
+    positional: list[Any] = []
+    keywords: dict[str, Any] = {}
+    for name, value in call.arguments.items():
+        kind = call.signature.parameters[name].kind
+        if kind is Parameter.VAR_POSITIONAL:
+            positional += value
+        elif kind is Parameter.VAR_KEYWORD:
+            keywords |= value
+        elif name in values:
+            continue
+        elif kind is not Parameter.KEYWORD_ONLY and Parameter.VAR_POSITIONAL in rest:
+            positional.append(value)
+        else:
+            keywords[name] = value
+    values |= {name: positional if kind is Parameter.VAR_POSITIONAL else keywords for kind, name in rest.items()}
+    selected = BoundArguments(wanted, values)  # type: ignore[arg-type]
+    return selected.args, selected.kwargs
+
+
+def _signature(function: Callable[..., object]) -> Signature | None:
+    try:
+        return inspect.signature(function)
+    except (TypeError, ValueError):
+        return None  # some C functions have no signature
+
+
+def _named(signature: Signature) -> list[str]:
+    return [name for name, parameter in signature.parameters.items() if parameter.kind not in _VARIADIC]
+
+
+def check_name_function(compute: Callable[..., object]) -> None:
+    """Raise ``TypeError`` unless ``compute`` is a plain function, which returns the name when it is called."""
+    check_callback(compute, "the name function", None)
+
+
+def check_computed(result: object, called: str, *, several: bool) -> None:
+    """Raise ``TypeError`` unless the name function returned a name or, with ``several``, a sequence of names."""
+    if isinstance(result, list | tuple if several else str):
+        return
+    if inspect.iscoroutine(result):
+        result.close()  # otherwise Python warns, much later, that it was never awaited
+    raise TypeError(
+        f"the name function of {called}() must return {'a list or tuple of str' if several else 'a str'}, got "
+        f"{type(result).__name__}; {called}() was not called"
+    )
+
+
+class DecoratorOnly:
+    """The base class of what ``cluster.lock(function)`` returns. It refuses to be used like a handle."""
+
+    _accessor: str  # the method of the cluster object that made this
+
+    def _misuse(self, use: str) -> str:
+        return (
+            f"{use} is not possible, because {self._accessor}() was given a function instead of a name, so its result "
+            f'can only decorate: @cluster.{self._accessor}(lambda user: f"user/{{user}}", ...). Pass a name for any '
+            "other use"
+        )
+
+    if not TYPE_CHECKING:  # The type checker reports these mistakes by itself.
+
+        def __getattr__(self, name):
+            if name.startswith("_"):
+                raise AttributeError(name)
+            raise AttributeError(self._misuse(f"using {name!r}"))
+
+        def __enter__(self, *exc):
+            raise TypeError(self._misuse("a `with` block"))
+
+        __exit__ = __aenter__ = __aexit__ = __enter__
