@@ -29,6 +29,7 @@ from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name, meant_namespace
 from tauraft.records import dataclass
 from tauraft.typed import boolean, clean, decode, listed, meant, number, seconds, whole
+from tauraft.types import as_seconds
 
 _T = TypeVar("_T")
 _log = get_logger("tauraft.config")
@@ -518,6 +519,8 @@ def _number(least: float, most: float, unit: str = "seconds") -> Callable[[str, 
     def check(where: str, value: Any) -> float:
         if isinstance(value, _Text):
             value = _converted(where, value, seconds if unit == "seconds" else number)
+        elif unit == "seconds":
+            value = as_seconds(value)
         if isinstance(value, bool) or not isinstance(value, (int, float)):
             raise TypeError(f"{where} must be a number of {unit}, got {type(value).__name__}")
         if not least <= value <= most:

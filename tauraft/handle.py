@@ -16,7 +16,7 @@ these to the handle's own events:
         return self._cluster.watch(TERMS, key=self.name, with_state=True).map(_leaders_of)
 
 The ``check_`` functions validate arguments before anything is sent. They raise ``TypeError`` for a wrong type, and
-``InvalidArgument`` for a wrong value.
+``InvalidArgument`` for a wrong value. Those for durations accept seconds or a ``timedelta``, and return seconds.
 
 ``engine.bridge`` and ``facade.caller`` pass the commands to tauraft's background thread. The bundled handles are in
 ``tauraft_primitives``.
@@ -28,7 +28,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar, overload
 
 from tauraft import errors
@@ -43,7 +43,7 @@ from tauraft.fsm.payloads import decode_answer as decode_part, encode_message as
 from tauraft.fsm.uncollected import never_collect
 from tauraft.limits import MAX_DURATION_S
 from tauraft.typed import clean as clean_text, seconds as parse_seconds
-from tauraft.types import Consistency, Owner
+from tauraft.types import Consistency, Owner, as_seconds
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -53,7 +53,7 @@ __all__ = [
     "AsyncReturned", "AsyncSignal", "AsyncSubmitter", "AsyncTasks", "AsyncWatch", "AsyncWith", "BackgroundWork",
     "Calls", "Frame", "Here", "Holder", "LossGuard", "MAX_TIMEOUT_S", "Open", "Opening", "RaftStanding", "Recall",
     "Reminder", "Returned", "RowChange", "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch",
-    "With", "Work", "as_bytes", "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl",
+    "With", "Work", "as_bytes", "as_seconds", "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl",
     "clean_text", "decode_part", "encode_part", "how_long_since", "in_words", "must_have_run", "never_collect",
     "parse_seconds", "Acquisitions",
 ]  # fmt: skip
@@ -75,7 +75,7 @@ MAX_TIMEOUT_S: Final = 60.0
 class AsyncSubmitter(Protocol):
     """The object through which a handle sends commands: any ``AsyncCluster`` or ``AsyncClient``."""
 
-    async def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
+    async def submit(self, command: Command[R], *, timeout: float | timedelta | None = None) -> R:
         """Run ``command`` exactly once and return its answer.
 
         If ``timeout`` expires while the command is waiting, for example for a lock, the command is cancelled and
@@ -84,22 +84,26 @@ class AsyncSubmitter(Protocol):
         """
 
     async def query(
-        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None
+        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
     ) -> R:
         """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
         old, state.
         """
 
     @overload
-    async def transaction(self, a: Command[A], /, *, timeout: float | None = None) -> tuple[A]: ...
-    @overload
-    async def transaction(self, a: Command[A], b: Command[B], /, *, timeout: float | None = None) -> tuple[A, B]: ...
+    async def transaction(self, a: Command[A], /, *, timeout: float | timedelta | None = None) -> tuple[A]: ...
     @overload
     async def transaction(
-        self, a: Command[A], b: Command[B], c: Command[C], /, *, timeout: float | None = None
+        self, a: Command[A], b: Command[B], /, *, timeout: float | timedelta | None = None
+    ) -> tuple[A, B]: ...
+    @overload
+    async def transaction(
+        self, a: Command[A], b: Command[B], c: Command[C], /, *, timeout: float | timedelta | None = None
     ) -> tuple[A, B, C]: ...
     @overload
-    async def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]: ...
+    async def transaction(
+        self, *commands: Command[Any], timeout: float | timedelta | None = None
+    ) -> tuple[Any, ...]: ...
 
     def watch(
         self,
@@ -124,24 +128,28 @@ class AsyncSubmitter(Protocol):
 class Submitter(Protocol):
     """The sync version of ``AsyncSubmitter``: any ``Cluster`` or ``Client``."""
 
-    def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
+    def submit(self, command: Command[R], *, timeout: float | timedelta | None = None) -> R:
         """Run ``command`` exactly once and return its answer. See ``AsyncSubmitter.submit``."""
 
-    def query(self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None) -> R:
+    def query(
+        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
+    ) -> R:
         """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
         old, state.
         """
 
     @overload
-    def transaction(self, a: Command[A], /, *, timeout: float | None = None) -> tuple[A]: ...
-    @overload
-    def transaction(self, a: Command[A], b: Command[B], /, *, timeout: float | None = None) -> tuple[A, B]: ...
+    def transaction(self, a: Command[A], /, *, timeout: float | timedelta | None = None) -> tuple[A]: ...
     @overload
     def transaction(
-        self, a: Command[A], b: Command[B], c: Command[C], /, *, timeout: float | None = None
+        self, a: Command[A], b: Command[B], /, *, timeout: float | timedelta | None = None
+    ) -> tuple[A, B]: ...
+    @overload
+    def transaction(
+        self, a: Command[A], b: Command[B], c: Command[C], /, *, timeout: float | timedelta | None = None
     ) -> tuple[A, B, C]: ...
     @overload
-    def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]: ...
+    def transaction(self, *commands: Command[Any], timeout: float | timedelta | None = None) -> tuple[Any, ...]: ...
 
     def watch(
         self,
@@ -190,7 +198,7 @@ class Tenure(Protocol):
     def state(self) -> bridge.SignalState:
         """The shared state behind the hold's ``lost`` signal, which is set on a loss but not on a normal release."""
 
-    def restart(self, *, ttl: float, started: float) -> None:
+    def restart(self, *, ttl: float | timedelta, started: float) -> None:
         """Give the hold a new TTL, counted from ``started``, after the cluster has extended it.
 
         This has no effect on a hold that is already lost.
@@ -303,7 +311,12 @@ class _TenureMaker(Protocol):
         """Return whether the connected replica is the Raft leader, as far as this process knows."""
 
     def tenure(
-        self, *, ttl: float | None, started: float, renewal: Command[Any] | None, recall: Recall | None = None
+        self,
+        *,
+        ttl: float | timedelta | None,
+        started: float,
+        renewal: Command[Any] | None,
+        recall: Recall | None = None,
     ) -> Tenure:
         """Start tracking a lock or other hold that the cluster has just granted.
 
@@ -337,7 +350,7 @@ class Reminder:
 
     ask: Callable[[int], Query[Any]]
     tell: Callable[[Any], object]
-    after: float
+    after: float | timedelta
     what: str = ""
 
 
@@ -345,7 +358,7 @@ class AsyncHolder(AsyncSubmitter, _TenureMaker, Protocol):
     """A submitter that can also track holds and run background work. Every cluster and client object is one."""
 
     async def submit(
-        self, command: Command[R], *, timeout: float | None = None, reminder: Reminder | None = None
+        self, command: Command[R], *, timeout: float | timedelta | None = None, reminder: Reminder | None = None
     ) -> R: ...
 
     @overload
@@ -357,7 +370,9 @@ class AsyncHolder(AsyncSubmitter, _TenureMaker, Protocol):
 class Holder(Submitter, _TenureMaker, Protocol):
     """The sync version of ``AsyncHolder``."""
 
-    def submit(self, command: Command[R], *, timeout: float | None = None, reminder: Reminder | None = None) -> R: ...
+    def submit(
+        self, command: Command[R], *, timeout: float | timedelta | None = None, reminder: Reminder | None = None
+    ) -> R: ...
 
     @overload
     def background(self, kind: type[W], *, create: Literal[True] = True) -> W: ...
@@ -447,7 +462,7 @@ class _Signal:
 class AsyncSignal(_Signal):
     """A signal that is awaited in asyncio or trio."""
 
-    async def wait(self, timeout: float | None = None) -> bool:
+    async def wait(self, timeout: float | timedelta | None = None) -> bool:
         """Wait until the signal is set and return True, or return False when ``timeout`` expires."""
         return await self._state.wait(check_patience(timeout))
 
@@ -455,7 +470,7 @@ class AsyncSignal(_Signal):
 class Signal(_Signal):
     """The sync version of ``AsyncSignal``."""
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: float | timedelta | None = None) -> bool:
         """Wait until the signal is set and return True, or return False when ``timeout`` expires."""
         return self._state.wait_blocking(check_patience(timeout))
 
@@ -653,7 +668,7 @@ class AsyncWatch(AsyncWith, _Watch[R]):
     async def __aexit__(self, *exc: object) -> None:
         self._leave()
 
-    async def next(self, timeout: float | None = None) -> R:
+    async def next(self, timeout: float | timedelta | None = None) -> R:
         """Return the next event. If none arrives in time, raise ``WaitTimeout``; the watch remains usable."""
         import anyio.lowlevel
 
@@ -712,7 +727,7 @@ class Watch(With, _Watch[R]):
     def __exit__(self, *exc: object) -> None:
         self._leave()
 
-    def next(self, timeout: float | None = None) -> R:
+    def next(self, timeout: float | timedelta | None = None) -> R:
         """Return the next event. If none arrives in time, raise ``WaitTimeout``; the watch remains usable."""
         wait_timeout = check_patience(timeout)
         subscription = self._entered()
@@ -852,7 +867,9 @@ def as_bytes(value: object, option: str = "value") -> bytes:
 
 def _seconds(value: object, option: str) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"{option} must be a number of seconds, not {type(value).__name__}")
+        if isinstance(value, timedelta):
+            return as_seconds(value)
+        raise TypeError(f"{option} must be a number of seconds or a timedelta, not {type(value).__name__}")
     try:
         seconds = float(value)
     except OverflowError:  # an int with hundreds of digits

@@ -1,6 +1,6 @@
 """The immutable data classes that the cluster's own calls return, and those that all primitives share.
 
-Times are datetimes in UTC, and durations are seconds as floats. The result types of a bundled primitive, such as
+Times are datetimes in UTC, and durations are seconds as floats (arguments may also be timedeltas). The result types of a bundled primitive, such as
 ``LockInfo``, are defined beside its messages in ``tauraft_primitives``. They can be imported from here too.
 """
 
@@ -33,6 +33,15 @@ _NAME: Final = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 @lru_cache  # the same few names are checked repeatedly
 def _is_name(text: str) -> bool:
     return _NAME.fullmatch(text) is not None
+
+
+@overload
+def as_seconds(duration: float | timedelta) -> float: ...
+@overload
+def as_seconds(duration: float | timedelta | None) -> float | None: ...
+def as_seconds(duration: float | timedelta | None) -> float | None:
+    """Convert a ``timedelta`` to seconds. Any other value is returned unchanged, for the caller to validate."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def instant(wall_ns: int) -> datetime:

@@ -24,6 +24,7 @@ import unicodedata
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any, Final, Literal, TypeAlias
 
 from kazoo import exceptions
@@ -37,6 +38,7 @@ from kazoo.security import OPEN_ACL_UNSAFE
 
 import tauraft
 from tauraft.handle import Frame, State, Watch
+from tauraft.types import as_seconds
 from tauraft_integrations.clusters import Address, AnyCluster
 from tauraft_integrations.znodes import NODES, Change, Changed, Look, Node, Seen, Write, parent_of
 
@@ -60,8 +62,8 @@ class KazooClient(ZooKeeperClient):
 
     chroot: str | None
 
-    def __init__(self, hosts: str = "tauraft:///kazoo", timeout: float = 10.0, **options: Any) -> None:
-        super().__init__(hosts, timeout, **options)
+    def __init__(self, hosts: str = "tauraft:///kazoo", timeout: float | timedelta = 10.0, **options: Any) -> None:
+        super().__init__(hosts, as_seconds(timeout), **options)
         self._connection = _Connection(self, self._conn_retry.copy(), logger=self.logger)
 
     def set_hosts(self, hosts: str, randomize_hosts: bool | None = None) -> None:
@@ -77,10 +79,10 @@ class KazooClient(ZooKeeperClient):
             raise exceptions.ConfigurationError("the chroot of a client cannot change")
         self.hosts, self.chroot, self._address = [hosts], chroot, address
 
-    def start(self, timeout: float = 15) -> None:
+    def start(self, timeout: float | timedelta = 15) -> None:
         """Connect to the cluster. On timeout, raise kazoo's timeout exception with the reason for the delay added."""
         try:
-            super().start(timeout)
+            super().start(as_seconds(timeout))
         except self.handler.timeout_exception as error:
             problem = self._connection.problem
             if problem is None:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from typing import Any, Final, TypeVar
 from urllib.parse import SplitResult
 
@@ -23,6 +24,7 @@ from tooz import coordination, locking, utils
 
 import tauraft
 from tauraft.typed import boolean
+from tauraft.types import as_seconds
 from tauraft_integrations.clusters import START_S, Address, AnyCluster
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -81,8 +83,10 @@ class TauraftLock(locking.Lock):
         self._holds: list[tauraft.Hold] = []
 
     @_translated
-    def acquire(self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None) -> bool:
-        blocking, timeout = utils.convert_blocking(blocking, timeout)
+    def acquire(
+        self, blocking: bool | float | timedelta = True, shared: bool = False, timeout: float | timedelta | None = None
+    ) -> bool:
+        blocking, timeout = utils.convert_blocking(as_seconds(blocking), as_seconds(timeout))
         lock = self._shared if shared else self._exclusive
         if lock is None:
             raise tooz.NotImplemented("shared locks are not available when the address has breakable=1")
@@ -262,8 +266,8 @@ class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordinati
             return False
         return True
 
-    def run_watchers(self, timeout: float | None = None) -> list[Any]:
-        results: list[Any] = super().run_watchers(timeout)
+    def run_watchers(self, timeout: float | timedelta | None = None) -> list[Any]:
+        results: list[Any] = super().run_watchers(as_seconds(timeout))
         self.run_elect_coordinator()
         return results
 

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Final
 from tauraft.cli.output import print_error
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     import tauraft
 
 LOST: Final = 125
@@ -15,7 +17,7 @@ NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 
 
-def run_while_held(hold: tauraft.Hold, command: Sequence[str], *, what: str, grace_s: float = 5.0) -> int:
+def run_while_held(hold: tauraft.Hold, command: Sequence[str], *, what: str, grace_s: float | timedelta = 5.0) -> int:
     """Run ``command`` with the fencing token in TAURAFT_TOKEN, then release ``hold``. Call this in the main thread.
 
     If the hold is lost, the command's process group gets SIGTERM, and SIGKILL after ``grace_s``. ``what`` names the
@@ -24,8 +26,9 @@ def run_while_held(hold: tauraft.Hold, command: Sequence[str], *, what: str, gra
     """
     from tauraft.cli.under_lock import CommandUnderLock
     from tauraft.errors import TauraftError
+    from tauraft.types import as_seconds
 
-    child = CommandUnderLock(command, hold.token, grace_s)
+    child = CommandUnderLock(command, hold.token, as_seconds(grace_s))
     hold.lost.add_callback(child.lose)
     try:
         code = child.run()

@@ -16,6 +16,8 @@ from tauraft.cli.output import AS_JSON, to_json, warnings_hidden
 from tauraft.typed import clean, seconds
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from tauraft.facade._blocking.cluster import Client
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -73,7 +75,7 @@ class Target:
         return {} if self.key_file is None else {"key_file": self.key_file}
 
     @contextmanager
-    def client(self, *, stale: bool = False, waits: bool = False, connect_s: float = 0) -> Iterator[Client]:
+    def client(self, *, stale: bool = False, waits: bool = False, connect_s: float | timedelta = 0) -> Iterator[Client]:
         """Connect to the cluster for the length of a ``with`` block. Raises ``NoLeader`` after ``timeout``.
 
         With ``stale``, the client only reads, from one node's own state, and needs no leader. Without
@@ -82,6 +84,7 @@ class Target:
         extends the time for a node that is still starting.
         """
         import tauraft
+        from tauraft.types import as_seconds
 
         timeout = max(self.timeout, DEFAULT_TIMEOUT_S) if waits else self.timeout
         client = tauraft.Client(
@@ -96,7 +99,7 @@ class Target:
         if stale and self.wait_timeout is None and not client.options.addresses:
             _must_have_node(client.options.data_dir, client.namespace)
         with warnings_hidden():  # This wait has a timeout, and its error gives the same reason.
-            client.start(timeout=max(timeout, connect_s))
+            client.start(timeout=max(timeout, as_seconds(connect_s)))
         # Programs parse stderr when they pass --json, so only reports of long waits are added to the error object.
         with warnings_hidden(except_of="tauraft.locks") if self.as_json else nullcontext(), closing(client):
             yield client

@@ -19,11 +19,13 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, closing
+from datetime import timedelta
 from functools import partial
 from itertools import chain, islice, starmap
 from typing import TYPE_CHECKING, Any, Final
 
 from tauraft.logs import get_logger
+from tauraft.types import as_seconds
 
 if TYPE_CHECKING:
     import asyncio
@@ -114,11 +116,11 @@ class AsyncTasks:
         while self._unsettled and not self.is_closed:
             await self._unsettled[0].wait()
 
-    async def pause(self, seconds: float) -> None:
+    async def pause(self, seconds: float | timedelta) -> None:
         """Sleep for ``seconds``, or until ``stop`` cancels the calling task."""
         import anyio
 
-        await anyio.sleep(seconds)
+        await anyio.sleep(as_seconds(seconds))
 
     def stop(self) -> None:
         """Cancel all tasks except the calling one, and ignore further calls to ``start``."""
@@ -130,18 +132,18 @@ class AsyncTasks:
             for scope in self._other_scopes():
                 scope.cancel()
 
-    async def wait(self, patience: float) -> None:
+    async def wait(self, patience: float | timedelta) -> None:
         """Wait until all other tasks have ended, for at most ``patience`` seconds."""
         if asyncio_loop_here() is not None:
             import asyncio
 
             others = self._others()
             if others:
-                await asyncio.wait(others, timeout=patience)
+                await asyncio.wait(others, timeout=as_seconds(patience))
             return
         import trio
 
-        with trio.move_on_after(patience):
+        with trio.move_on_after(as_seconds(patience)):
             while self._other_scopes():
                 self._left = trio.Event()
                 await self._left.wait()
@@ -218,14 +220,14 @@ class Tasks:
     def settled(self) -> None:
         pass
 
-    def pause(self, seconds: float) -> None:
-        self._closing.wait(seconds)
+    def pause(self, seconds: float | timedelta) -> None:
+        self._closing.wait(as_seconds(seconds))
 
     def stop(self) -> None:
         self._closing.set()
 
-    def wait(self, patience: float) -> None:
-        give_up = time.monotonic() + patience
+    def wait(self, patience: float | timedelta) -> None:
+        give_up = time.monotonic() + as_seconds(patience)
         for thread in list(self._threads):
             if thread is not threading.current_thread() and thread.is_alive():
                 thread.join(max(0.0, give_up - time.monotonic()))

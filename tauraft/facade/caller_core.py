@@ -52,7 +52,7 @@ from tauraft.limits import MAX_COMMAND_BYTES, MAX_PARTS
 from tauraft.logs import get_logger
 from tauraft.protocol import PROTOCOLS, Hello
 from tauraft.protocol.system import Transaction
-from tauraft.types import Consistency, Owner
+from tauraft.types import Consistency, Owner, as_seconds
 
 P = TypeVar("P", bound=Reply)
 R = TypeVar("R")
@@ -585,7 +585,7 @@ class CallerCore(OfThisProcess):
 
             remind = None
             if reminder is not None:
-                remind = int(reminder.after * 1e9), lambda: reminders_of(way).add(self, reply, reminder)
+                remind = int(as_seconds(reminder.after) * 1e9), lambda: reminders_of(way).add(self, reply, reminder)
             return session.submit(
                 payload,
                 waits=waits,

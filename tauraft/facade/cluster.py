@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from datetime import timedelta
 from importlib import import_module
 from types import TracebackType
 from typing import Any, Final, Literal, Protocol, Self, TypeAlias, TypeVar, cast
@@ -124,7 +125,7 @@ class AsyncAdministration(AsyncPrimitives):
         await self._caller.call("remove_server", arguments, self._caller.timeout + LEADER_WAIT_S)
 
     async def can_stop(
-        self, member: str | None = None, *, wait: float | None = 0, reserve: bool = False
+        self, member: str | None = None, *, wait: float | timedelta | None = 0, reserve: bool = False
     ) -> StopVerdict:
         """Check whether ``member``, or by default this host's node, can be stopped without an outage.
 
@@ -347,9 +348,9 @@ class AsyncCluster(AsyncAdministration):
         discovery: Sequence[str] = UNSET,
         expect: int | None = UNSET,
         max_voters: int = UNSET,
-        forget_after: float = UNSET,
+        forget_after: float | timedelta = UNSET,
         max_level: int | None = UNSET,
-        bootstrap_timeout: float | None = UNSET,
+        bootstrap_timeout: float | timedelta | None = UNSET,
         bootstrap_threshold: float = UNSET,
         force_bootstrap: bool = UNSET,
         encryption_key: Keys | None = UNSET,
@@ -358,15 +359,15 @@ class AsyncCluster(AsyncAdministration):
         join_token: str | None = UNSET,
         insecure: bool = UNSET,
         plugins: Sequence[object] = UNSET,
-        session_ttl: float = UNSET,
-        timeout: float = UNSET,
+        session_ttl: float | timedelta = UNSET,
+        timeout: float | timedelta = UNSET,
         lease_reads: bool = UNSET,
         snapshot_dir: Path | None = UNSET,
         history_bytes: int = UNSET,
         sql_memory_bytes: int = UNSET,
         on_close: Literal["stay", "leave"] = UNSET,
         label: str | None = UNSET,
-        switch_interval: float | None = UNSET,
+        switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
         host_discovery: object = UNSET,
         libp2p: Sequence[str] = UNSET,
@@ -439,7 +440,7 @@ class AsyncCluster(AsyncAdministration):
         found = await self._caller.look(_measurements, None)
         return await super().metrics() if found is None else tuple(found)
 
-    async def start(self, timeout: float | None = None, *, waits_for_plugins: bool = False) -> Self:
+    async def start(self, timeout: float | timedelta | None = None, *, waits_for_plugins: bool = False) -> Self:
         """Start the node, and return once it can serve.
 
         Raises ``NoLeader`` after ``timeout``, and ``PluginMissing`` if this process lacks one of the cluster's plugins.
@@ -483,7 +484,7 @@ class AsyncCluster(AsyncAdministration):
                     return
             await AsyncSignal(self._caller.has_stopped).wait(LEAVE_PAUSE_S)
 
-    async def apply(self, command: Command[R], *, timeout: float | None = None, forward: bool = True) -> R:
+    async def apply(self, command: Command[R], *, timeout: float | timedelta | None = None, forward: bool = True) -> R:
         """Run a command like ``submit``, but with a ``timeout`` of at most 60 seconds.
 
         With ``forward=False``, raise ``NotLeader`` unless this process is the leader.
@@ -516,7 +517,7 @@ class AsyncNode:
         key_file: Path | None = UNSET,
         insecure: bool = UNSET,
         plugins: Sequence[object] = UNSET,
-        switch_interval: float | None = UNSET,
+        switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
         host_discovery: object = UNSET,
         libp2p: Sequence[str] = UNSET,
@@ -529,7 +530,7 @@ class AsyncNode:
     def _enter(self, engine: Engine) -> Any:
         return import_module("tauraft.node.host").open_node(self.options, engine)
 
-    async def start(self, timeout: float | None = None) -> Self:
+    async def start(self, timeout: float | timedelta | None = None) -> Self:
         """Open the node, and return once clusters can be started on it. Raises, for example, ``DataDirectoryError``."""
         if self._keeper.is_forked:
             await self.close()  # this process's copy
@@ -538,7 +539,7 @@ class AsyncNode:
         await self._keeper.start(check_patience(timeout))
         return self
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: float | timedelta | None = None) -> None:
         """Close the node's clusters, and then the node. This is idempotent."""
         for cluster in self._clusters:
             await cluster.close(timeout)
@@ -578,8 +579,8 @@ class AsyncNode:
         *,
         expect: int | None = UNSET,
         force_bootstrap: bool = UNSET,
-        session_ttl: float = UNSET,
-        timeout: float = UNSET,
+        session_ttl: float | timedelta = UNSET,
+        timeout: float | timedelta = UNSET,
     ) -> AsyncCluster:
         """Return a member of the cluster ``namespace`` on this node. Start it with ``with`` or ``start()``.
 
@@ -619,11 +620,11 @@ class AsyncClient(AsyncAdministration):
         encryption_key: Keys | None = UNSET,
         key_file: Path | None = UNSET,
         insecure: bool = UNSET,
-        session_ttl: float = UNSET,
+        session_ttl: float | timedelta = UNSET,
         stale: bool = UNSET,
-        timeout: float = UNSET,
+        timeout: float | timedelta = UNSET,
         label: str | None = UNSET,
-        switch_interval: float | None = UNSET,
+        switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
         host_discovery: object = UNSET,
         on_session: Callable[[AsyncSession], object] | None = None,

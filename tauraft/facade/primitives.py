@@ -12,7 +12,7 @@ The sync version, ``tauraft/facade/_blocking/primitives.py``, is generated from 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TypeVar, overload
@@ -38,9 +38,11 @@ from tauraft.handle import (
     Recall,
     Reminder,
     as_bytes,
+    as_seconds,
     check_callback,
     check_patience,
     check_timeout,
+    check_ttl,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
 from tauraft.protocol.system import Barrier
@@ -97,7 +99,7 @@ class AsyncPast:
         parameters: Sequence[Any] = (),
         *,
         consistency: Consistency = "linearizable",
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Rows:
         """Run an SQL query on the state and history of that moment. ``parameters`` and ``consistency`` are as for
         ``cluster.sql``.
@@ -135,7 +137,7 @@ class AsyncPrimitives(AsyncWith):
 
     # ---- start and close ----
 
-    async def start(self, timeout: float | None = None) -> Self:
+    async def start(self, timeout: float | timedelta | None = None) -> Self:
         """Connect, and return once a leader is known and the session is open. Raises ``NoLeader`` after ``timeout``.
 
         An object that was closed or failed to start can be started again, and then has a new session. A forked child
@@ -160,7 +162,7 @@ class AsyncPrimitives(AsyncWith):
         self._caller = self._caller.successor()
         return True
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: float | timedelta | None = None) -> None:
         """End the session, which releases everything that it holds, and disconnect. This is idempotent.
 
         The object first stops accepting work. Cron functions, claims, and blocks under a lock, leadership or partition
@@ -207,7 +209,9 @@ class AsyncPrimitives(AsyncWith):
 
     # ---- what handles are made of ----
 
-    async def submit(self, command: Command[R], *, timeout: float | None = None, reminder: Reminder | None = None) -> R:
+    async def submit(
+        self, command: Command[R], *, timeout: float | timedelta | None = None, reminder: Reminder | None = None
+    ) -> R:
         """Run ``command`` exactly once and return its answer.
 
         A command that waits, for example for a lock, waits forever by default. After ``timeout`` it raises
@@ -219,7 +223,7 @@ class AsyncPrimitives(AsyncWith):
         return await self._caller.submit(command, check_patience(timeout), reminder)
 
     async def query(
-        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None
+        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
     ) -> R:
         """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
         old, state.
@@ -227,17 +231,21 @@ class AsyncPrimitives(AsyncWith):
         return await self._caller.query(query, consistency, check_timeout(timeout))
 
     @overload
-    async def transaction(self, a: Command[A], /, *, timeout: float | None = None) -> tuple[A]: ...
-    @overload
-    async def transaction(self, a: Command[A], b: Command[B], /, *, timeout: float | None = None) -> tuple[A, B]: ...
+    async def transaction(self, a: Command[A], /, *, timeout: float | timedelta | None = None) -> tuple[A]: ...
     @overload
     async def transaction(
-        self, a: Command[A], b: Command[B], c: Command[C], /, *, timeout: float | None = None
+        self, a: Command[A], b: Command[B], /, *, timeout: float | timedelta | None = None
+    ) -> tuple[A, B]: ...
+    @overload
+    async def transaction(
+        self, a: Command[A], b: Command[B], c: Command[C], /, *, timeout: float | timedelta | None = None
     ) -> tuple[A, B, C]: ...
     @overload
-    async def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]: ...
+    async def transaction(
+        self, *commands: Command[Any], timeout: float | timedelta | None = None
+    ) -> tuple[Any, ...]: ...
 
-    async def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]:
+    async def transaction(self, *commands: Command[Any], timeout: float | timedelta | None = None) -> tuple[Any, ...]:
         """Run all of the commands or none, and return their answers in order.
 
         The commands may belong to different plugins. Commands that can wait are refused with ``InvalidCommand``.
@@ -290,7 +298,12 @@ class AsyncPrimitives(AsyncWith):
         return self._caller.raft_standing()
 
     def tenure(
-        self, *, ttl: float | None, started: float, renewal: Command[Any] | None, recall: Recall | None = None
+        self,
+        *,
+        ttl: float | timedelta | None,
+        started: float,
+        renewal: Command[Any] | None,
+        recall: Recall | None = None,
     ) -> EngineTenure:
         """Start tracking a lock or other hold that was just granted. This is for the authors of plugins.
 
@@ -298,7 +311,8 @@ class AsyncPrimitives(AsyncWith):
         alive. ``started`` is the value of ``now()`` from before the hold was requested. Pass ``recall`` if the hold can
         be revoked.
         """
-        return self._caller.tenure(ttl=ttl, started=started, renewal=renewal, recall=recall)
+        ttl_s = None if ttl is None else check_ttl(ttl)
+        return self._caller.tenure(ttl=ttl_s, started=started, renewal=renewal, recall=recall)
 
     def begin_work(self) -> Work:
         """Make a graceful close wait until ``ended()`` is called on the result. This is for the authors of handles."""
@@ -341,10 +355,10 @@ class AsyncPrimitives(AsyncWith):
         self,
         name: str,
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         renew: bool = True,
-        lock_delay: float = 0,
+        lock_delay: float | timedelta = 0,
         reentrant: Literal["task", "thread", "session"] | None = None,
         priority: int = 0,
         reason: str | None = None,
@@ -355,10 +369,10 @@ class AsyncPrimitives(AsyncWith):
         self,
         name: Callable[..., str],
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         renew: bool = True,
-        lock_delay: float = 0,
+        lock_delay: float | timedelta = 0,
         reentrant: Literal["task", "thread", "session"] | None = None,
         priority: int = 0,
         reason: str | None = None,
@@ -369,10 +383,10 @@ class AsyncPrimitives(AsyncWith):
         self,
         name: str | Callable[..., str],
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         renew: bool = True,
-        lock_delay: float = 0,
+        lock_delay: float | timedelta = 0,
         reentrant: Literal["task", "thread", "session"] | None = None,
         priority: int = 0,
         reason: str | None = None,
@@ -418,19 +432,19 @@ class AsyncPrimitives(AsyncWith):
 
     def cron(
         self,
-        spec: str | datetime | None,
+        spec: str | datetime | timedelta | None,
         *,
         name: str,
         timezone: str = "UTC",
         run_on: str = "leader",
         delivery: tauraft.types.Delivery = "at_least_once",
         misfire: tauraft.types.Misfire = "latest",
-        grace: float | None = None,
+        grace: float | timedelta | None = None,
         overlap: tauraft.types.Overlap = "forbid",
         retries: int = 0,
-        backoff: float = 1.0,
-        timeout: float | None = None,
-        jitter: float = 0,
+        backoff: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        jitter: float | timedelta = 0,
         gap: tauraft.types.Gap = "run_after",
         repeat: tauraft.types.Repeat = "first",
     ) -> Callable[[F], F]:
@@ -443,7 +457,7 @@ class AsyncPrimitives(AsyncWith):
         plain function runs on a worker thread. In an event loop, a coroutine function runs as a task.
 
         - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or ``@every
-          30s``, or a single moment. None uses the schedule that ``schedules.put(name, ...)`` declared. A wrong spec
+          30s``, a ``timedelta`` as an interval, or a single moment. None uses the schedule that ``schedules.put(name, ...)`` declared. A wrong spec
           raises ``InvalidSpec``, whose ``field`` names the wrong part.
         - ``timezone`` is the zone of a cron line. ``gap`` and ``repeat`` say what happens to the times that daylight
           saving skips or repeats.
@@ -461,7 +475,8 @@ class AsyncPrimitives(AsyncWith):
         from tauraft_primitives.cron.messages import Policy
 
         policy = Policy(
-            run_on, delivery, misfire, grace, overlap, retries, backoff, timeout, jitter, gap, repeat
+            run_on, delivery, misfire, as_seconds(grace), overlap, retries, as_seconds(backoff), as_seconds(timeout),
+            as_seconds(jitter), gap, repeat
         )  # fmt: skip
         return self.background(AsyncCron).job(spec, name, timezone, policy)
 
@@ -475,19 +490,23 @@ class AsyncPrimitives(AsyncWith):
 
     @overload
     def lock_all(
-        self, names: Sequence[str], *, timeout: float | None = None, ttl: float | None = None
+        self, names: Sequence[str], *, timeout: float | timedelta | None = None, ttl: float | timedelta | None = None
     ) -> tauraft.AsyncLockAll: ...
     @overload
     def lock_all(
-        self, names: Callable[..., Sequence[str]], *, timeout: float | None = None, ttl: float | None = None
+        self,
+        names: Callable[..., Sequence[str]],
+        *,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
     ) -> tauraft.AsyncHoldDecorator: ...
 
     def lock_all(
         self,
         names: Sequence[str] | Callable[..., Sequence[str]],
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
     ) -> tauraft.AsyncLockAll | tauraft.AsyncHoldDecorator:
         """Return a handle that acquires several locks together, and holds none of them while it waits.
 
@@ -497,14 +516,16 @@ class AsyncPrimitives(AsyncWith):
         return tauraft.AsyncHoldDecorator("lock_all", names, make, several=True) if callable(names) else make(names)
 
     @overload
-    def semaphore(self, name: str, permits: int, *, timeout: float | None = None) -> tauraft.AsyncSemaphore: ...
+    def semaphore(
+        self, name: str, permits: int, *, timeout: float | timedelta | None = None
+    ) -> tauraft.AsyncSemaphore: ...
     @overload
     def semaphore(
-        self, name: Callable[..., str], permits: int, *, timeout: float | None = None
+        self, name: Callable[..., str], permits: int, *, timeout: float | timedelta | None = None
     ) -> tauraft.AsyncHoldDecorator: ...
 
     def semaphore(
-        self, name: str | Callable[..., str], permits: int, *, timeout: float | None = None
+        self, name: str | Callable[..., str], permits: int, *, timeout: float | timedelta | None = None
     ) -> tauraft.AsyncSemaphore | tauraft.AsyncHoldDecorator:
         """Return the semaphore with this name, which has ``permits`` permits for the whole cluster.
 
@@ -515,12 +536,14 @@ class AsyncPrimitives(AsyncWith):
         return tauraft.AsyncHoldDecorator("semaphore", name, make) if callable(name) else make(name)
 
     @overload
-    def rwlock(self, name: str, *, timeout: float | None = None) -> tauraft.AsyncRwLock: ...
+    def rwlock(self, name: str, *, timeout: float | timedelta | None = None) -> tauraft.AsyncRwLock: ...
     @overload
-    def rwlock(self, name: Callable[..., str], *, timeout: float | None = None) -> tauraft.AsyncRwDecorators: ...
+    def rwlock(
+        self, name: Callable[..., str], *, timeout: float | timedelta | None = None
+    ) -> tauraft.AsyncRwDecorators: ...
 
     def rwlock(
-        self, name: str | Callable[..., str], *, timeout: float | None = None
+        self, name: str | Callable[..., str], *, timeout: float | timedelta | None = None
     ) -> tauraft.AsyncRwLock | tauraft.AsyncRwDecorators:
         """Return a lock for many readers or one writer. Use it as ``async with cluster.rwlock("x").read``.
 
@@ -563,7 +586,7 @@ class AsyncPrimitives(AsyncWith):
         self,
         name: str,
         *,
-        min_tenure: float = 0,
+        min_tenure: float | timedelta = 0,
         on_elected: Callable[[tauraft.AsyncTerm], object] | None = None,
         on_lost: Callable[[tauraft.AsyncTerm], object] | None = None,
     ) -> tauraft.AsyncElection:
@@ -576,7 +599,7 @@ class AsyncPrimitives(AsyncWith):
         return tauraft.AsyncElection(self, name, min_tenure=min_tenure, on_elected=on_elected, on_lost=on_lost)
 
     def leadership(
-        self, name: str, value: Bytes = b"", *, priority: int = 0, timeout: float | None = None
+        self, name: str, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
     ) -> tauraft.AsyncLeading:
         """Return a block that waits to be elected, and resigns when it ends: ``async with cluster.leadership("x") as
         term``.
@@ -598,7 +621,7 @@ class AsyncPrimitives(AsyncWith):
         """Return a worker that shares ``partitions`` partitions with the other workers of ``group``."""
         return tauraft.AsyncPartitioner(self, group, partitions)
 
-    def once(self, name: str, *, ttl: float | None = None) -> tauraft.AsyncOnce:
+    def once(self, name: str, *, ttl: float | timedelta | None = None) -> tauraft.AsyncOnce:
         """Return a handle for work that is done only once in the life of the cluster.
 
         - ``ttl``: Seconds after which the stored result is deleted, so that the work can run again. None keeps it.
@@ -619,7 +642,7 @@ class AsyncPrimitives(AsyncWith):
 
         return tauraft.AsyncKV(AsyncFenced(self, token))
 
-    async def lease(self, ttl: float, *, adopt: int | None = None) -> tauraft.AsyncLease:
+    async def lease(self, ttl: float | timedelta, *, adopt: int | None = None) -> tauraft.AsyncLease:
         """Acquire a lease that is renewed automatically. Pass ``adopt`` to take over a lease transferred to this
         session.
         """
@@ -627,13 +650,14 @@ class AsyncPrimitives(AsyncWith):
 
     # ---- the cluster ----
 
-    async def barrier(self, timeout: float = 10) -> int:
+    async def barrier(self, timeout: float | timedelta = 10) -> int:
         """Wait until the connected replica has applied all earlier writes, and return the current revision.
 
         This commits an empty command.
         """
+        timeout = as_seconds(timeout)
         if isinstance(timeout, bool) or not isinstance(timeout, int | float):
-            raise TypeError(f"timeout must be a number of seconds, not {type(timeout).__name__}")
+            raise TypeError(f"timeout must be a number of seconds or a timedelta, not {type(timeout).__name__}")
         if not 0 < timeout <= MAX_BARRIER_S:
             raise errors.InvalidBarrier(
                 f"timeout is {timeout:g} s; it must be over 0 and at most {MAX_BARRIER_S:g}; nothing was sent",
@@ -647,7 +671,7 @@ class AsyncPrimitives(AsyncWith):
         parameters: Sequence[Any] = (),
         *,
         consistency: Consistency = "linearizable",
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Rows:
         """Run a read-only query in DuckDB's SQL on the cluster's state and history.
 
@@ -677,7 +701,7 @@ class AsyncPrimitives(AsyncWith):
         parameters: Sequence[Any],
         as_of: datetime | int | None,
         consistency: Consistency,
-        timeout: float | None,
+        timeout: float | timedelta | None,
     ) -> Rows:
         if not isinstance(query, str):
             raise TypeError(f"query must be str, not {type(query).__name__}")
@@ -763,7 +787,7 @@ class AsyncPrimitives(AsyncWith):
         told = await self._caller.call("metrics", {}, None)
         return tuple(Sample(name, kind, value, tuple(map(tuple, labels))) for name, kind, value, labels in told)
 
-    async def check_thread(self, timeout: float = 5) -> None:
+    async def check_thread(self, timeout: float | timedelta = 5) -> None:
         """Check that this process's engine thread responds, without contacting the cluster.
 
         Raises ``Unavailable`` if it does not respond within ``timeout``: the process is blocked, or its host is
@@ -771,7 +795,7 @@ class AsyncPrimitives(AsyncWith):
         """
         await self._caller.look(lambda host: None, check_timeout(timeout))
 
-    async def wait_for_leader(self, timeout: float | None = None) -> Member:
+    async def wait_for_leader(self, timeout: float | timedelta | None = None) -> Member:
         """Wait until the cluster has a leader, and return it. Raises ``NoLeader`` after ``timeout``."""
         seconds = check_patience(timeout)
         give_up = None if seconds is None else self.now() + seconds
@@ -795,20 +819,20 @@ class AsyncPrimitives(AsyncWith):
 
     # ---- shorthands for the key-value store ----
 
-    async def set(self, key: str, value: bytes | str, timeout: float | None = None) -> None:
+    async def set(self, key: str, value: bytes | str, timeout: float | timedelta | None = None) -> None:
         """Store a value. This is a shorthand for ``kv.put``."""
         await self.kv.put(key, value, timeout=timeout)
 
-    async def get(self, key: str, timeout: float | None = None) -> bytes | None:
+    async def get(self, key: str, timeout: float | timedelta | None = None) -> bytes | None:
         """Return a key's value, or None if there is no such key. ``kv.get`` also returns its revision."""
         entry = await self.kv.get(key, timeout=timeout)
         return None if entry is None else entry.value
 
-    async def delete(self, key: str, timeout: float | None = None) -> bool:
+    async def delete(self, key: str, timeout: float | timedelta | None = None) -> bool:
         """Delete a key, and return whether it existed."""
         return await self.kv.delete(key, timeout=timeout) > 0
 
-    async def keys(self, prefix: str = "", timeout: float | None = None) -> list[str]:
+    async def keys(self, prefix: str = "", timeout: float | timedelta | None = None) -> list[str]:
         """Return the keys that start with ``prefix``, sorted."""
         return list(await self.kv.keys(prefix, timeout=timeout))
 

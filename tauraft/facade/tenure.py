@@ -9,6 +9,7 @@ taken away. Both run in the engine, so they work even while the caller's own thr
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar
 
 from tauraft import errors
@@ -19,6 +20,7 @@ from tauraft.fsm import Command
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.fsm.uncollected import never_collect
 from tauraft.handle import Recall
+from tauraft.types import as_seconds
 
 if TYPE_CHECKING:
     from typing import Any
@@ -96,9 +98,9 @@ class EngineTenure(SignalState):
             return True
         return not self.has_ended and self._caller.now_ns() >= self.deadline_ns
 
-    def restart(self, *, ttl: float, started: float) -> None:
+    def restart(self, *, ttl: float | timedelta, started: float) -> None:
         assert self._ttl_ns is not None
-        self._ttl_ns = int(ttl * 1e9)
+        self._ttl_ns = int(as_seconds(ttl) * 1e9)
         if not self.is_lost:
             self._deadline_ns = int(started * 1e9) + self._ttl_ns - margin_ns(self._ttl_ns)
             self.renew_at_ns = min(self.renew_at_ns, int(started * 1e9) + self._ttl_ns // 3)

@@ -3,6 +3,9 @@
 A ``Checked`` message declares each field's check as part of its type: ``name: Name``, or ``Annotated[int, check]``,
 where ``check`` takes the value and the field's name. A wrong type raises ``TypeError``, and a wrong value raises
 ``InvalidArgument``. The state machines rely on these checks.
+
+A float field that is checked by ``check_seconds``, such as one of type ``Seconds``, also accepts a ``timedelta``. It is
+stored and sent as seconds, so handlers and older members see only floats.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import fields
+from datetime import timedelta
 from functools import cache, partial
 from types import UnionType
 from typing import Annotated, Any, NewType, TypeAlias, Union, get_args, get_origin, get_type_hints
@@ -18,6 +22,7 @@ from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm.hints import is_alias
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_DURATION_S, MAX_NAME_BYTES, MAX_VALUE_BYTES
+from tauraft.types import as_seconds
 
 Check: TypeAlias = Callable[[Any, str], Any]
 
@@ -32,17 +37,19 @@ class Checked:
 
     def __post_init__(self) -> None:
         kind: Any = type(self)
-        for field, check, option, may_be_none in _checks_of(kind):
+        for field, check, option, may_be_none, is_float in _checks_of(kind):
             value = getattr(self, field)
             if check is check_name and type(value) is str and value.isascii() and 0 < len(value) <= MAX_NAME_BYTES:
                 continue  # a fast path, because most fields are names and every replica checks them
             if value is not None or not may_be_none:
-                check(value, option)
+                checked = check(value, option)
+                if is_float and isinstance(value, timedelta) and type(checked) is float:
+                    object.__setattr__(self, field, checked)
 
 
 @cache
-def _checks_of(kind: type[Any]) -> tuple[tuple[str, Check, str, bool], ...]:
-    """Return (field name, check, name to use in errors, whether None is allowed) for each checked field of a class.
+def _checks_of(kind: type[Any]) -> tuple[tuple[str, Check, str, bool, bool], ...]:
+    """Return (field name, check, name to use in errors, whether None is allowed, whether it is a float) for each field.
 
     A string after the check in ``Annotated`` replaces the field's name in error messages.
     """
@@ -50,7 +57,7 @@ def _checks_of(kind: type[Any]) -> tuple[tuple[str, Check, str, bool], ...]:
     return tuple(found for field in fields(kind) for found in _checks_in(hints[field.name], field.name, False))
 
 
-def _checks_in(hint: Any, field: str, is_optional: bool) -> Iterator[tuple[str, Check, str, bool]]:
+def _checks_in(hint: Any, field: str, is_optional: bool) -> Iterator[tuple[str, Check, str, bool, bool]]:
     if is_alias(hint) or isinstance(hint, NewType):
         yield from _checks_in(hint.__value__ if is_alias(hint) else hint.__supertype__, field, is_optional)
     elif get_origin(hint) in (Union, UnionType):
@@ -58,7 +65,7 @@ def _checks_in(hint: Any, field: str, is_optional: bool) -> Iterator[tuple[str, 
             yield from _checks_in(member, field, True)
     elif get_origin(hint) is Annotated and callable(hint.__metadata__[0]):
         check, *called = hint.__metadata__
-        yield field, check, called[0] if called else field, is_optional
+        yield field, check, called[0] if called else field, is_optional, hint.__origin__ is float
 
 
 def plain(value: Any) -> Any:
@@ -147,8 +154,11 @@ def check_rate(rate: float, option: str, least: float, most: float) -> float:
     return float(rate)
 
 
-def check_seconds(seconds: float, option: str, least: float) -> float:
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+def check_seconds(seconds: float | timedelta, option: str, least: float) -> float:
+    """Check that a number of seconds or a ``timedelta`` is from ``least`` to ``MAX_DURATION_S``, and return the seconds."""
+    if isinstance(seconds, timedelta):
+        seconds = as_seconds(seconds)
+    elif isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise TypeError(
             worded("{option} must be a number of seconds, got {value}", option=option, value=type(seconds).__name__)
         )

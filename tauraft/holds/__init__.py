@@ -26,6 +26,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from functools import wraps
 from itertools import count
 from types import FrameType, TracebackType
@@ -44,6 +45,7 @@ from tauraft.handle import (
     AsyncWith,
     Reminder,
     Tenure,
+    as_seconds,
     check_name,
     check_patience,
     how_long_since,
@@ -85,10 +87,10 @@ async def acquire_hold(
     give_back: Command[Any],
     build: Callable[[Grant, float], H],
     *,
-    wait_timeout: float | None,
+    wait_timeout: float | timedelta | None,
     what: str,
     ask: Callable[[int], Query[QueuePosition | None]] | None = None,
-    ttl: float | None = None,
+    ttl: float | timedelta | None = None,
     renewals: Callable[[Grant], list[Command[None]]] | None = None,
 ) -> H:
     """Submit ``command``, wait for its grant, and return the hold that ``build`` makes of it.
@@ -108,6 +110,8 @@ async def acquire_hold(
     - ``ttl`` is the hold's time to live, if it has one. A grant that arrives late is then confirmed with the commands
       that ``renewals(grant)`` returns, so that the ttl counts from a moment that this process knows.
     """
+    wait_timeout = None if wait_timeout is None else as_seconds(wait_timeout)
+    ttl = None if ttl is None else as_seconds(ttl)
     if ttl is not None and renewals is None:
         raise TypeError("acquire_hold() with a ttl needs renewals=, to confirm a grant that arrives late")
     reminder = None if ask is None else reminder_of(what, ask)
@@ -161,20 +165,20 @@ def _is_certain(error: BaseException) -> bool:
 
 @overload
 async def wait_for(
-    holder: AsyncHolder, command: Command[A], wait_timeout: float | None, undo: Command[Any] | None = None
+    holder: AsyncHolder, command: Command[A], wait_timeout: float | timedelta | None, undo: Command[Any] | None = None
 ) -> A: ...
 @overload
 async def wait_for(
     holder: AsyncHolder,
     command: Command[A],
-    wait_timeout: float | None,
+    wait_timeout: float | timedelta | None,
     undo: Command[Any] | None,
     build: Callable[[A], H],
 ) -> H: ...
 async def wait_for(
     holder: AsyncHolder,
     command: Command[Any],
-    wait_timeout: float | None,
+    wait_timeout: float | timedelta | None,
     undo: Command[Any] | None = None,
     build: Callable[[Any], Any] = lambda answer: answer,
 ) -> Any:
@@ -560,7 +564,7 @@ class AsyncAcquirable(AsyncSingleHoldBlock[H], Generic[H]):
         self,
         holder: AsyncHolder,
         name: str,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         *,
         on_loss: Literal["cancel", "signal"] = "cancel",
     ) -> None:
@@ -569,7 +573,7 @@ class AsyncAcquirable(AsyncSingleHoldBlock[H], Generic[H]):
         self._holder = holder
         self._timeout = check_patience(timeout)
 
-    async def acquire(self, timeout: float | None = None) -> H:
+    async def acquire(self, timeout: float | timedelta | None = None) -> H:
         """Wait for the hold and return it.
 
         Raise ``WaitTimeout`` after ``timeout``, which defaults to the handle's timeout.
@@ -586,7 +590,7 @@ class AsyncAcquirable(AsyncSingleHoldBlock[H], Generic[H]):
     async def _take(self) -> H:
         return await self.acquire()
 
-    def _wait_timeout(self, timeout: float | None) -> float | None:
+    def _wait_timeout(self, timeout: float | timedelta | None) -> float | None:
         """Validate the ``timeout`` of a call, and return it, or the handle's default if it is None."""
         wait_timeout = check_patience(timeout)
         return self._timeout if wait_timeout is None else wait_timeout

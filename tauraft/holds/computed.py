@@ -40,7 +40,7 @@ class NameFunction:
         if set(_named(wanted)) <= set(_named(given)):
             self._by_name = wanted
         elif len(_named(given)) == len(given.parameters) and not self._is_wrapped:
-            example = BoundArguments(given, dict.fromkeys(given.parameters))  # type: ignore[arg-type]
+            example = BoundArguments(given, dict.fromkeys(given.parameters))
             try:
                 wanted.bind(*example.args, **example.kwargs)
             except TypeError:
@@ -85,7 +85,7 @@ def _selected(wanted: Signature, call: BoundArguments) -> _Arguments:
         else:
             keywords[name] = value
     values |= {name: positional if kind is Parameter.VAR_POSITIONAL else keywords for kind, name in rest.items()}
-    selected = BoundArguments(wanted, values)  # type: ignore[arg-type]
+    selected = BoundArguments(wanted, values)
     return selected.args, selected.kwargs
 
 

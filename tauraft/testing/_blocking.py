@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from random import Random
 from typing import Self
 
@@ -28,8 +29,8 @@ class MemoryCluster(Cluster):
         namespace: str = "/raft/test",
         *,
         plugins: Sequence[object] = (),
-        session_ttl: float = 10,
-        timeout: float = 10,
+        session_ttl: float | timedelta = 10,
+        timeout: float | timedelta = 10,
         label: str | None = None,
     ) -> None:
         super().__init__(
@@ -37,7 +38,7 @@ class MemoryCluster(Cluster):
         )
         self._stepped: SteppedEngine | None = None
 
-    def start(self, timeout: float | None = None, *, waits_for_plugins: bool = False) -> Self:
+    def start(self, timeout: float | timedelta | None = None, *, waits_for_plugins: bool = False) -> Self:
         if self._begin_anew() or self._stepped is None:
             self._stepped = self._caller.own_engine = SteppedEngine(passes_in_calls=False, entropy=Random(0).randbytes)
             self._stepped.start()
@@ -47,7 +48,7 @@ class MemoryCluster(Cluster):
             self._stepped.stop()
             raise
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: float | timedelta | None = None) -> None:
         super().close(timeout)
         if self._stepped is not None:
             self._stepped.stop()
@@ -58,7 +59,7 @@ class MemoryCluster(Cluster):
         if self._stepped is not None and not self._caller.is_forked:
             self._stepped.begin_closing()
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: float | timedelta) -> None:
         """Let ``seconds`` pass. Everything that becomes due in that time happens, in order, before the call returns.
 
         Raises ``ValueError`` if ``seconds`` is negative.

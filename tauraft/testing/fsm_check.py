@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
 from itertools import chain, islice
 from random import Random
 from typing import Any, Final, Literal, TypeVar, cast
@@ -39,6 +40,7 @@ from tauraft.testing.fsm_player import (
 from tauraft.testing.fsm_rules import FSMViolation as FSMViolation, Referee, violation
 from tauraft.testing.fsm_values import Fact, Facts, Generator, Samples, checked_samples, constants_in, facts_in
 from tauraft.testing.hash_order import first_difference
+from tauraft.types import as_seconds
 
 NEW_STEPS: Final = 10  # that each sequence adds to its starting point
 MAX_KEPT_STEPS: Final = 30  # a longer sequence is not continued, apart from its scenario
@@ -133,8 +135,9 @@ class Scenario:
             raise TypeError(f"expected a query, got {query!r}")
         return cast(R, self._send(Send(0, query)))
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: float | timedelta) -> None:
         """Let time pass, and run the timers that become due."""
+        seconds = as_seconds(seconds)
         if not seconds >= 0:
             raise ValueError(f"seconds must not be negative, got {seconds!r}")
         self._play(Advance(int(seconds * SECOND_NS)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from random import Random
 from typing import Self
 
@@ -27,8 +28,8 @@ class AsyncMemoryCluster(AsyncCluster):
         namespace: str = "/raft/test",
         *,
         plugins: Sequence[object] = (),
-        session_ttl: float = 10,
-        timeout: float = 10,
+        session_ttl: float | timedelta = 10,
+        timeout: float | timedelta = 10,
         label: str | None = None,
     ) -> None:
         super().__init__(
@@ -36,7 +37,7 @@ class AsyncMemoryCluster(AsyncCluster):
         )
         self._stepped: SteppedEngine | None = None
 
-    async def start(self, timeout: float | None = None, *, waits_for_plugins: bool = False) -> Self:
+    async def start(self, timeout: float | timedelta | None = None, *, waits_for_plugins: bool = False) -> Self:
         if self._begin_anew() or self._stepped is None:
             self._stepped = self._caller.own_engine = SteppedEngine(passes_in_calls=False, entropy=Random(0).randbytes)
             self._stepped.start()
@@ -46,7 +47,7 @@ class AsyncMemoryCluster(AsyncCluster):
             self._stepped.stop()
             raise
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: float | timedelta | None = None) -> None:
         await super().close(timeout)
         if self._stepped is not None:
             self._stepped.stop()
@@ -57,7 +58,7 @@ class AsyncMemoryCluster(AsyncCluster):
         if self._stepped is not None and not self._caller.is_forked:
             self._stepped.begin_closing()
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: float | timedelta) -> None:
         """Let ``seconds`` pass. Everything that becomes due in that time happens, in order, before the call returns.
 
         Raises ``ValueError`` if ``seconds`` is negative.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from functools import partial
 from random import Random
 from types import TracebackType
@@ -110,7 +111,7 @@ class SimulatedCluster:
         self._clients.append(client)
         return client.start()
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: float | timedelta) -> None:
         """Let ``seconds`` pass. Everything that becomes due in that time happens before the call returns."""
         self._running().advance(seconds)
 

@@ -14,6 +14,7 @@ import math
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ import trio.testing
 from tauraft.engine.bridge import Call, Completions, Reply, Waiter
 from tauraft.engine.engine import Engine
 from tauraft.limits import SECOND_NS
+from tauraft.types import as_seconds
 
 START_S: Final = 1_000.0  # real monotonic clocks do not start at zero either
 EPOCH_NS: Final = 1_700_000_000 * SECOND_NS
@@ -127,7 +129,8 @@ class SteppedEngine(Engine):
             raise error
         return result
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: float | timedelta) -> None:
+        seconds = as_seconds(seconds)
         if not seconds >= 0:
             raise ValueError(f"seconds must not be negative, got {seconds!r}")
         self.do(lambda: self._advance(self.time.now_s + seconds))

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import warnings
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -41,6 +42,14 @@ def test_an_entry_goes_when_its_time_is_over_and_counting_does_not_prolong_it(ca
     entry = cache._kv.get("cache/:1:visits")
     assert entry is not None and entry.expires_in is not None and 0 < entry.expires_in <= 30
     assert cache.touch("visits", 0) and cache.get("visits", "gone") == "gone"
+
+
+def test_a_timeout_may_be_a_timedelta(own_shared_clusters: None) -> None:
+    cache = TauraftCache("tauraft:///django?storage=memory", {"TIMEOUT": timedelta(hours=1)})
+    cache.set("default", 1)
+    cache.set("given", 1, timeout=timedelta(hours=2))
+    hours = [round(cache._kv.get(f"cache/:1:{key}").expires_in / 3_600) for key in ("default", "given")]
+    assert hours == [1, 2]
 
 
 def test_clear_takes_more_than_one_command_can_delete(cache: TauraftCache, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -114,7 +114,7 @@ def backend(tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> 
         "default": {
             "BACKEND": BACKEND,
             "QUEUES": ["default", "mail"],
-            "OPTIONS": {"max_attempts": 2, "keep_results": 60},
+            "OPTIONS": {"max_attempts": 2, "keep_results": timedelta(minutes=1)},
         },
         "dummy": {"BACKEND": DUMMY},
     }

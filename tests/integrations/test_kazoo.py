@@ -6,6 +6,7 @@ import os
 import queue
 import signal
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -26,9 +27,9 @@ from tauraft_integrations.kazoo import KazooClient
 @pytest.fixture
 def clients(tmp_path: Path) -> Iterator[tuple[KazooClient, KazooClient]]:
     address = f"tauraft:///kazoo?preset=local&data_dir={tmp_path}"
-    made = KazooClient(address), KazooClient(address)
+    made = KazooClient(address), KazooClient(address, timeout=timedelta(seconds=10))
     for client in made:
-        client.start()
+        client.start(timedelta(seconds=15))
     yield made
     for client in made:
         client.stop()

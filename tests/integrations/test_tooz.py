@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,7 @@ def test_two_hosts_share_a_group_a_lock_and_a_leader(hosts: tuple[CoordinationDr
 
     with one.get_lock(b"report"):
         assert not other.get_lock(b"report").acquire(blocking=False)
+        assert not other.get_lock(b"report").acquire(timeout=timedelta(milliseconds=1))
     assert other.get_lock(b"report").acquire(blocking=False)
 
     elected: list[LeaderElected] = []

@@ -16,6 +16,7 @@ from typing import Any, Final
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 import tauraft
+from tauraft.types import as_seconds
 from tauraft_integrations.clusters import cluster_at, fitting
 
 PREFIX: Final = "cache/"
@@ -31,7 +32,8 @@ class TauraftCache(BaseCache):
     """
 
     def __init__(self, location: str, params: dict[str, Any]) -> None:
-        super().__init__(params)
+        # Django would silently replace a default timeout that is not a number with 300 s.
+        super().__init__(params | {"TIMEOUT": as_seconds(params["TIMEOUT"])} if "TIMEOUT" in params else params)
         self._location = location
         self._consistency = params.get("OPTIONS", {}).get("consistency", "linearizable")
 
@@ -45,7 +47,7 @@ class TauraftCache(BaseCache):
     def _ttl(self, timeout: Any) -> float | None:
         """Convert a Django timeout to a TTL in seconds. None means that it never expires, and 0 that it has expired."""
         found = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
-        return None if found is None else max(0.0, float(found))
+        return None if found is None else max(0.0, float(as_seconds(found)))
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name, ttl = self._key(key, version), self._ttl(timeout)

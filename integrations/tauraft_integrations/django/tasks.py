@@ -24,7 +24,7 @@ import logging
 import time
 from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from traceback import format_exception
 from types import MappingProxyType
 from typing import Any, Final
@@ -40,6 +40,7 @@ from django.utils.module_loading import import_string
 
 import tauraft
 from tauraft.commands import Enqueue, Put
+from tauraft.types import as_seconds
 from tauraft_integrations.clusters import AnyCluster, cluster_at
 
 if django.VERSION >= (6, 0):
@@ -185,14 +186,14 @@ class TauraftBackend(BaseTaskBackend):
             raise ImproperlyConfigured(
                 f"TASKS[{alias!r}]: there is no option {unknown[0]!r}; valid options are {', '.join(DEFAULTS)}"
             )
-        self.keep_results, self.max_attempts = options["keep_results"], options["max_attempts"]
+        self.keep_results, self.max_attempts = as_seconds(options["keep_results"]), options["max_attempts"]
         if (
             isinstance(self.keep_results, bool)
             or not isinstance(self.keep_results, int | float)
             or self.keep_results <= 0
         ):
             raise ImproperlyConfigured(
-                f"TASKS[{alias!r}]: keep_results must be a positive number of seconds, got {self.keep_results!r}"
+                f"TASKS[{alias!r}]: keep_results must be a positive number of seconds or a timedelta, got {self.keep_results!r}"
             )
         if type(self.max_attempts) is not int or self.max_attempts < 1:
             raise ImproperlyConfigured(
@@ -259,7 +260,7 @@ class TauraftBackend(BaseTaskBackend):
 
     # ---- for workers ----
 
-    def claim(self, queue_name: str, timeout: float | None) -> tauraft.Claim:
+    def claim(self, queue_name: str, timeout: float | timedelta | None) -> tauraft.Claim:
         """Claim the next task of a queue, to pass to ``run``. Raises ``tauraft.QueueEmpty`` after ``timeout``."""
         return self.cluster.queue(self._name(queue_name)).claim(timeout=timeout)
 

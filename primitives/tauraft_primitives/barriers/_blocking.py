@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from types import FrameType, TracebackType
 from typing import Self
 
@@ -82,7 +83,7 @@ class Gate:
         """Return whether the gate is open."""
         return (self.info()).is_open
 
-    def wait(self, timeout: float | None = None) -> None:
+    def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the gate is open.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
@@ -114,7 +115,7 @@ class Latch:
         """
         return self._holder.submit(CountDown(self.name, self._count, n))
 
-    def wait(self, timeout: float | None = None) -> None:
+    def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the count reaches zero.
 
         Raises ``BrokenBarrier`` if the latch is reset during the wait, and ``Mismatch`` if it was created with a
@@ -156,7 +157,7 @@ class DoubleBarrier:
         self._places: Acquisitions[int] = Acquisitions()  # the place of each party that is inside
         self._blocks: dict[FrameType, int] = {}  # the place of each ``with`` block, by its stack frame
 
-    def enter(self, timeout: float | None = None) -> None:
+    def enter(self, timeout: float | timedelta | None = None) -> None:
         """Enter the barrier, and wait until all parties have entered.
 
         After a timeout, this party has not entered. Raises ``BrokenBarrier`` if a waiting party is lost and ``on_loss``
@@ -178,7 +179,7 @@ class DoubleBarrier:
 
         wait_for(self._holder, command, wait_timeout, GiveBackPlace(self.name, attempt), entered)
 
-    def leave(self, timeout: float | None = None) -> None:
+    def leave(self, timeout: float | timedelta | None = None) -> None:
         """Leave the barrier, and wait until all parties inside are leaving too.
 
         Raises ``BrokenBarrier`` if one of them was lost, and ``NotHolder`` if this task or thread has not entered.
@@ -282,7 +283,7 @@ class CyclicBarrier:
         self._on_loss = check_on_loss(on_loss, "on_loss")
         self._holder = holder
 
-    def wait(self, timeout: float | None = None) -> int:
+    def wait(self, timeout: float | timedelta | None = None) -> int:
         """Wait until all parties have arrived, and return this party's arrival index, starting at 0.
 
         A timeout or a cancellation breaks the barrier for all parties. The exception is ``timeout=0``, which fails

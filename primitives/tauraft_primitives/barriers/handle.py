@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from types import FrameType, TracebackType
 from typing import Self
 
@@ -81,7 +82,7 @@ class AsyncGate:
         """Return whether the gate is open."""
         return (await self.info()).is_open
 
-    async def wait(self, timeout: float | None = None) -> None:
+    async def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the gate is open.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
@@ -113,7 +114,7 @@ class AsyncLatch:
         """
         return await self._holder.submit(CountDown(self.name, self._count, n))
 
-    async def wait(self, timeout: float | None = None) -> None:
+    async def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the count reaches zero.
 
         Raises ``BrokenBarrier`` if the latch is reset during the wait, and ``Mismatch`` if it was created with a
@@ -155,7 +156,7 @@ class AsyncDoubleBarrier:
         self._places: Acquisitions[int] = Acquisitions()  # the place of each party that is inside
         self._blocks: dict[FrameType, int] = {}  # the place of each ``with`` block, by its stack frame
 
-    async def enter(self, timeout: float | None = None) -> None:
+    async def enter(self, timeout: float | timedelta | None = None) -> None:
         """Enter the barrier, and wait until all parties have entered.
 
         After a timeout, this party has not entered. Raises ``BrokenBarrier`` if a waiting party is lost and ``on_loss``
@@ -177,7 +178,7 @@ class AsyncDoubleBarrier:
 
         await wait_for(self._holder, command, wait_timeout, GiveBackPlace(self.name, attempt), entered)
 
-    async def leave(self, timeout: float | None = None) -> None:
+    async def leave(self, timeout: float | timedelta | None = None) -> None:
         """Leave the barrier, and wait until all parties inside are leaving too.
 
         Raises ``BrokenBarrier`` if one of them was lost, and ``NotHolder`` if this task or thread has not entered.
@@ -281,7 +282,7 @@ class AsyncCyclicBarrier:
         self._on_loss = check_on_loss(on_loss, "on_loss")
         self._holder = holder
 
-    async def wait(self, timeout: float | None = None) -> int:
+    async def wait(self, timeout: float | timedelta | None = None) -> int:
         """Wait until all parties have arrived, and return this party's arrival index, starting at 0.
 
         A timeout or a cancellation breaks the barrier for all parties. The exception is ``timeout=0``, which fails

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
+from datetime import timedelta
 
 from tauraft.fsm.checks import check_count
 from tauraft.handle import Holder, Submitter, check_name, check_timeout
@@ -27,7 +28,7 @@ class Counter:
         self.name = check_name(name)
         self._cluster = cluster
 
-    def add(self, n: int = 1, *, timeout: float | None = None) -> int:
+    def add(self, n: int = 1, *, timeout: float | timedelta | None = None) -> int:
         """Add to the counter, and return its new value.
 
         If the result does not fit in 64 bits, this raises ``Refused`` (code ``overflow``) and changes nothing.
@@ -37,7 +38,7 @@ class Counter:
         """
         return self._cluster.submit(Add(self.name, n), timeout=check_timeout(timeout))
 
-    def get(self, *, timeout: float | None = None) -> int:
+    def get(self, *, timeout: float | timedelta | None = None) -> int:
         """Return the counter's value, which is 0 if it was never changed.
 
         - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
@@ -63,7 +64,7 @@ class Ids:
         self._own: deque[int] = deque()
         self._process = os.getpid()  # a forked child must not use its parent's block
 
-    def reserve(self, n: int, *, timeout: float | None = None) -> range:
+    def reserve(self, n: int, *, timeout: float | timedelta | None = None) -> range:
         """Reserve the next ``n`` consecutive ids, and return them as a range.
 
         Raises ``Refused`` (code ``overflow``) if the ids would not fit in 64 bits.
@@ -74,7 +75,7 @@ class Ids:
         first = self._holder.submit(Reserve(self.name, n), timeout=check_timeout(timeout))
         return range(first, first + n)
 
-    def next(self, *, timeout: float | None = None) -> int:
+    def next(self, *, timeout: float | timedelta | None = None) -> int:
         """Return the next id from this handle's block, and reserve a new block first if it is used up.
 
         - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
+from datetime import timedelta
 
 from tauraft.fsm.checks import check_count
 from tauraft.handle import AsyncHolder, AsyncSubmitter, check_name, check_timeout
@@ -26,7 +27,7 @@ class AsyncCounter:
         self.name = check_name(name)
         self._cluster = cluster
 
-    async def add(self, n: int = 1, *, timeout: float | None = None) -> int:
+    async def add(self, n: int = 1, *, timeout: float | timedelta | None = None) -> int:
         """Add to the counter, and return its new value.
 
         If the result does not fit in 64 bits, this raises ``Refused`` (code ``overflow``) and changes nothing.
@@ -36,7 +37,7 @@ class AsyncCounter:
         """
         return await self._cluster.submit(Add(self.name, n), timeout=check_timeout(timeout))
 
-    async def get(self, *, timeout: float | None = None) -> int:
+    async def get(self, *, timeout: float | timedelta | None = None) -> int:
         """Return the counter's value, which is 0 if it was never changed.
 
         - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
@@ -62,7 +63,7 @@ class AsyncIds:
         self._own: deque[int] = deque()
         self._process = os.getpid()  # a forked child must not use its parent's block
 
-    async def reserve(self, n: int, *, timeout: float | None = None) -> range:
+    async def reserve(self, n: int, *, timeout: float | timedelta | None = None) -> range:
         """Reserve the next ``n`` consecutive ids, and return them as a range.
 
         Raises ``Refused`` (code ``overflow``) if the ids would not fit in 64 bits.
@@ -73,7 +74,7 @@ class AsyncIds:
         first = await self._holder.submit(Reserve(self.name, n), timeout=check_timeout(timeout))
         return range(first, first + n)
 
-    async def next(self, *, timeout: float | None = None) -> int:
+    async def next(self, *, timeout: float | timedelta | None = None) -> int:
         """Return the next id from this handle's block, and reserve a new block first if it is used up.
 
         - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final, TypeVar
 
 from tauraft import errors, tracing
@@ -38,6 +38,7 @@ from tauraft.handle import (
     Signal,
     Tasks,
     Tenure,
+    as_seconds,
     check_name,
     in_words,
 )
@@ -122,18 +123,18 @@ class Schedules:
     def put(
         self,
         name: str,
-        spec: str | datetime,
+        spec: str | datetime | timedelta,
         *,
         timezone: str = "UTC",
         run_on: str = "leader",
         delivery: Delivery = "at_least_once",
         misfire: Misfire = "latest",
-        grace: float | None = None,
+        grace: float | timedelta | None = None,
         overlap: Overlap = "forbid",
         retries: int = 0,
-        backoff: float = 1.0,
-        timeout: float | None = None,
-        jitter: float = 0,
+        backoff: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        jitter: float | timedelta = 0,
         gap: Gap = "run_after",
         repeat: Repeat = "first",
     ) -> JobInfo:
@@ -142,7 +143,8 @@ class Schedules:
         The job is run by processes that have a function decorated with ``cluster.cron(None, name=...)``.
 
         - ``name``: The job's name.
-        - ``spec``: A cron expression, a shorthand such as ``@daily`` or ``@every 30s``, or a datetime for a single run.
+        - ``spec``: A cron expression, a shorthand such as ``@daily`` or ``@every 30s``, a timedelta as an interval, or a
+          datetime for a single run.
           An invalid one raises ``InvalidSpec``.
         - ``timezone``: The time zone of a cron expression.
         - ``run_on``: Which processes run the job: ``leader``, ``any``, ``all``, or a process label.
@@ -158,7 +160,8 @@ class Schedules:
         - ``repeat``: What happens to a local time that daylight saving repeats.
         """
         policy = Policy(
-            run_on, delivery, misfire, grace, overlap, retries, backoff, timeout, jitter, gap, repeat
+            run_on, delivery, misfire, as_seconds(grace), overlap, retries, as_seconds(backoff), as_seconds(timeout),
+            as_seconds(jitter), gap, repeat
         )  # fmt: skip
         return self._do(Declare(name, read_spec(spec, timezone), policy))
 
@@ -245,7 +248,9 @@ class Cron(BackgroundWork):
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
 
-    def job(self, spec: str | datetime | None, name: str, timezone: str, policy: Policy) -> Callable[[F], F]:
+    def job(
+        self, spec: str | datetime | timedelta | None, name: str, timezone: str, policy: Policy
+    ) -> Callable[[F], F]:
         """Validate a job's options, and return the decorator for its function. This implements ``cluster.cron``."""
         name = check_name(name)
         if spec is None and (policy != Policy() or timezone != "UTC"):

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final, TypeVar
 
 from tauraft import errors, tracing
@@ -37,6 +37,7 @@ from tauraft.handle import (
     AsyncSignal,
     AsyncTasks,
     Tenure,
+    as_seconds,
     check_name,
     in_words,
 )
@@ -121,18 +122,18 @@ class AsyncSchedules:
     async def put(
         self,
         name: str,
-        spec: str | datetime,
+        spec: str | datetime | timedelta,
         *,
         timezone: str = "UTC",
         run_on: str = "leader",
         delivery: Delivery = "at_least_once",
         misfire: Misfire = "latest",
-        grace: float | None = None,
+        grace: float | timedelta | None = None,
         overlap: Overlap = "forbid",
         retries: int = 0,
-        backoff: float = 1.0,
-        timeout: float | None = None,
-        jitter: float = 0,
+        backoff: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        jitter: float | timedelta = 0,
         gap: Gap = "run_after",
         repeat: Repeat = "first",
     ) -> JobInfo:
@@ -141,7 +142,8 @@ class AsyncSchedules:
         The job is run by processes that have a function decorated with ``cluster.cron(None, name=...)``.
 
         - ``name``: The job's name.
-        - ``spec``: A cron expression, a shorthand such as ``@daily`` or ``@every 30s``, or a datetime for a single run.
+        - ``spec``: A cron expression, a shorthand such as ``@daily`` or ``@every 30s``, a timedelta as an interval, or a
+          datetime for a single run.
           An invalid one raises ``InvalidSpec``.
         - ``timezone``: The time zone of a cron expression.
         - ``run_on``: Which processes run the job: ``leader``, ``any``, ``all``, or a process label.
@@ -157,7 +159,8 @@ class AsyncSchedules:
         - ``repeat``: What happens to a local time that daylight saving repeats.
         """
         policy = Policy(
-            run_on, delivery, misfire, grace, overlap, retries, backoff, timeout, jitter, gap, repeat
+            run_on, delivery, misfire, as_seconds(grace), overlap, retries, as_seconds(backoff), as_seconds(timeout),
+            as_seconds(jitter), gap, repeat
         )  # fmt: skip
         return await self._do(Declare(name, read_spec(spec, timezone), policy))
 
@@ -244,7 +247,9 @@ class AsyncCron(AsyncBackgroundWork):
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
 
-    def job(self, spec: str | datetime | None, name: str, timezone: str, policy: Policy) -> Callable[[F], F]:
+    def job(
+        self, spec: str | datetime | timedelta | None, name: str, timezone: str, policy: Policy
+    ) -> Callable[[F], F]:
         """Validate a job's options, and return the decorator for its function. This implements ``cluster.cron``."""
         name = check_name(name)
         if spec is None and (policy != Policy() or timezone != "UTC"):

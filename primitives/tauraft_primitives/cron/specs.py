@@ -56,8 +56,12 @@ def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
             raise _invalid("spec", f"{spec.isoformat()} has no time zone: pass one, for example tzinfo=UTC")
         at_us = (spec - EPOCH) // timedelta(microseconds=1)
         return Schedule(spec.isoformat(), at_us=at_us, timezone=timezone)
+    if isinstance(spec, timedelta):
+        if spec < timedelta(seconds=1):
+            raise _invalid("every", f"the shortest interval is 1 s, got {spec.total_seconds():g} s")
+        spec = f"@every {spec.total_seconds():f}".rstrip("0").rstrip(".") + "s"
     if not isinstance(spec, str):
-        raise TypeError(f"spec must be a str or a datetime, not {type(spec).__name__}")
+        raise TypeError(f"spec must be a str, a datetime or a timedelta, not {type(spec).__name__}")
     check_name(spec, "spec")
     text = clean_text(spec)
     if text.lower().startswith("@every"):

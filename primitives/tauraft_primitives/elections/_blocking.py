@@ -17,6 +17,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
@@ -188,7 +189,7 @@ class Election:
         holder: Holder,
         name: str,
         *,
-        min_tenure: float = 0,
+        min_tenure: float | timedelta = 0,
         on_elected: Callable[[Term], object] | None = None,
         on_lost: Callable[[Term], object] | None = None,
     ) -> None:
@@ -202,7 +203,9 @@ class Election:
         self._on_lost = on_lost
         self._terms: list[Term] = []
 
-    def campaign(self, value: Bytes = b"", *, priority: int = 0, timeout: float | None = None) -> Term:
+    def campaign(
+        self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
+    ) -> Term:
         """Become a candidate, wait to be elected, and return the term.
 
         After a timeout, the caller is neither a candidate nor the leader.
@@ -251,7 +254,9 @@ class Election:
             ask=lambda session: CampaignStanding(self.name, session, attempt),
         )
 
-    def leadership(self, value: Bytes = b"", *, priority: int = 0, timeout: float | None = None) -> Leading:
+    def leadership(
+        self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
+    ) -> Leading:
         """Return a context manager that leads for the length of a block: ``with election.leadership() as term``.
 
         If leadership is lost, a coroutine is cancelled, while blocking code must check ``term.lost`` itself. The block
@@ -273,7 +278,7 @@ class Election:
         value: Bytes = b"",
         *,
         priority: int = 0,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> R:
         """Wait to be elected, call ``main(term)``, resign, and return the result of ``main``.
 

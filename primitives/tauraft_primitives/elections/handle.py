@@ -16,6 +16,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
@@ -187,7 +188,7 @@ class AsyncElection:
         holder: AsyncHolder,
         name: str,
         *,
-        min_tenure: float = 0,
+        min_tenure: float | timedelta = 0,
         on_elected: Callable[[AsyncTerm], object] | None = None,
         on_lost: Callable[[AsyncTerm], object] | None = None,
     ) -> None:
@@ -201,7 +202,9 @@ class AsyncElection:
         self._on_lost = on_lost
         self._terms: list[AsyncTerm] = []
 
-    async def campaign(self, value: Bytes = b"", *, priority: int = 0, timeout: float | None = None) -> AsyncTerm:
+    async def campaign(
+        self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
+    ) -> AsyncTerm:
         """Become a candidate, wait to be elected, and return the term.
 
         After a timeout, the caller is neither a candidate nor the leader.
@@ -250,7 +253,9 @@ class AsyncElection:
             ask=lambda session: CampaignStanding(self.name, session, attempt),
         )
 
-    def leadership(self, value: Bytes = b"", *, priority: int = 0, timeout: float | None = None) -> AsyncLeading:
+    def leadership(
+        self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
+    ) -> AsyncLeading:
         """Return a context manager that leads for the length of a block: ``async with election.leadership() as term``.
 
         If leadership is lost, a coroutine is cancelled, while blocking code must check ``term.lost`` itself. The block
@@ -272,7 +277,7 @@ class AsyncElection:
         value: Bytes = b"",
         *,
         priority: int = 0,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> R:
         """Wait to be elected, call ``main(term)``, resign, and return the result of ``main``.
 

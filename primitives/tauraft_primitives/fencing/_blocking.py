@@ -8,6 +8,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any, TypeVar
 
 from tauraft.fsm import Command, Query
@@ -30,7 +31,7 @@ class Fenced:
         self._submitter = submitter
         self._check = CheckHold(token)
 
-    def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
+    def submit(self, command: Command[R], *, timeout: float | timedelta | None = None) -> R:
         """Submit a command in one transaction with the token check, and return its result.
 
         - ``command``: The command. One that may block cannot be in a transaction, and raises ``InvalidCommand``.
@@ -40,11 +41,11 @@ class Fenced:
         return answer
 
     def query(
-        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None
+        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
     ) -> R:
         return self._submitter.query(query, consistency=consistency, timeout=timeout)
 
-    def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]:
+    def transaction(self, *commands: Command[Any], timeout: float | timedelta | None = None) -> tuple[Any, ...]:
         _, *answers = self._submitter.transaction(self._check, *commands, timeout=timeout)
         return tuple(answers)
 

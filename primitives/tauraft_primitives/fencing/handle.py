@@ -7,6 +7,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any, TypeVar
 
 from tauraft.fsm import Command, Query
@@ -29,7 +30,7 @@ class AsyncFenced:
         self._submitter = submitter
         self._check = CheckHold(token)
 
-    async def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
+    async def submit(self, command: Command[R], *, timeout: float | timedelta | None = None) -> R:
         """Submit a command in one transaction with the token check, and return its result.
 
         - ``command``: The command. One that may block cannot be in a transaction, and raises ``InvalidCommand``.
@@ -39,11 +40,11 @@ class AsyncFenced:
         return answer
 
     async def query(
-        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None
+        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
     ) -> R:
         return await self._submitter.query(query, consistency=consistency, timeout=timeout)
 
-    async def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]:
+    async def transaction(self, *commands: Command[Any], timeout: float | timedelta | None = None) -> tuple[Any, ...]:
         _, *answers = await self._submitter.transaction(self._check, *commands, timeout=timeout)
         return tuple(answers)
 

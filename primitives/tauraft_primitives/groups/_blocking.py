@@ -13,6 +13,7 @@ import logging
 import math
 from bisect import bisect_left
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Final
 
 from tauraft import errors
@@ -119,7 +120,7 @@ class Group:
         self._holder = holder
 
     def join(
-        self, metadata: Bytes = b"", *, id: str | None = None, timeout: float | None = None
+        self, metadata: Bytes = b"", *, id: str | None = None, timeout: float | timedelta | None = None
     ) -> Opening[Membership]:
         """Join the group, and return the membership.
 

@@ -11,6 +11,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Literal, TypeVar, overload
 
@@ -23,6 +24,7 @@ from tauraft.handle import (
     Frame,
     State,
     as_bytes,
+    as_seconds,
     check_name,
     check_timeout,
 )
@@ -74,12 +76,12 @@ class KV:
         key: str,
         value: Bytes,
         *,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         attach: Lease | Literal["session"] | None = None,
         if_revision: Revision | None = None,
         if_absent: bool = False,
         return_previous: Literal[False] = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Revision: ...
     @overload
     def put(
@@ -87,12 +89,12 @@ class KV:
         key: str,
         value: Bytes,
         *,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         attach: Lease | Literal["session"] | None = None,
         if_revision: Revision | None = None,
         if_absent: bool = False,
         return_previous: Literal[True],
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> PutResult: ...
 
     def put(
@@ -100,12 +102,12 @@ class KV:
         key: str,
         value: Bytes,
         *,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         attach: Lease | Literal["session"] | None = None,
         if_revision: Revision | None = None,
         if_absent: bool = False,
         return_previous: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Revision | PutResult:
         """Store a value, and return the revision of this write.
 
@@ -125,7 +127,7 @@ class KV:
         if if_revision is None and attach is None and not if_absent and not return_previous:
             return self._cluster.submit(Put(key, data, ttl), timeout=timeout_s)
         _check_revision(if_revision, "if_revision")
-        command = PutIf(key, data, ttl, if_revision, bool(if_absent), _attached_to(attach))
+        command = PutIf(key, data, as_seconds(ttl), if_revision, bool(if_absent), _attached_to(attach))
         try:
             result = self._cluster.submit(command, timeout=timeout_s)
         except errors.CompareFailed as error:
@@ -140,7 +142,7 @@ class KV:
         *,
         consistency: Consistency = "linearizable",
         at_revision: Revision | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Entry | None:
         """Return the entry for a key, or None if the key does not exist.
 
@@ -159,7 +161,7 @@ class KV:
         prefix: str | None = None,
         range: tuple[str, str] | None = None,
         in_parts: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Delete a key, a prefix or a range, and return how many keys were deleted.
 
@@ -207,7 +209,12 @@ class KV:
                 most = min(PART, most + most // 4 + 1)
 
     def keys(
-        self, prefix: str = "", *, limit: int | None = None, cursor: str | None = None, timeout: float | None = None
+        self,
+        prefix: str = "",
+        *,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Page[str]:
         """Return the keys that start with a prefix, sorted, as of a single revision.
 
@@ -220,7 +227,12 @@ class KV:
         return self._pages(Keys, prefix, limit, cursor, timeout)
 
     def items(
-        self, prefix: str = "", *, limit: int | None = None, cursor: str | None = None, timeout: float | None = None
+        self,
+        prefix: str = "",
+        *,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Page[Entry]:
         """Return the entries whose keys start with ``prefix``, sorted by key, as of a single revision.
 
@@ -234,7 +246,7 @@ class KV:
         prefix: str,
         limit: int | None,
         cursor: str | None,
-        timeout: float | None,
+        timeout: float | timedelta | None,
     ) -> Page[R]:
         timeout_s, prefix = check_timeout(timeout), _check_prefix(prefix)
         left, page = _check_limit(limit), Page[R]((), 0, _check_cursor(cursor))
@@ -245,12 +257,12 @@ class KV:
             if page.cursor is None or left == 0:
                 return page
 
-    def count(self, prefix: str = "", *, timeout: float | None = None) -> int:
+    def count(self, prefix: str = "", *, timeout: float | timedelta | None = None) -> int:
         """Return the number of keys that start with ``prefix``, waiting up to ``timeout`` seconds for the cluster."""
         return self._cluster.query(Count(_check_prefix(prefix)), timeout=check_timeout(timeout))
 
     def cas(
-        self, key: str, expected: Bytes | None, new: Bytes, *, timeout: float | None = None
+        self, key: str, expected: Bytes | None, new: Bytes, *, timeout: float | timedelta | None = None
     ) -> Revision | None:
         """Compare and swap a key's value. Return the new revision, or None if the comparison failed.
 
@@ -268,7 +280,7 @@ class KV:
         then: Sequence[Command[Any] | Query[Any] | Transaction] = (),
         otherwise: Sequence[Command[Any] | Query[Any] | Transaction] = (),
         *,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> TransactionResult:
         """Atomically check some conditions, and run one of two lists of operations.
 
@@ -306,7 +318,7 @@ class KV:
             KEYS, low=start or None, high=after_prefix(start), since_revision=since_revision
         ).map(_events_of)
 
-    def batch(self, *, timeout: float | None = None) -> Batching:
+    def batch(self, *, timeout: float | timedelta | None = None) -> Batching:
         """Collect writes in a block, and commit them atomically when it exits: ``with kv.batch() as b``.
 
         Nothing is written if the block raises an exception.
@@ -326,9 +338,9 @@ class Batch:
         self._bytes = 0
         self._is_over = False
 
-    def put(self, key: str, value: Bytes, *, ttl: float | None = None) -> None:
+    def put(self, key: str, value: Bytes, *, ttl: float | timedelta | None = None) -> None:
         """Add a write of ``value`` to ``key`` to the batch. With ``ttl``, the key expires after that many seconds."""
-        self._add(Write(key, as_bytes(value), ttl))
+        self._add(Write(key, as_bytes(value), as_seconds(ttl)))
 
     def delete(self, key: str) -> None:
         """Add the deletion of ``key`` to the batch."""

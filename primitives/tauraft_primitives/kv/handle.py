@@ -10,6 +10,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Literal, TypeVar, overload
 
@@ -22,6 +23,7 @@ from tauraft.handle import (
     Frame,
     State,
     as_bytes,
+    as_seconds,
     check_name,
     check_timeout,
 )
@@ -73,12 +75,12 @@ class AsyncKV:
         key: str,
         value: Bytes,
         *,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         attach: AsyncLease | Literal["session"] | None = None,
         if_revision: Revision | None = None,
         if_absent: bool = False,
         return_previous: Literal[False] = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Revision: ...
     @overload
     async def put(
@@ -86,12 +88,12 @@ class AsyncKV:
         key: str,
         value: Bytes,
         *,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         attach: AsyncLease | Literal["session"] | None = None,
         if_revision: Revision | None = None,
         if_absent: bool = False,
         return_previous: Literal[True],
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> PutResult: ...
 
     async def put(
@@ -99,12 +101,12 @@ class AsyncKV:
         key: str,
         value: Bytes,
         *,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         attach: AsyncLease | Literal["session"] | None = None,
         if_revision: Revision | None = None,
         if_absent: bool = False,
         return_previous: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Revision | PutResult:
         """Store a value, and return the revision of this write.
 
@@ -124,7 +126,7 @@ class AsyncKV:
         if if_revision is None and attach is None and not if_absent and not return_previous:
             return await self._cluster.submit(Put(key, data, ttl), timeout=timeout_s)
         _check_revision(if_revision, "if_revision")
-        command = PutIf(key, data, ttl, if_revision, bool(if_absent), _attached_to(attach))
+        command = PutIf(key, data, as_seconds(ttl), if_revision, bool(if_absent), _attached_to(attach))
         try:
             result = await self._cluster.submit(command, timeout=timeout_s)
         except errors.CompareFailed as error:
@@ -139,7 +141,7 @@ class AsyncKV:
         *,
         consistency: Consistency = "linearizable",
         at_revision: Revision | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Entry | None:
         """Return the entry for a key, or None if the key does not exist.
 
@@ -158,7 +160,7 @@ class AsyncKV:
         prefix: str | None = None,
         range: tuple[str, str] | None = None,
         in_parts: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Delete a key, a prefix or a range, and return how many keys were deleted.
 
@@ -206,7 +208,12 @@ class AsyncKV:
                 most = min(PART, most + most // 4 + 1)
 
     async def keys(
-        self, prefix: str = "", *, limit: int | None = None, cursor: str | None = None, timeout: float | None = None
+        self,
+        prefix: str = "",
+        *,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Page[str]:
         """Return the keys that start with a prefix, sorted, as of a single revision.
 
@@ -219,7 +226,12 @@ class AsyncKV:
         return await self._pages(Keys, prefix, limit, cursor, timeout)
 
     async def items(
-        self, prefix: str = "", *, limit: int | None = None, cursor: str | None = None, timeout: float | None = None
+        self,
+        prefix: str = "",
+        *,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Page[Entry]:
         """Return the entries whose keys start with ``prefix``, sorted by key, as of a single revision.
 
@@ -233,7 +245,7 @@ class AsyncKV:
         prefix: str,
         limit: int | None,
         cursor: str | None,
-        timeout: float | None,
+        timeout: float | timedelta | None,
     ) -> Page[R]:
         timeout_s, prefix = check_timeout(timeout), _check_prefix(prefix)
         left, page = _check_limit(limit), Page[R]((), 0, _check_cursor(cursor))
@@ -244,12 +256,12 @@ class AsyncKV:
             if page.cursor is None or left == 0:
                 return page
 
-    async def count(self, prefix: str = "", *, timeout: float | None = None) -> int:
+    async def count(self, prefix: str = "", *, timeout: float | timedelta | None = None) -> int:
         """Return the number of keys that start with ``prefix``, waiting up to ``timeout`` seconds for the cluster."""
         return await self._cluster.query(Count(_check_prefix(prefix)), timeout=check_timeout(timeout))
 
     async def cas(
-        self, key: str, expected: Bytes | None, new: Bytes, *, timeout: float | None = None
+        self, key: str, expected: Bytes | None, new: Bytes, *, timeout: float | timedelta | None = None
     ) -> Revision | None:
         """Compare and swap a key's value. Return the new revision, or None if the comparison failed.
 
@@ -267,7 +279,7 @@ class AsyncKV:
         then: Sequence[Command[Any] | Query[Any] | Transaction] = (),
         otherwise: Sequence[Command[Any] | Query[Any] | Transaction] = (),
         *,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> TransactionResult:
         """Atomically check some conditions, and run one of two lists of operations.
 
@@ -305,7 +317,7 @@ class AsyncKV:
             KEYS, low=start or None, high=after_prefix(start), since_revision=since_revision
         ).map(_events_of)
 
-    def batch(self, *, timeout: float | None = None) -> AsyncBatching:
+    def batch(self, *, timeout: float | timedelta | None = None) -> AsyncBatching:
         """Collect writes in a block, and commit them atomically when it exits: ``async with kv.batch() as b``.
 
         Nothing is written if the block raises an exception.
@@ -325,9 +337,9 @@ class Batch:
         self._bytes = 0
         self._is_over = False
 
-    def put(self, key: str, value: Bytes, *, ttl: float | None = None) -> None:
+    def put(self, key: str, value: Bytes, *, ttl: float | timedelta | None = None) -> None:
         """Add a write of ``value`` to ``key`` to the batch. With ``ttl``, the key expires after that many seconds."""
-        self._add(Write(key, as_bytes(value), ttl))
+        self._add(Write(key, as_bytes(value), as_seconds(ttl)))
 
     def delete(self, key: str) -> None:
         """Add the deletion of ``key`` to the batch."""

@@ -7,8 +7,9 @@ The state machine checks them again, in case a client encodes messages itself.
 from __future__ import annotations
 
 import dataclasses
+from datetime import timedelta
 from functools import partial
-from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query, TableName
@@ -123,11 +124,15 @@ KEYS: Final = TableName(KV, "kv", str, Row)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Put(Checked, Command[int], fsm=KV):
-    """Store a value, and return the revision of the write. ``ttl`` is in seconds."""
+    """Store a value, and return the revision of the write. ``ttl`` is in seconds, or a timedelta."""
 
     key: Name
     value: Value
     ttl: Duration | None = None
+
+    if TYPE_CHECKING:  # ``Checked`` converts a timedelta, so the constructor accepts more than the fields hold.
+
+        def __init__(self, key: str, value: bytes, ttl: float | timedelta | None = None) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)

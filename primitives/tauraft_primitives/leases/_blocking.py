@@ -14,6 +14,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
@@ -50,7 +51,7 @@ class Lease:
         self._is_over = False
 
     @classmethod
-    def grant(cls, holder: Holder, ttl: float, adopt: int | None = None) -> Self:
+    def grant(cls, holder: Holder, ttl: float | timedelta, adopt: int | None = None) -> Self:
         """Create a lease for this session, or accept one that was transferred to it.
 
         - ``holder``: The cluster object whose session will own the lease.

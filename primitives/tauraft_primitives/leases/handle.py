@@ -13,6 +13,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
@@ -49,7 +50,7 @@ class AsyncLease:
         self._is_over = False
 
     @classmethod
-    async def grant(cls, holder: AsyncHolder, ttl: float, adopt: int | None = None) -> Self:
+    async def grant(cls, holder: AsyncHolder, ttl: float | timedelta, adopt: int | None = None) -> Self:
         """Create a lease for this session, or accept one that was transferred to it.
 
         - ``holder``: The cluster object whose session will own the lease.

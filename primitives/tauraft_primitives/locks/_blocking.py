@@ -14,13 +14,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from types import MappingProxyType
 from typing import Literal
 from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.handle import Acquisitions, Here, Holder, Recall, check_patience, never_collect
+from tauraft.handle import Acquisitions, Here, Holder, Recall, as_seconds, check_patience, never_collect
 from tauraft.holds.blocking import (
     Acquirable,
     Hold,
@@ -55,10 +56,10 @@ class Lock(Acquirable[Hold]):
         holder: Holder,
         name: str,
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         renew: bool = True,
-        lock_delay: float = 0,
+        lock_delay: float | timedelta = 0,
         reentrant: Literal["task", "thread", "session"] | None = None,
         priority: int = 0,
         reason: str | None = None,
@@ -72,12 +73,13 @@ class Lock(Acquirable[Hold]):
                 f"reentrant must be 'task', 'thread', 'session' or None, got {reentrant!r}", option="reentrant"
             )
         renews = ttl is not None and renew
-        self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)
+        # The command converts a timedelta by itself, and this runs for every lock.
+        self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)  # type: ignore[arg-type]
         never_collect(self._command)
         self._reentrant = reentrant
         self._held: Acquisitions[Hold] = Acquisitions()
 
-    def acquire(self, timeout: float | None = None, blocking: bool = True) -> Hold:
+    def acquire(self, timeout: float | timedelta | None = None, blocking: bool = True) -> Hold:
         """Acquire the lock, and return the hold, which has the fencing token.
 
         Waiters of equal priority are served in order of arrival. Raises ``WaitTimeout`` if the timeout expires, in
@@ -118,7 +120,7 @@ class Lock(Acquirable[Hold]):
         """Return the lock's holder, when and why it was acquired, its waiters, and who last broke it."""
         return self._holder.query(Info(self.name))
 
-    def break_(self, reason: str, timeout: float | None = None) -> bool:
+    def break_(self, reason: str, timeout: float | timedelta | None = None) -> bool:
         """Take the lock away from its holder, and return False if it was not held. This is meant for operators.
 
         The holder's token becomes invalid at once, and its ``lost`` signal is set. The call returns when the next
@@ -194,17 +196,22 @@ class LockAll(HoldBlock[Mapping[str, Hold]]):
     """
 
     def __init__(
-        self, holder: Holder, names: Sequence[str], *, timeout: float | None = None, ttl: float | None = None
+        self,
+        holder: Holder,
+        names: Sequence[str],
+        *,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
     ) -> None:
         super().__init__()
         if isinstance(names, str):
             raise TypeError("names must be a sequence of str, not one str")
         self.names = tuple(names)
-        self._command = AcquireAll(self.names, ttl, renews=ttl is not None)
+        self._command = AcquireAll(self.names, as_seconds(ttl), renews=ttl is not None)
         self._holder = holder
         self._timeout = check_patience(timeout)
 
-    def acquire(self, timeout: float | None = None) -> Mapping[str, Hold]:
+    def acquire(self, timeout: float | timedelta | None = None) -> Mapping[str, Hold]:
         """Acquire all the locks at once, and return their holds by name.
 
         None of the locks is held while waiting. Raises ``WaitTimeout`` if the timeout expires, and ``Deadlock`` if

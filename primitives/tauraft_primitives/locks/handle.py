@@ -13,13 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from types import MappingProxyType
 from typing import Literal
 from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.handle import Acquisitions, AsyncHere, AsyncHolder, Recall, check_patience, never_collect
+from tauraft.handle import Acquisitions, AsyncHere, AsyncHolder, Recall, as_seconds, check_patience, never_collect
 from tauraft.holds import (
     AsyncAcquirable,
     AsyncHold,
@@ -54,10 +55,10 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         holder: AsyncHolder,
         name: str,
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         renew: bool = True,
-        lock_delay: float = 0,
+        lock_delay: float | timedelta = 0,
         reentrant: Literal["task", "thread", "session"] | None = None,
         priority: int = 0,
         reason: str | None = None,
@@ -71,12 +72,13 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
                 f"reentrant must be 'task', 'thread', 'session' or None, got {reentrant!r}", option="reentrant"
             )
         renews = ttl is not None and renew
-        self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)
+        # The command converts a timedelta by itself, and this runs for every lock.
+        self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)  # type: ignore[arg-type]
         never_collect(self._command)
         self._reentrant = reentrant
         self._held: Acquisitions[AsyncHold] = Acquisitions()
 
-    async def acquire(self, timeout: float | None = None, blocking: bool = True) -> AsyncHold:
+    async def acquire(self, timeout: float | timedelta | None = None, blocking: bool = True) -> AsyncHold:
         """Acquire the lock, and return the hold, which has the fencing token.
 
         Waiters of equal priority are served in order of arrival. Raises ``WaitTimeout`` if the timeout expires, in
@@ -117,7 +119,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         """Return the lock's holder, when and why it was acquired, its waiters, and who last broke it."""
         return await self._holder.query(Info(self.name))
 
-    async def break_(self, reason: str, timeout: float | None = None) -> bool:
+    async def break_(self, reason: str, timeout: float | timedelta | None = None) -> bool:
         """Take the lock away from its holder, and return False if it was not held. This is meant for operators.
 
         The holder's token becomes invalid at once, and its ``lost`` signal is set. The call returns when the next
@@ -193,17 +195,22 @@ class AsyncLockAll(AsyncHoldBlock[Mapping[str, AsyncHold]]):
     """
 
     def __init__(
-        self, holder: AsyncHolder, names: Sequence[str], *, timeout: float | None = None, ttl: float | None = None
+        self,
+        holder: AsyncHolder,
+        names: Sequence[str],
+        *,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
     ) -> None:
         super().__init__()
         if isinstance(names, str):
             raise TypeError("names must be a sequence of str, not one str")
         self.names = tuple(names)
-        self._command = AcquireAll(self.names, ttl, renews=ttl is not None)
+        self._command = AcquireAll(self.names, as_seconds(ttl), renews=ttl is not None)
         self._holder = holder
         self._timeout = check_patience(timeout)
 
-    async def acquire(self, timeout: float | None = None) -> Mapping[str, AsyncHold]:
+    async def acquire(self, timeout: float | timedelta | None = None) -> Mapping[str, AsyncHold]:
         """Acquire all the locks at once, and return their holds by name.
 
         None of the locks is held while waiting. Raises ``WaitTimeout`` if the timeout expires, and ``Deadlock`` if

@@ -9,6 +9,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 
 from tauraft import errors
 from tauraft.fsm.checks import check_seconds, check_value
@@ -61,13 +62,13 @@ class AsyncOnce:
     kept until ``forget``. Creating the handle does no I/O, and tasks and threads may share it.
     """
 
-    def __init__(self, holder: AsyncHolder, name: str, *, ttl: float | None = None) -> None:
+    def __init__(self, holder: AsyncHolder, name: str, *, ttl: float | timedelta | None = None) -> None:
         self.name = check_name(name)
         self._ttl = None if ttl is None else check_seconds(ttl, "ttl", least=1e-9)
         self._holder = holder
 
     async def run(
-        self, work: Callable[[AsyncTurn], AsyncReturned[Bytes | None]], *, timeout: float | None = None
+        self, work: Callable[[AsyncTurn], AsyncReturned[Bytes | None]], *, timeout: float | timedelta | None = None
     ) -> bytes:
         """Run ``work`` unless it has already succeeded in some process, and return the stored result.
 

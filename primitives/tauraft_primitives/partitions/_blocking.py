@@ -18,6 +18,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Self
 
@@ -201,7 +202,7 @@ class Partitioner:
             if self._work is not None:
                 self._work.ended()
 
-    def next(self, timeout: float | None = None) -> Partition:
+    def next(self, timeout: float | timedelta | None = None) -> Partition:
         """Wait until another partition is assigned to this worker, and return it.
 
         If the session was lost, the worker rejoins first. Raises ``NotHolder`` if the worker leaves during the wait.

@@ -17,6 +17,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Self
 
@@ -200,7 +201,7 @@ class AsyncPartitioner:
             if self._work is not None:
                 self._work.ended()
 
-    async def next(self, timeout: float | None = None) -> AsyncPartition:
+    async def next(self, timeout: float | timedelta | None = None) -> AsyncPartition:
         """Wait until another partition is assigned to this worker, and return it.
 
         If the session was lost, the worker rejoins first. Raises ``NotHolder`` if the worker leaves during the wait.

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from datetime import timedelta
 from types import MappingProxyType, TracebackType
 from typing import Final, Self, TypeAlias
 
@@ -32,6 +33,7 @@ from tauraft.handle import (
     State,
     Tenure,
     as_bytes,
+    as_seconds,
     check_name,
     check_patience,
     check_timeout,
@@ -126,15 +128,15 @@ class Claim:
         """
         self._end(Ack(self.token))
 
-    def nack(self, delay: float = 0, *, reason: str | None = None) -> None:
+    def nack(self, delay: float | timedelta = 0, *, reason: str | None = None) -> None:
         """Return the item to its original position in the queue. Raises ``StaleClaim`` if the claim has ended.
 
         - ``delay``: Seconds before the item can be claimed again.
         - ``reason``: A note to add to the item's history.
         """
-        self._end(Nack(self.token, delay, reason))
+        self._end(Nack(self.token, as_seconds(delay), reason))
 
-    def snooze(self, delay: float, *, reason: str | None = None) -> None:
+    def snooze(self, delay: float | timedelta, *, reason: str | None = None) -> None:
         """Return the item like ``nack``, but without using up an attempt. Use this when it is too early for the work.
 
         The item's ``ttl`` keeps running, and later items of its group wait for it. Raises ``StaleClaim`` if the claim
@@ -144,7 +146,7 @@ class Claim:
         - ``reason``: A note to add to the item's history.
         """
         with _needs_level("snoozing an item"):
-            self._end(Nack(self.token, delay, reason, snooze=True))
+            self._end(Nack(self.token, as_seconds(delay), reason, snooze=True))
 
     def bury(self, reason: str) -> None:
         """Dead-letter the item with this ``reason``, so that it is not delivered again until ``redrive``.
@@ -153,8 +155,9 @@ class Claim:
         """
         self._end(Bury(self.token, reason))
 
-    def extend(self, seconds: float) -> None:
+    def extend(self, seconds: float | timedelta) -> None:
         """Make the claim expire ``seconds`` from now. Raises ``StaleClaim`` if the claim has ended."""
+        seconds = as_seconds(seconds)
         command = Extend((self.token,), seconds)
         self.check()
         holder = self._queue._holder
@@ -276,12 +279,12 @@ class Queue:
         *,
         id: str | None = None,
         priority: int = 0,
-        delay: float = 0,
+        delay: float | timedelta = 0,
         group: str | None = None,
-        dedupe_for: float | None = None,
-        ttl: float | None = None,
+        dedupe_for: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         headers: Mapping[str, str] = NO_HEADERS,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Enqueued:
         """Add one item to the queue.
 
@@ -302,7 +305,7 @@ class Queue:
             self._declare()
             return self._holder.submit(_traced(command), timeout=timeout_s)
 
-    def put_many(self, bodies: Sequence[Bytes], *, timeout: float | None = None) -> list[Enqueued]:
+    def put_many(self, bodies: Sequence[Bytes], *, timeout: float | timedelta | None = None) -> list[Enqueued]:
         """Atomically add one item for each of ``bodies``, waiting up to ``timeout`` seconds for the cluster.
 
         It takes up to 10,000 items. Other commands wait while they are added, so prefer batches of 1,000 or fewer.
@@ -325,7 +328,11 @@ class Queue:
             return list(self._holder.transaction(*commands, timeout=timeout_s))
 
     def claim(
-        self, *, visibility: float = 30, timeout: float | None = 0, groups: Sequence[str] | None = None
+        self,
+        *,
+        visibility: float | timedelta = 30,
+        timeout: float | timedelta | None = 0,
+        groups: Sequence[str] | None = None,
     ) -> Opening[Claim]:
         """Claim the next item.
 
@@ -336,10 +343,12 @@ class Queue:
         - ``groups``: Claim only an item that is in one of these groups.
         """
         wait_timeout = check_patience(timeout)
-        command = self._take(visibility, 1, groups, wait_timeout)
+        command = self._take(as_seconds(visibility), 1, groups, wait_timeout)
         return Open.of(self._claim_one(command, wait_timeout))
 
-    def claim_many(self, n: int, *, visibility: float = 30, timeout: float | None = 0) -> list[Claim]:
+    def claim_many(
+        self, n: int, *, visibility: float | timedelta = 30, timeout: float | timedelta | None = 0
+    ) -> list[Claim]:
         """Claim several items, waiting only for the first.
 
         - ``n``: The maximum number of items. Fewer are returned if their bodies are large.
@@ -347,7 +356,7 @@ class Queue:
         - ``timeout``: How many seconds to wait for an item before raising ``QueueEmpty``. None waits forever.
         """
         wait_timeout = check_patience(timeout)
-        return self._claim(self._take(visibility, n, None, wait_timeout), wait_timeout)
+        return self._claim(self._take(as_seconds(visibility), n, None, wait_timeout), wait_timeout)
 
     def get(self, id: str) -> ItemInfo | None:
         """Return the item with this ``id`` in whatever state it is, without claiming it, or None if it is unknown.
@@ -376,7 +385,7 @@ class Queue:
         command = Purge(self.name, id=check_name(id, "id"), if_revision=if_revision, interrupt=interrupt)
         return self._change(command, "cancelling an item")
 
-    def reschedule(self, id: str, delay: float = 0, *, if_revision: int | None = None) -> ItemChange:
+    def reschedule(self, id: str, delay: float | timedelta = 0, *, if_revision: int | None = None) -> ItemChange:
         """Make a ready, delayed or dead-lettered item available ``delay`` seconds from now.
 
         A ready or delayed item keeps its position, its attempts and its ``ttl``. A dead-lettered one goes to the end of
@@ -387,7 +396,7 @@ class Queue:
         - ``delay``: Seconds before the item can be claimed. This replaces any earlier delay.
         - ``if_revision``: The ``revision`` from ``put`` or ``get``. Another item with the same id counts as unknown.
         """
-        command = Redrive(self.name, 1, id=check_name(id, "id"), if_revision=if_revision, delay=delay)
+        command = Redrive(self.name, 1, id=check_name(id, "id"), if_revision=if_revision, delay=as_seconds(delay))
         return self._change(command, "rescheduling an item")
 
     def stats(self) -> QueueStats:

@@ -17,6 +17,7 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from datetime import timedelta
 from types import MappingProxyType, TracebackType
 from typing import Final, Self, TypeAlias
 
@@ -31,6 +32,7 @@ from tauraft.handle import (
     State,
     Tenure,
     as_bytes,
+    as_seconds,
     check_name,
     check_patience,
     check_timeout,
@@ -125,15 +127,15 @@ class AsyncClaim:
         """
         await self._end(Ack(self.token))
 
-    async def nack(self, delay: float = 0, *, reason: str | None = None) -> None:
+    async def nack(self, delay: float | timedelta = 0, *, reason: str | None = None) -> None:
         """Return the item to its original position in the queue. Raises ``StaleClaim`` if the claim has ended.
 
         - ``delay``: Seconds before the item can be claimed again.
         - ``reason``: A note to add to the item's history.
         """
-        await self._end(Nack(self.token, delay, reason))
+        await self._end(Nack(self.token, as_seconds(delay), reason))
 
-    async def snooze(self, delay: float, *, reason: str | None = None) -> None:
+    async def snooze(self, delay: float | timedelta, *, reason: str | None = None) -> None:
         """Return the item like ``nack``, but without using up an attempt. Use this when it is too early for the work.
 
         The item's ``ttl`` keeps running, and later items of its group wait for it. Raises ``StaleClaim`` if the claim
@@ -143,7 +145,7 @@ class AsyncClaim:
         - ``reason``: A note to add to the item's history.
         """
         with _needs_level("snoozing an item"):
-            await self._end(Nack(self.token, delay, reason, snooze=True))
+            await self._end(Nack(self.token, as_seconds(delay), reason, snooze=True))
 
     async def bury(self, reason: str) -> None:
         """Dead-letter the item with this ``reason``, so that it is not delivered again until ``redrive``.
@@ -152,8 +154,9 @@ class AsyncClaim:
         """
         await self._end(Bury(self.token, reason))
 
-    async def extend(self, seconds: float) -> None:
+    async def extend(self, seconds: float | timedelta) -> None:
         """Make the claim expire ``seconds`` from now. Raises ``StaleClaim`` if the claim has ended."""
+        seconds = as_seconds(seconds)
         command = Extend((self.token,), seconds)
         self.check()
         holder = self._queue._holder
@@ -275,12 +278,12 @@ class AsyncQueue:
         *,
         id: str | None = None,
         priority: int = 0,
-        delay: float = 0,
+        delay: float | timedelta = 0,
         group: str | None = None,
-        dedupe_for: float | None = None,
-        ttl: float | None = None,
+        dedupe_for: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         headers: Mapping[str, str] = NO_HEADERS,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Enqueued:
         """Add one item to the queue.
 
@@ -301,7 +304,7 @@ class AsyncQueue:
             await self._declare()
             return await self._holder.submit(_traced(command), timeout=timeout_s)
 
-    async def put_many(self, bodies: Sequence[Bytes], *, timeout: float | None = None) -> list[Enqueued]:
+    async def put_many(self, bodies: Sequence[Bytes], *, timeout: float | timedelta | None = None) -> list[Enqueued]:
         """Atomically add one item for each of ``bodies``, waiting up to ``timeout`` seconds for the cluster.
 
         It takes up to 10,000 items. Other commands wait while they are added, so prefer batches of 1,000 or fewer.
@@ -324,7 +327,11 @@ class AsyncQueue:
             return list(await self._holder.transaction(*commands, timeout=timeout_s))
 
     def claim(
-        self, *, visibility: float = 30, timeout: float | None = 0, groups: Sequence[str] | None = None
+        self,
+        *,
+        visibility: float | timedelta = 30,
+        timeout: float | timedelta | None = 0,
+        groups: Sequence[str] | None = None,
     ) -> AsyncOpening[AsyncClaim]:
         """Claim the next item.
 
@@ -335,10 +342,12 @@ class AsyncQueue:
         - ``groups``: Claim only an item that is in one of these groups.
         """
         wait_timeout = check_patience(timeout)
-        command = self._take(visibility, 1, groups, wait_timeout)
+        command = self._take(as_seconds(visibility), 1, groups, wait_timeout)
         return AsyncOpen.of(self._claim_one(command, wait_timeout))
 
-    async def claim_many(self, n: int, *, visibility: float = 30, timeout: float | None = 0) -> list[AsyncClaim]:
+    async def claim_many(
+        self, n: int, *, visibility: float | timedelta = 30, timeout: float | timedelta | None = 0
+    ) -> list[AsyncClaim]:
         """Claim several items, waiting only for the first.
 
         - ``n``: The maximum number of items. Fewer are returned if their bodies are large.
@@ -346,7 +355,7 @@ class AsyncQueue:
         - ``timeout``: How many seconds to wait for an item before raising ``QueueEmpty``. None waits forever.
         """
         wait_timeout = check_patience(timeout)
-        return await self._claim(self._take(visibility, n, None, wait_timeout), wait_timeout)
+        return await self._claim(self._take(as_seconds(visibility), n, None, wait_timeout), wait_timeout)
 
     async def get(self, id: str) -> ItemInfo | None:
         """Return the item with this ``id`` in whatever state it is, without claiming it, or None if it is unknown.
@@ -375,7 +384,7 @@ class AsyncQueue:
         command = Purge(self.name, id=check_name(id, "id"), if_revision=if_revision, interrupt=interrupt)
         return await self._change(command, "cancelling an item")
 
-    async def reschedule(self, id: str, delay: float = 0, *, if_revision: int | None = None) -> ItemChange:
+    async def reschedule(self, id: str, delay: float | timedelta = 0, *, if_revision: int | None = None) -> ItemChange:
         """Make a ready, delayed or dead-lettered item available ``delay`` seconds from now.
 
         A ready or delayed item keeps its position, its attempts and its ``ttl``. A dead-lettered one goes to the end of
@@ -386,7 +395,7 @@ class AsyncQueue:
         - ``delay``: Seconds before the item can be claimed. This replaces any earlier delay.
         - ``if_revision``: The ``revision`` from ``put`` or ``get``. Another item with the same id counts as unknown.
         """
-        command = Redrive(self.name, 1, id=check_name(id, "id"), if_revision=if_revision, delay=delay)
+        command = Redrive(self.name, 1, id=check_name(id, "id"), if_revision=if_revision, delay=as_seconds(delay))
         return await self._change(command, "rescheduling an item")
 
     async def stats(self) -> QueueStats:

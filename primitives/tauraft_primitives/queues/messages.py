@@ -9,8 +9,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from dataclasses import field
+from datetime import timedelta
 from functools import partial
-from typing import Annotated, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query, TableName
@@ -167,6 +168,22 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
     ttl: Duration | None = None
     headers: Annotated[Mapping[str, str], _check_headers] = field(default_factory=dict)
     more: tuple[bytes, ...] = field(default=(), repr=False, metadata={"tauraft_level": 3})
+
+    if TYPE_CHECKING:  # ``Checked`` converts a timedelta, so the constructor accepts more than the fields hold.
+
+        def __init__(
+            self,
+            queue: str,
+            body: bytes,
+            id: str | None = None,
+            delay: float | timedelta = 0.0,
+            priority: int = 0,
+            group: str | None = None,
+            dedupe_for: float | timedelta | None = None,
+            ttl: float | timedelta | None = None,
+            headers: Mapping[str, str] = ...,
+            more: tuple[bytes, ...] = (),
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         Checked.__post_init__(self)

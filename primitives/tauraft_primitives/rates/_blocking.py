@@ -9,6 +9,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
@@ -32,7 +33,7 @@ class RateLimit:
         self._burst = burst
         self._holder = holder
 
-    def acquire(self, n: int = 1, *, timeout: float | None = None) -> None:
+    def acquire(self, n: int = 1, *, timeout: float | timedelta | None = None) -> None:
         """Wait for tokens and consume them. Waiters are served in order of arrival.
 
         No tokens are consumed after a timeout. Raises ``Mismatch`` if the limit is in use with a different rate or

@@ -8,6 +8,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
@@ -31,7 +32,7 @@ class AsyncRateLimit:
         self._burst = burst
         self._holder = holder
 
-    async def acquire(self, n: int = 1, *, timeout: float | None = None) -> None:
+    async def acquire(self, n: int = 1, *, timeout: float | timedelta | None = None) -> None:
         """Wait for tokens and consume them. Waiters are served in order of arrival.
 
         No tokens are consumed after a timeout. Raises ``Mismatch`` if the limit is in use with a different rate or

@@ -9,6 +9,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from typing import Literal
 
@@ -45,12 +46,17 @@ class RwMode(Acquirable[RwHold]):
     """The read side or the write side of a read-write lock. Tasks and threads may share it."""
 
     def __init__(
-        self, holder: Holder, name: str, mode: Literal["read", "write"], *, timeout: float | None = None
+        self,
+        holder: Holder,
+        name: str,
+        mode: Literal["read", "write"],
+        *,
+        timeout: float | timedelta | None = None,
     ) -> None:
         super().__init__(holder, name, timeout)
         self._mode: Literal["read", "write"] = mode
 
-    def acquire(self, timeout: float | None = None) -> RwHold:
+    def acquire(self, timeout: float | timedelta | None = None) -> RwHold:
         """Acquire the lock in this mode, and return the hold. Waiters are served in order of arrival.
 
         Raises ``WaitTimeout`` if the timeout expires, in which case the lock is not held. Raises ``UpgradeRefused`` if
@@ -88,7 +94,7 @@ class RwMode(Acquirable[RwHold]):
 class RwLock:
     """A named lock that allows many readers (``read``) or one writer (``write``). Creating it does no I/O."""
 
-    def __init__(self, holder: Holder, name: str, *, timeout: float | None = None) -> None:
+    def __init__(self, holder: Holder, name: str, *, timeout: float | timedelta | None = None) -> None:
         self.name = check_name(name)
         self._holder = holder
         self.read = RwMode(holder, name, "read", timeout=timeout)
@@ -104,6 +110,8 @@ class RwDecorators(DecoratorOnly):
 
     _accessor = "rwlock"
 
-    def __init__(self, holder: Holder, compute: Callable[..., str], *, timeout: float | None = None) -> None:
+    def __init__(
+        self, holder: Holder, compute: Callable[..., str], *, timeout: float | timedelta | None = None
+    ) -> None:
         self.read = HoldDecorator("rwlock", compute, partial(RwMode, holder, mode="read", timeout=timeout))
         self.write = HoldDecorator("rwlock", compute, partial(RwMode, holder, mode="write", timeout=timeout))

@@ -8,6 +8,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from typing import Literal
 
@@ -44,12 +45,17 @@ class AsyncRwMode(AsyncAcquirable[AsyncRwHold]):
     """The read side or the write side of a read-write lock. Tasks and threads may share it."""
 
     def __init__(
-        self, holder: AsyncHolder, name: str, mode: Literal["read", "write"], *, timeout: float | None = None
+        self,
+        holder: AsyncHolder,
+        name: str,
+        mode: Literal["read", "write"],
+        *,
+        timeout: float | timedelta | None = None,
     ) -> None:
         super().__init__(holder, name, timeout)
         self._mode: Literal["read", "write"] = mode
 
-    async def acquire(self, timeout: float | None = None) -> AsyncRwHold:
+    async def acquire(self, timeout: float | timedelta | None = None) -> AsyncRwHold:
         """Acquire the lock in this mode, and return the hold. Waiters are served in order of arrival.
 
         Raises ``WaitTimeout`` if the timeout expires, in which case the lock is not held. Raises ``UpgradeRefused`` if
@@ -87,7 +93,7 @@ class AsyncRwMode(AsyncAcquirable[AsyncRwHold]):
 class AsyncRwLock:
     """A named lock that allows many readers (``read``) or one writer (``write``). Creating it does no I/O."""
 
-    def __init__(self, holder: AsyncHolder, name: str, *, timeout: float | None = None) -> None:
+    def __init__(self, holder: AsyncHolder, name: str, *, timeout: float | timedelta | None = None) -> None:
         self.name = check_name(name)
         self._holder = holder
         self.read = AsyncRwMode(holder, name, "read", timeout=timeout)
@@ -103,6 +109,8 @@ class AsyncRwDecorators(DecoratorOnly):
 
     _accessor = "rwlock"
 
-    def __init__(self, holder: AsyncHolder, compute: Callable[..., str], *, timeout: float | None = None) -> None:
+    def __init__(
+        self, holder: AsyncHolder, compute: Callable[..., str], *, timeout: float | timedelta | None = None
+    ) -> None:
         self.read = AsyncHoldDecorator("rwlock", compute, partial(AsyncRwMode, holder, mode="read", timeout=timeout))
         self.write = AsyncHoldDecorator("rwlock", compute, partial(AsyncRwMode, holder, mode="write", timeout=timeout))

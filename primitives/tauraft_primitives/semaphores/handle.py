@@ -7,6 +7,8 @@ The sync version, ``_blocking.py``, is generated from this file.
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from tauraft import errors
 from tauraft.fsm.checks import check_count
 from tauraft.fsm.holds import Grant
@@ -31,11 +33,13 @@ class AsyncSemaphore(AsyncAcquirable[AsyncHold]):
     Creating the handle does no I/O, and tasks and threads may share it.
     """
 
-    def __init__(self, holder: AsyncHolder, name: str, permits: int, *, timeout: float | None = None) -> None:
+    def __init__(
+        self, holder: AsyncHolder, name: str, permits: int, *, timeout: float | timedelta | None = None
+    ) -> None:
         super().__init__(holder, name, timeout)
         self._permits = check_count(permits, "permits", MAX_PERMITS)
 
-    async def acquire(self, timeout: float | None = None, *, count: int = 1) -> AsyncHold:
+    async def acquire(self, timeout: float | timedelta | None = None, *, count: int = 1) -> AsyncHold:
         """Acquire permits, and return the hold. Waiters are served in order of arrival.
 
         Raises ``WaitTimeout`` if the timeout expires, in which case no permit is held. Raises ``Mismatch`` if this

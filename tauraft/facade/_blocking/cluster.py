@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Callable, Mapping, Sequence
+from datetime import timedelta
 from importlib import import_module
 from types import TracebackType
 from typing import Any, Final, Literal, Protocol, Self, TypeAlias, TypeVar, cast
@@ -125,7 +126,7 @@ class Administration(Primitives):
         self._caller.call("remove_server", arguments, self._caller.timeout + LEADER_WAIT_S)
 
     def can_stop(
-        self, member: str | None = None, *, wait: float | None = 0, reserve: bool = False
+        self, member: str | None = None, *, wait: float | timedelta | None = 0, reserve: bool = False
     ) -> StopVerdict:
         """Check whether ``member``, or by default this host's node, can be stopped without an outage.
 
@@ -348,9 +349,9 @@ class Cluster(Administration):
         discovery: Sequence[str] = UNSET,
         expect: int | None = UNSET,
         max_voters: int = UNSET,
-        forget_after: float = UNSET,
+        forget_after: float | timedelta = UNSET,
         max_level: int | None = UNSET,
-        bootstrap_timeout: float | None = UNSET,
+        bootstrap_timeout: float | timedelta | None = UNSET,
         bootstrap_threshold: float = UNSET,
         force_bootstrap: bool = UNSET,
         encryption_key: Keys | None = UNSET,
@@ -359,15 +360,15 @@ class Cluster(Administration):
         join_token: str | None = UNSET,
         insecure: bool = UNSET,
         plugins: Sequence[object] = UNSET,
-        session_ttl: float = UNSET,
-        timeout: float = UNSET,
+        session_ttl: float | timedelta = UNSET,
+        timeout: float | timedelta = UNSET,
         lease_reads: bool = UNSET,
         snapshot_dir: Path | None = UNSET,
         history_bytes: int = UNSET,
         sql_memory_bytes: int = UNSET,
         on_close: Literal["stay", "leave"] = UNSET,
         label: str | None = UNSET,
-        switch_interval: float | None = UNSET,
+        switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
         host_discovery: object = UNSET,
         libp2p: Sequence[str] = UNSET,
@@ -440,7 +441,7 @@ class Cluster(Administration):
         found = self._caller.look(_measurements, None)
         return super().metrics() if found is None else tuple(found)
 
-    def start(self, timeout: float | None = None, *, waits_for_plugins: bool = False) -> Self:
+    def start(self, timeout: float | timedelta | None = None, *, waits_for_plugins: bool = False) -> Self:
         """Start the node, and return once it can serve.
 
         Raises ``NoLeader`` after ``timeout``, and ``PluginMissing`` if this process lacks one of the cluster's plugins.
@@ -484,7 +485,7 @@ class Cluster(Administration):
                     return
             Signal(self._caller.has_stopped).wait(LEAVE_PAUSE_S)
 
-    def apply(self, command: Command[R], *, timeout: float | None = None, forward: bool = True) -> R:
+    def apply(self, command: Command[R], *, timeout: float | timedelta | None = None, forward: bool = True) -> R:
         """Run a command like ``submit``, but with a ``timeout`` of at most 60 seconds.
 
         With ``forward=False``, raise ``NotLeader`` unless this process is the leader.
@@ -517,7 +518,7 @@ class Node:
         key_file: Path | None = UNSET,
         insecure: bool = UNSET,
         plugins: Sequence[object] = UNSET,
-        switch_interval: float | None = UNSET,
+        switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
         host_discovery: object = UNSET,
         libp2p: Sequence[str] = UNSET,
@@ -530,7 +531,7 @@ class Node:
     def _enter(self, engine: Engine) -> Any:
         return import_module("tauraft.node.host").open_node(self.options, engine)
 
-    def start(self, timeout: float | None = None) -> Self:
+    def start(self, timeout: float | timedelta | None = None) -> Self:
         """Open the node, and return once clusters can be started on it. Raises, for example, ``DataDirectoryError``."""
         if self._keeper.is_forked:
             self.close()  # this process's copy
@@ -539,7 +540,7 @@ class Node:
         self._keeper.start(check_patience(timeout))
         return self
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: float | timedelta | None = None) -> None:
         """Close the node's clusters, and then the node. This is idempotent."""
         for cluster in self._clusters:
             cluster.close(timeout)
@@ -579,8 +580,8 @@ class Node:
         *,
         expect: int | None = UNSET,
         force_bootstrap: bool = UNSET,
-        session_ttl: float = UNSET,
-        timeout: float = UNSET,
+        session_ttl: float | timedelta = UNSET,
+        timeout: float | timedelta = UNSET,
     ) -> Cluster:
         """Return a member of the cluster ``namespace`` on this node. Start it with ``with`` or ``start()``.
 
@@ -620,11 +621,11 @@ class Client(Administration):
         encryption_key: Keys | None = UNSET,
         key_file: Path | None = UNSET,
         insecure: bool = UNSET,
-        session_ttl: float = UNSET,
+        session_ttl: float | timedelta = UNSET,
         stale: bool = UNSET,
-        timeout: float = UNSET,
+        timeout: float | timedelta = UNSET,
         label: str | None = UNSET,
-        switch_interval: float | None = UNSET,
+        switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
         host_discovery: object = UNSET,
         on_session: Callable[[Session], object] | None = None,

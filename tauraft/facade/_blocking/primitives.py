@@ -13,7 +13,7 @@ The sync version, ``tauraft/facade/_blocking/primitives.py``, is generated from 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TypeVar, overload
@@ -39,9 +39,11 @@ from tauraft.handle import (
     Recall,
     Reminder,
     as_bytes,
+    as_seconds,
     check_callback,
     check_patience,
     check_timeout,
+    check_ttl,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
 from tauraft.protocol.system import Barrier
@@ -98,7 +100,7 @@ class Past:
         parameters: Sequence[Any] = (),
         *,
         consistency: Consistency = "linearizable",
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Rows:
         """Run an SQL query on the state and history of that moment. ``parameters`` and ``consistency`` are as for
         ``cluster.sql``.
@@ -136,7 +138,7 @@ class Primitives(With):
 
     # ---- start and close ----
 
-    def start(self, timeout: float | None = None) -> Self:
+    def start(self, timeout: float | timedelta | None = None) -> Self:
         """Connect, and return once a leader is known and the session is open. Raises ``NoLeader`` after ``timeout``.
 
         An object that was closed or failed to start can be started again, and then has a new session. A forked child
@@ -161,7 +163,7 @@ class Primitives(With):
         self._caller = self._caller.successor()
         return True
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: float | timedelta | None = None) -> None:
         """End the session, which releases everything that it holds, and disconnect. This is idempotent.
 
         The object first stops accepting work. Cron functions, claims, and blocks under a lock, leadership or partition
@@ -208,7 +210,9 @@ class Primitives(With):
 
     # ---- what handles are made of ----
 
-    def submit(self, command: Command[R], *, timeout: float | None = None, reminder: Reminder | None = None) -> R:
+    def submit(
+        self, command: Command[R], *, timeout: float | timedelta | None = None, reminder: Reminder | None = None
+    ) -> R:
         """Run ``command`` exactly once and return its answer.
 
         A command that waits, for example for a lock, waits forever by default. After ``timeout`` it raises
@@ -220,7 +224,7 @@ class Primitives(With):
         return self._caller.submit(command, check_patience(timeout), reminder)
 
     def query(
-        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None
+        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
     ) -> R:
         """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
         old, state.
@@ -228,17 +232,21 @@ class Primitives(With):
         return self._caller.query(query, consistency, check_timeout(timeout))
 
     @overload
-    def transaction(self, a: Command[A], /, *, timeout: float | None = None) -> tuple[A]: ...
-    @overload
-    def transaction(self, a: Command[A], b: Command[B], /, *, timeout: float | None = None) -> tuple[A, B]: ...
+    def transaction(self, a: Command[A], /, *, timeout: float | timedelta | None = None) -> tuple[A]: ...
     @overload
     def transaction(
-        self, a: Command[A], b: Command[B], c: Command[C], /, *, timeout: float | None = None
+        self, a: Command[A], b: Command[B], /, *, timeout: float | timedelta | None = None
+    ) -> tuple[A, B]: ...
+    @overload
+    def transaction(
+        self, a: Command[A], b: Command[B], c: Command[C], /, *, timeout: float | timedelta | None = None
     ) -> tuple[A, B, C]: ...
     @overload
-    def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]: ...
+    def transaction(
+        self, *commands: Command[Any], timeout: float | timedelta | None = None
+    ) -> tuple[Any, ...]: ...
 
-    def transaction(self, *commands: Command[Any], timeout: float | None = None) -> tuple[Any, ...]:
+    def transaction(self, *commands: Command[Any], timeout: float | timedelta | None = None) -> tuple[Any, ...]:
         """Run all of the commands or none, and return their answers in order.
 
         The commands may belong to different plugins. Commands that can wait are refused with ``InvalidCommand``.
@@ -291,7 +299,12 @@ class Primitives(With):
         return self._caller.raft_standing()
 
     def tenure(
-        self, *, ttl: float | None, started: float, renewal: Command[Any] | None, recall: Recall | None = None
+        self,
+        *,
+        ttl: float | timedelta | None,
+        started: float,
+        renewal: Command[Any] | None,
+        recall: Recall | None = None,
     ) -> EngineTenure:
         """Start tracking a lock or other hold that was just granted. This is for the authors of plugins.
 
@@ -299,7 +312,8 @@ class Primitives(With):
         alive. ``started`` is the value of ``now()`` from before the hold was requested. Pass ``recall`` if the hold can
         be revoked.
         """
-        return self._caller.tenure(ttl=ttl, started=started, renewal=renewal, recall=recall)
+        ttl_s = None if ttl is None else check_ttl(ttl)
+        return self._caller.tenure(ttl=ttl_s, started=started, renewal=renewal, recall=recall)
 
     def begin_work(self) -> Work:
         """Make a graceful close wait until ``ended()`` is called on the result. This is for the authors of handles."""
@@ -342,10 +356,10 @@ class Primitives(With):
         self,
         name: str,
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         renew: bool = True,
-        lock_delay: float = 0,
+        lock_delay: float | timedelta = 0,
         reentrant: Literal["task", "thread", "session"] | None = None,
         priority: int = 0,
         reason: str | None = None,
@@ -356,10 +370,10 @@ class Primitives(With):
         self,
         name: Callable[..., str],
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         renew: bool = True,
-        lock_delay: float = 0,
+        lock_delay: float | timedelta = 0,
         reentrant: Literal["task", "thread", "session"] | None = None,
         priority: int = 0,
         reason: str | None = None,
@@ -370,10 +384,10 @@ class Primitives(With):
         self,
         name: str | Callable[..., str],
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
         renew: bool = True,
-        lock_delay: float = 0,
+        lock_delay: float | timedelta = 0,
         reentrant: Literal["task", "thread", "session"] | None = None,
         priority: int = 0,
         reason: str | None = None,
@@ -419,19 +433,19 @@ class Primitives(With):
 
     def cron(
         self,
-        spec: str | datetime | None,
+        spec: str | datetime | timedelta | None,
         *,
         name: str,
         timezone: str = "UTC",
         run_on: str = "leader",
         delivery: tauraft.types.Delivery = "at_least_once",
         misfire: tauraft.types.Misfire = "latest",
-        grace: float | None = None,
+        grace: float | timedelta | None = None,
         overlap: tauraft.types.Overlap = "forbid",
         retries: int = 0,
-        backoff: float = 1.0,
-        timeout: float | None = None,
-        jitter: float = 0,
+        backoff: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        jitter: float | timedelta = 0,
         gap: tauraft.types.Gap = "run_after",
         repeat: tauraft.types.Repeat = "first",
     ) -> Callable[[F], F]:
@@ -444,7 +458,7 @@ class Primitives(With):
         plain function runs on a worker thread. In an event loop, a coroutine function runs as a task.
 
         - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or ``@every
-          30s``, or a single moment. None uses the schedule that ``schedules.put(name, ...)`` declared. A wrong spec
+          30s``, a ``timedelta`` as an interval, or a single moment. None uses the schedule that ``schedules.put(name, ...)`` declared. A wrong spec
           raises ``InvalidSpec``, whose ``field`` names the wrong part.
         - ``timezone`` is the zone of a cron line. ``gap`` and ``repeat`` say what happens to the times that daylight
           saving skips or repeats.
@@ -462,7 +476,8 @@ class Primitives(With):
         from tauraft_primitives.cron.messages import Policy
 
         policy = Policy(
-            run_on, delivery, misfire, grace, overlap, retries, backoff, timeout, jitter, gap, repeat
+            run_on, delivery, misfire, as_seconds(grace), overlap, retries, as_seconds(backoff), as_seconds(timeout),
+            as_seconds(jitter), gap, repeat
         )  # fmt: skip
         return self.background(Cron).job(spec, name, timezone, policy)
 
@@ -476,19 +491,23 @@ class Primitives(With):
 
     @overload
     def lock_all(
-        self, names: Sequence[str], *, timeout: float | None = None, ttl: float | None = None
+        self, names: Sequence[str], *, timeout: float | timedelta | None = None, ttl: float | timedelta | None = None
     ) -> tauraft.LockAll: ...
     @overload
     def lock_all(
-        self, names: Callable[..., Sequence[str]], *, timeout: float | None = None, ttl: float | None = None
+        self,
+        names: Callable[..., Sequence[str]],
+        *,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
     ) -> tauraft.HoldDecorator: ...
 
     def lock_all(
         self,
         names: Sequence[str] | Callable[..., Sequence[str]],
         *,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        timeout: float | timedelta | None = None,
+        ttl: float | timedelta | None = None,
     ) -> tauraft.LockAll | tauraft.HoldDecorator:
         """Return a handle that acquires several locks together, and holds none of them while it waits.
 
@@ -498,14 +517,16 @@ class Primitives(With):
         return tauraft.HoldDecorator("lock_all", names, make, several=True) if callable(names) else make(names)
 
     @overload
-    def semaphore(self, name: str, permits: int, *, timeout: float | None = None) -> tauraft.Semaphore: ...
+    def semaphore(
+        self, name: str, permits: int, *, timeout: float | timedelta | None = None
+    ) -> tauraft.Semaphore: ...
     @overload
     def semaphore(
-        self, name: Callable[..., str], permits: int, *, timeout: float | None = None
+        self, name: Callable[..., str], permits: int, *, timeout: float | timedelta | None = None
     ) -> tauraft.HoldDecorator: ...
 
     def semaphore(
-        self, name: str | Callable[..., str], permits: int, *, timeout: float | None = None
+        self, name: str | Callable[..., str], permits: int, *, timeout: float | timedelta | None = None
     ) -> tauraft.Semaphore | tauraft.HoldDecorator:
         """Return the semaphore with this name, which has ``permits`` permits for the whole cluster.
 
@@ -516,12 +537,14 @@ class Primitives(With):
         return tauraft.HoldDecorator("semaphore", name, make) if callable(name) else make(name)
 
     @overload
-    def rwlock(self, name: str, *, timeout: float | None = None) -> tauraft.RwLock: ...
+    def rwlock(self, name: str, *, timeout: float | timedelta | None = None) -> tauraft.RwLock: ...
     @overload
-    def rwlock(self, name: Callable[..., str], *, timeout: float | None = None) -> tauraft.RwDecorators: ...
+    def rwlock(
+        self, name: Callable[..., str], *, timeout: float | timedelta | None = None
+    ) -> tauraft.RwDecorators: ...
 
     def rwlock(
-        self, name: str | Callable[..., str], *, timeout: float | None = None
+        self, name: str | Callable[..., str], *, timeout: float | timedelta | None = None
     ) -> tauraft.RwLock | tauraft.RwDecorators:
         """Return a lock for many readers or one writer. Use it as ``with cluster.rwlock("x").read``.
 
@@ -564,7 +587,7 @@ class Primitives(With):
         self,
         name: str,
         *,
-        min_tenure: float = 0,
+        min_tenure: float | timedelta = 0,
         on_elected: Callable[[tauraft.Term], object] | None = None,
         on_lost: Callable[[tauraft.Term], object] | None = None,
     ) -> tauraft.Election:
@@ -577,7 +600,7 @@ class Primitives(With):
         return tauraft.Election(self, name, min_tenure=min_tenure, on_elected=on_elected, on_lost=on_lost)
 
     def leadership(
-        self, name: str, value: Bytes = b"", *, priority: int = 0, timeout: float | None = None
+        self, name: str, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
     ) -> tauraft.Leading:
         """Return a block that waits to be elected, and resigns when it ends: ``with cluster.leadership("x") as
         term``.
@@ -599,7 +622,7 @@ class Primitives(With):
         """Return a worker that shares ``partitions`` partitions with the other workers of ``group``."""
         return tauraft.Partitioner(self, group, partitions)
 
-    def once(self, name: str, *, ttl: float | None = None) -> tauraft.Once:
+    def once(self, name: str, *, ttl: float | timedelta | None = None) -> tauraft.Once:
         """Return a handle for work that is done only once in the life of the cluster.
 
         - ``ttl``: Seconds after which the stored result is deleted, so that the work can run again. None keeps it.
@@ -620,7 +643,7 @@ class Primitives(With):
 
         return tauraft.KV(Fenced(self, token))
 
-    def lease(self, ttl: float, *, adopt: int | None = None) -> tauraft.Lease:
+    def lease(self, ttl: float | timedelta, *, adopt: int | None = None) -> tauraft.Lease:
         """Acquire a lease that is renewed automatically. Pass ``adopt`` to take over a lease transferred to this
         session.
         """
@@ -628,13 +651,14 @@ class Primitives(With):
 
     # ---- the cluster ----
 
-    def barrier(self, timeout: float = 10) -> int:
+    def barrier(self, timeout: float | timedelta = 10) -> int:
         """Wait until the connected replica has applied all earlier writes, and return the current revision.
 
         This commits an empty command.
         """
+        timeout = as_seconds(timeout)
         if isinstance(timeout, bool) or not isinstance(timeout, int | float):
-            raise TypeError(f"timeout must be a number of seconds, not {type(timeout).__name__}")
+            raise TypeError(f"timeout must be a number of seconds or a timedelta, not {type(timeout).__name__}")
         if not 0 < timeout <= MAX_BARRIER_S:
             raise errors.InvalidBarrier(
                 f"timeout is {timeout:g} s; it must be over 0 and at most {MAX_BARRIER_S:g}; nothing was sent",
@@ -648,7 +672,7 @@ class Primitives(With):
         parameters: Sequence[Any] = (),
         *,
         consistency: Consistency = "linearizable",
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Rows:
         """Run a read-only query in DuckDB's SQL on the cluster's state and history.
 
@@ -678,7 +702,7 @@ class Primitives(With):
         parameters: Sequence[Any],
         as_of: datetime | int | None,
         consistency: Consistency,
-        timeout: float | None,
+        timeout: float | timedelta | None,
     ) -> Rows:
         if not isinstance(query, str):
             raise TypeError(f"query must be str, not {type(query).__name__}")
@@ -764,7 +788,7 @@ class Primitives(With):
         told = self._caller.call("metrics", {}, None)
         return tuple(Sample(name, kind, value, tuple(map(tuple, labels))) for name, kind, value, labels in told)
 
-    def check_thread(self, timeout: float = 5) -> None:
+    def check_thread(self, timeout: float | timedelta = 5) -> None:
         """Check that this process's engine thread responds, without contacting the cluster.
 
         Raises ``Unavailable`` if it does not respond within ``timeout``: the process is blocked, or its host is
@@ -772,7 +796,7 @@ class Primitives(With):
         """
         self._caller.look(lambda host: None, check_timeout(timeout))
 
-    def wait_for_leader(self, timeout: float | None = None) -> Member:
+    def wait_for_leader(self, timeout: float | timedelta | None = None) -> Member:
         """Wait until the cluster has a leader, and return it. Raises ``NoLeader`` after ``timeout``."""
         seconds = check_patience(timeout)
         give_up = None if seconds is None else self.now() + seconds
@@ -796,20 +820,20 @@ class Primitives(With):
 
     # ---- shorthands for the key-value store ----
 
-    def set(self, key: str, value: bytes | str, timeout: float | None = None) -> None:
+    def set(self, key: str, value: bytes | str, timeout: float | timedelta | None = None) -> None:
         """Store a value. This is a shorthand for ``kv.put``."""
         self.kv.put(key, value, timeout=timeout)
 
-    def get(self, key: str, timeout: float | None = None) -> bytes | None:
+    def get(self, key: str, timeout: float | timedelta | None = None) -> bytes | None:
         """Return a key's value, or None if there is no such key. ``kv.get`` also returns its revision."""
         entry = self.kv.get(key, timeout=timeout)
         return None if entry is None else entry.value
 
-    def delete(self, key: str, timeout: float | None = None) -> bool:
+    def delete(self, key: str, timeout: float | timedelta | None = None) -> bool:
         """Delete a key, and return whether it existed."""
         return self.kv.delete(key, timeout=timeout) > 0
 
-    def keys(self, prefix: str = "", timeout: float | None = None) -> list[str]:
+    def keys(self, prefix: str = "", timeout: float | timedelta | None = None) -> list[str]:
         """Return the keys that start with ``prefix``, sorted."""
         return list(self.kv.keys(prefix, timeout=timeout))
 
