@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from tauraft.discovery.discovery import Discoverer
     from tauraft.facade._blocking.cluster import Client
     from tauraft.fsm import FSM
+    from tauraft.http import Route
     from tauraft.storage.log_store import LogStore
     from tauraft.transport.transport import Admission, Transport
 
@@ -198,7 +199,8 @@ def tauraft_authorize(peer: str, namespace: str, action: str, rank: str) -> bool
     """Decide whether ``peer`` may perform ``action``. Return None for no opinion. A single False or an exception
     refuses.
 
-    ``peer`` is an authenticated peer id. For a process on the node's own host, it is the node's id.
+    ``peer`` is an authenticated peer id. For a process on the node's own host, it is the node's id. For a
+    caller of the JSON API, it is ``http:`` followed by the name in its token.
 
     ``rank`` is the rank of the peer's key: ``member``, ``operator`` or ``client``, or ``guest`` for a node with a join
     token. Processes on the node's own host have the rank ``member``, as do all peers of a cluster without keys.
@@ -262,6 +264,15 @@ def tauraft_plotted_metrics() -> list[str]:  # type: ignore[empty-body]
 
     Called when the console of this process starts. If this hook fails, the error is logged and only this plugin's plots
     are empty.
+    """
+
+
+@hookspec
+def tauraft_http_routes() -> list[Route]:  # type: ignore[empty-body]
+    """Return the plugin's routes for the JSON API, made with ``tauraft.http.expose`` or ``tauraft.http.route``.
+
+    Called when the HTTP server of this process starts. The routes run in its event loop, and must not block. If this
+    hook fails, the error is logged and only this plugin's routes are missing.
     """
 
 

@@ -292,6 +292,12 @@ def _routes() -> Iterator[str]:
     numbers = Numbers()
     console = Console(SimpleNamespace(namespace="/raft/surface"), numbers, time.time)
     yield from walk(_application(None, "", console, numbers).routes, "")
+    if _is_there("tauraft.http.contributions"):
+        from tauraft.http.contributions import endpoints_of
+
+        yield "route GET /v1/openapi.json"
+        for endpoint in endpoints_of((), sys.exit):
+            yield f"route {endpoint.route.method} /v1{endpoint.route.path}"
 
 
 # ---- what is installed ----

@@ -18,6 +18,7 @@ from unittest.mock import patch
 import benchmarks.versus_etcd
 from benchmarks.versus_etcd.large import measure_large
 from benchmarks.versus_etcd.of_tauraft import TauraftServers
+from benchmarks.versus_etcd.over_http import measure_http
 from benchmarks.versus_etcd.servers import Servers
 from benchmarks.versus_etcd.small import measure_small
 
@@ -30,20 +31,22 @@ def main() -> None:
         description=benchmarks.versus_etcd.__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("state", choices=["small", "large"], help="which of the two tables to measure")
+    parser.add_argument("state", choices=["small", "large", "http"], help="which table to measure")
     parser.add_argument("--only", choices=["tauraft", "etcd"], help="measure only this system")
-    parser.add_argument("--runs", type=int, help="runs per system; 3 for small and 1 for large by default")
-    parser.add_argument("--seconds", type=float, default=3.0, help="small: the duration of each workload")
+    parser.add_argument("--runs", type=int, help="runs per system; 1 for large and otherwise 3 by default")
+    parser.add_argument("--seconds", type=float, default=3.0, help="small, http: the duration of each workload")
     parser.add_argument("--puts", type=int, default=100_000, help="small: the number of puts before the restart")
     parser.add_argument("--keys", type=int, default=1_000_000, help="large: the number of keys")
     chosen = parser.parse_args()
     workloads: Workloads = partial(measure_large, keys=chosen.keys)
     if chosen.state == "small":
         workloads = partial(measure_small, seconds=chosen.seconds, puts=chosen.puts)
+    elif chosen.state == "http":
+        workloads = partial(measure_http, seconds=chosen.seconds)
     systems: list[type[Servers]] = [] if chosen.only == "etcd" else [TauraftServers]
     if chosen.only != "tauraft":
         systems += _etcd(chosen.state)
-    runs = chosen.runs or (3 if chosen.state == "small" else 1)
+    runs = chosen.runs or (1 if chosen.state == "large" else 3)
     print(_table(asyncio.run(_measure(systems, workloads, runs))))
 
 

@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+import json
+from base64 import b64encode
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aetcd
 
-from benchmarks.versus_etcd.servers import ATTEMPT_S, FOUNDERS, NEWCOMER, TIMEOUT_S, Connection, Servers
+from benchmarks.versus_etcd.servers import (
+    ATTEMPT_S,
+    FOUNDERS,
+    NEWCOMER,
+    TIMEOUT_S,
+    VALUE,
+    Connection,
+    HttpRequest,
+    Servers,
+)
 
 # By default, gRPC waits a second or more before it dials a port again that has refused it.
 _OPTIONS = {"grpc.use_local_subchannel_pool": 1, "grpc.enable_http_proxy": 0}
@@ -31,6 +42,13 @@ class EtcdServers(Servers):
             "--initial-cluster=" + ",".join(f"{member}={self._peer_urls[member]}" for member in members),
             f"--initial-cluster-state={'new' if node in FOUNDERS else 'existing'}",
         ]
+
+    def http_put(self, node: int) -> tuple[int, Callable[[str], HttpRequest]]:
+        def request(key: str) -> HttpRequest:
+            body = json.dumps({"key": b64encode(key.encode()).decode(), "value": b64encode(VALUE).decode()}).encode()
+            return "POST", "/v3/kv/put", body, {}
+
+        return self.ports[node], request
 
     @asynccontextmanager
     async def connect(self, first: int) -> AsyncIterator[Connection]:

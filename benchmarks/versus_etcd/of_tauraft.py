@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from benchmarks.versus_etcd.servers import FOUNDERS, NEWCOMER, Connection, Servers
+from benchmarks.versus_etcd.servers import FOUNDERS, NEWCOMER, VALUE, Connection, HttpRequest, Servers
 from tauraft import AsyncClient
 
 NAMESPACE: Final = "/raft/versus"
@@ -27,7 +29,17 @@ class TauraftServers(Servers):
             f"--data-dir={self.directory / str(node)}",
             f"--listen={self._addresses[node]}",
             *(f"--peer={self._addresses[founder]}" for founder in FOUNDERS),
+            *[f"--http=127.0.0.1:{self.ports[NEWCOMER + 1 + node]}"] * self.serves_http,
         ]
+
+    def http_put(self, node: int) -> tuple[int, Callable[[str], HttpRequest]]:
+        token = subprocess.check_output([sys.executable, "-m", "tauraft", "key", "token"], text=True).strip()
+
+        def request(key: str) -> HttpRequest:
+            body = json.dumps({"value": VALUE.decode()}).encode()
+            return "PUT", f"/v1/kv/{key}", body, {"Authorization": f"Bearer {token}"}
+
+        return self.ports[NEWCOMER + 1 + node], request
 
     def environment(self) -> dict[str, str]:
         return {"TAURAFT_STATE_DIR": str(self.directory / "state")}

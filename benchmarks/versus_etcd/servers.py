@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import ClassVar, Final, Protocol
+from typing import ClassVar, Final, Protocol, TypeAlias
 
 import psutil
 
@@ -21,6 +21,8 @@ POLL_S: Final = 0.02
 POLL_TIMEOUT_S: Final = 20.0
 TIMEOUT_S: Final = 600.0  # for anything that a workload waits for
 ATTEMPT_S: Final = 0.3  # how long a client that must find another node waits for each attempt
+
+HttpRequest: TypeAlias = tuple[str, str, bytes, dict[str, str]]  # the method, path, body and headers
 
 
 class Connection(Protocol):
@@ -43,6 +45,7 @@ class Servers(ABC):
     """The server processes of one cluster, numbered from 0. Leaving the ``with`` block kills them."""
 
     name: ClassVar[str]
+    serves_http = False  # set this before starting the nodes, to use ``http_put``
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -74,6 +77,10 @@ class Servers(ABC):
     @abstractmethod
     async def admit_newcomer(self) -> None:
         """Do what the system requires before the node ``NEWCOMER`` is started."""
+
+    @abstractmethod
+    def http_put(self, node: int) -> tuple[int, Callable[[str], HttpRequest]]:
+        """Return a node's HTTP port, and a function that makes the request to write ``VALUE`` to a key."""
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables that the nodes and their clients need."""

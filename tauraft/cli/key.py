@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import stat
 import time
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def key() -> None:
-    """Create, rotate and inspect keys and join tokens."""
+    """Create, rotate and inspect keys, join tokens and HTTP tokens."""
 
 
 @key.command()
@@ -147,6 +148,39 @@ def invite(target: Target, file: str, uses: int, hours: float, peers: tuple[str,
     invitation = Invitation(os.urandom(8).hex(), cluster_id, uses, int(time.time() + hours * 3600), peers, not learner)
     token = members.invite(invitation.encode()).encode().decode()
     target.show({"join_token": token, "expires_s": invitation.expires_s}, token)
+
+
+@key.command("token")
+@click.argument("file", required=False)
+@click.option(
+    "--rank",
+    type=click.Choice([Rank.CLIENT.word, Rank.OPERATOR.word]),
+    default=Rank.CLIENT.word,
+    help="The rank of the token; client by default.",
+)
+@click.option("--name", default="client", help="Who will use it. Others see this name on its locks and sessions.")
+@click.option(
+    "--hours", type=click.FloatRange(0, 1e6, min_open=True), help="How long it is valid; as long as the key by default."
+)
+@pass_target
+def http_token(target: Target, file: str | None, rank: str, name: str, hours: float | None) -> None:
+    """Print a bearer token for the JSON API, made from the key in FILE.
+
+    Without FILE, the configured key is used, or else this user's default key. The token does not reveal the key. It is
+    valid until the key is rotated out. Of several keys in FILE, the last is used, which is the new one during a rotation.
+    """
+    from tauraft.config import client_options
+    from tauraft.http.tokens import NEVER, Bearer, make_token
+    from tauraft.storage.user_key import user_key
+
+    keys = read_keys(file) if file else client_options("/raft/any", target.keys()).encryption_key
+    try:
+        expires_s = NEVER if hours is None else math.ceil(time.time() + hours * 3600)
+        signer = keys[-1] if keys else Key(Rank.MEMBER, user_key())
+        token = make_token(signer, Bearer(Rank[rank.upper()], name, expires_s))
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    target.show({"token": token, "rank": rank, "name": name, "expires_s": expires_s or None}, token)
 
 
 @key.command()

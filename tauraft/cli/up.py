@@ -33,6 +33,13 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h of g
 # this command may change it, because an application's own cyclic garbage would be freed that much later.
 COLLECT_AFTER = 10_000
 
+_HTTP_OPTIONS = {
+    "http_cert": "cert_file",
+    "http_key": "key_file",
+    "http_behind_proxy": "behind_proxy",
+    "http_connections": "max_connections",
+}
+
 
 @click.command()
 @click.argument("namespace_argument", metavar="NAMESPACE", required=False)
@@ -59,8 +66,16 @@ COLLECT_AFTER = 10_000
 @click.option("--insecure", is_flag=True, help="Allow listening beyond loopback without a key.")
 @plugin_option
 @click.option(
-    "--http", metavar="HOST:PORT", help="Serve the console, /livez, /readyz and /metrics there. Needs tauraft[http]."
+    "--http",
+    metavar="HOST:PORT",
+    help="Serve the JSON API, the console, /livez, /readyz and /metrics there. Needs tauraft[http].",
 )
+@click.option("--http-cert", metavar="FILE", help="Serve HTTPS with this certificate, in PEM format.")
+@click.option("--http-key", metavar="FILE", help="The private key of --http-cert, unless that file contains it.")
+@click.option(
+    "--http-behind-proxy", is_flag=True, help="Serve the JSON API beyond loopback without TLS, which a proxy provides."
+)
+@click.option("--http-connections", type=int, metavar="N", help="The limit on open HTTP connections. [256]")
 @pass_target
 def up(
     target: Target, /, namespace_argument: str | None, plugins: tuple[str, ...], http: str | None, **options: Any
@@ -69,6 +84,9 @@ def up(
 
     SIGTERM or SIGINT shuts it down gracefully. A second signal ends it at once.
     """
+    http_options = {name: options.pop(flag) for flag, name in _HTTP_OPTIONS.items()}
+    if http is None and any(http_options.values()):
+        raise click.UsageError("the --http-... options need --http HOST:PORT")
     say_what_is_logged(target.as_json)
     give_back_freed_memory()
     # Startup creates little garbage, and collecting at the usual rate would take a tenth of the startup time.
@@ -85,7 +103,7 @@ def up(
             said.setdefault("label", "tauraft up")
         made = tauraft.Cluster(namespace_argument or target.required_namespace(), **said)
         # A node that lacks a plugin, perhaps after a downgrade, still votes: the others may need its vote.
-        with served(made, http) as server, closing(made.start(waits_for_plugins=True)) as cluster:
+        with served(made, http, **http_options) as server, closing(made.start(waits_for_plugins=True)) as cluster:
             ready = {
                 "event": "ready",
                 "namespace": cluster.namespace,
@@ -97,7 +115,7 @@ def up(
             where = " ".join(cluster.addresses)
             if server is not None:
                 ready["http"] = server.address
-                where += f", http://{server.address}"
+                where += f", {server.url}"
             try:
                 target.show(ready, f"{cluster.namespace} is up: {cluster.state}, {where}; Ctrl-C ends it")
             except OSError:  # a full disk, or no reader: the node runs on
@@ -110,13 +128,13 @@ def up(
                 cluster.wait_until_stopped()
 
 
-def served(cluster: Cluster, address: str | None) -> AbstractContextManager[Server | None]:
+def served(cluster: Cluster, address: str | None, **options: Any) -> AbstractContextManager[Server | None]:
     if address is None:
         return nullcontext()
     import tauraft.http
 
     try:
-        return tauraft.http.serve(cluster, address)
+        return tauraft.http.serve(cluster, address, **options)
     except ModuleNotFoundError as missing:
         raise click.UsageError(str(missing)) from missing
 

@@ -1,32 +1,52 @@
-"""Serves a node's health checks and metrics over HTTP: ``/livez``, ``/readyz`` and ``/metrics``.
-
-The endpoints are meant for load balancers, process supervisors and Prometheus::
+"""Serves a cluster over HTTP: the JSON API at ``/v1``, the console, and ``/livez``, ``/readyz`` and ``/metrics``.
 
     with tauraft.Cluster("/raft/app") as cluster, tauraft.http.serve(cluster, "127.0.0.1:8080"):
         ...
 
 `tauraft up --http` does the same. Serving needs the extra ``tauraft[http]``, whose packages are imported only by
-``serve``. This package uses only the public API, and builds its responses from ``cluster.metrics()``.
+``serve``. A plugin adds to the JSON API with ``expose`` or ``route``, in its hook ``tauraft_http_routes``.
 """
 
 from __future__ import annotations
 
+import os
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
+
+from tauraft.http.json_forms import Int32
+from tauraft.http.routes import Call, Event, Route, expose, route
 
 if TYPE_CHECKING:
     from tauraft.http.server import Server, Source
 
-__all__ = ["serve"]
+__all__ = ["Call", "Event", "Int32", "Route", "expose", "route", "serve"]
 
 
-def serve(cluster: Source, address: str = "127.0.0.1:8080") -> Server:
+def serve(
+    cluster: Source,
+    address: str = "127.0.0.1:8080",
+    *,
+    others: Sequence[Source] = (),
+    cert_file: str | os.PathLike[str] | None = None,
+    key_file: str | os.PathLike[str] | None = None,
+    behind_proxy: bool = False,
+    max_connections: int | None = None,
+) -> Server:
     """Start an HTTP server for ``cluster`` in a background thread. It runs until the returned server is closed.
 
     ``address`` has the form HOST:PORT, where port 0 selects any free port. You may call this before the cluster is
     started, and `/readyz` then reports when it is ready. Anyone who can reach the address can read the metrics, which
     include the names of hosts, queues and jobs, but no stored values.
 
-    Raises ``InvalidOption`` if the address cannot be used, and ``ModuleNotFoundError`` if the extra ``tauraft[http]``
+    The JSON API always needs a token (`tauraft key token`). Beyond loopback, it is off unless you pass ``cert_file`` or
+    ``behind_proxy``.
+
+    - ``others``: More namespaces for the JSON API, which a request selects with ``?namespace=``.
+    - ``cert_file``, ``key_file``: Serve HTTPS with this certificate and its private key, both in PEM format.
+    - ``behind_proxy``: Declare that a proxy provides TLS, and that the path from it to this server is private.
+    - ``max_connections``: The limit on open connections, 256 by default. Three quarters of them may wait or watch.
+
+    Raises ``InvalidOption`` if an argument cannot be used, and ``ModuleNotFoundError`` if the extra ``tauraft[http]``
     is not installed.
     """
     try:
@@ -37,4 +57,12 @@ def serve(cluster: Source, address: str = "127.0.0.1:8080") -> Server:
         raise ModuleNotFoundError(
             f"HTTP needs {missing.name}, which is not installed: pip install 'tauraft[http]'", name=missing.name
         ) from None
-    return Server(cluster, address)
+    return Server(
+        cluster,
+        address,
+        others=others,
+        cert_file=cert_file,
+        key_file=key_file,
+        behind_proxy=behind_proxy,
+        max_connections=max_connections,
+    )

@@ -1,13 +1,13 @@
 """Limits the number of HTTP connections, because anyone may open one and each uses a file descriptor of the node.
 
-A new connection is always accepted and the oldest one is evicted, so that a supervisor's `/livez` request is always
-answered. Browsers reconnect automatically.
+A new connection is always accepted and another one is evicted, so that a supervisor's `/livez` request is always
+answered. The oldest connection without a valid token goes first, so strangers cannot interrupt the JSON API's callers.
+Browsers reconnect automatically.
 """
 
 from __future__ import annotations
 
 import asyncio
-from operator import attrgetter
 from typing import Any, Final
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
@@ -16,17 +16,40 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 MOST_CONNECTIONS: Final = 256
 BACKLOG: Final = 64  # this many connections are accepted at once before any is evicted
 
+# The keys that the JSON API sets in a request's ASGI scope.
+IS_AUTHENTICATED: Final = "tauraft.is_authenticated"
+IS_LONG: Final = "tauraft.is_long"  # the request waits or streams, and is cancelled if its connection is closed
+
 
 class Connection(H11Protocol):
-    """An HTTP connection that records when it was opened, and evicts the oldest connection if there are too many."""
+    """An HTTP connection that evicts another one if there are more than ``most``."""
 
+    most = MOST_CONNECTIONS
     since: float
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         self.since = self.loop.time()
         super().connection_made(transport)
-        if len(self.connections) > MOST_CONNECTIONS:
+        if len(self.connections) > self.most:
             everyone: Any = self.connections  # all of them are instances of this class
-            oldest = min(everyone, key=attrgetter("since"))
-            self.connections.discard(oldest)
-            oldest.transport.abort()
+            strangers = sum(not one._has(IS_AUTHENTICATED) for one in everyone)
+            # New connections are strangers too, so they need some room even if idle callers could fill it all.
+            spares_callers = strangers > self.most // 8
+            evicted = min(everyone, key=lambda one: one._claim(spares_callers))
+            self.connections.discard(evicted)
+            evicted.transport.abort()
+
+    def shutdown(self) -> None:
+        """Close at once if the request might take minutes. The client retries at another member."""
+        if self._has(IS_LONG) and not self.cycle.response_complete:
+            self.transport.abort()
+        else:
+            super().shutdown()
+
+    def _has(self, mark: str) -> bool:
+        return self.scope is not None and mark in self.scope
+
+    def _claim(self, spares_callers: bool) -> tuple[bool, bool, float]:
+        """Order the connections for eviction. A request that has a valid token and is in progress comes last."""
+        is_caller = self._has(IS_AUTHENTICATED)
+        return is_caller and not self.cycle.response_complete, is_caller == spares_callers, self.since

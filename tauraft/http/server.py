@@ -1,16 +1,19 @@
 """Runs the HTTP server: uvicorn in its own thread, with an event loop that is independent of the engine's.
 
 The cluster object may be blocking or async. Blocking methods are called in worker threads, and async methods in the
-server's event loop.
+server's event loop. The JSON API awaits the engine directly with either kind.
 """
 
 from __future__ import annotations
 
 import logging
+import os
+import resource
 import socket
+import ssl
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias
@@ -21,43 +24,72 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, RedirectResponse
 from starlette.routing import Mount, Route
+from starlette.types import ASGIApp, Receive, Scope, Send
 
-from tauraft.addresses import normal
+from tauraft.addresses import is_loopback, normal
 from tauraft.console.application import Console
 from tauraft.console.html import ROOT
 from tauraft.console.numbers import EVERY_S, Numbers
 from tauraft.console.page import Reach
 from tauraft.errors import InvalidOption, Refused, TauraftError
 from tauraft.http.answers import exposition, why_not_ready
-from tauraft.http.connections import BACKLOG, Connection
+from tauraft.http.api import ROOT as API_ROOT, Api
+from tauraft.http.connections import BACKLOG, MOST_CONNECTIONS, Connection
 from tauraft_primitives.console.messages import Serve
 
 if TYPE_CHECKING:
-    from tauraft import AsyncClient, AsyncCluster, Client, Cluster
+    from tauraft.facade._blocking.cluster import Client, Cluster
+    from tauraft.facade.cluster import AsyncClient, AsyncCluster
 
 Source: TypeAlias = "Cluster | AsyncCluster | Client | AsyncClient"
 _log: Final = logging.getLogger(__name__)
 CLOSE_TIMEOUT_S: Final = 1
+IDLE_TIMEOUT_S: Final = 75  # longer than clients and proxies keep an idle connection, so that they close it first
+LEAST_CONNECTIONS: Final = 16
 THREADS: Final = 4
+_API_OFF: Final = (
+    "the JSON API is off, because this address is not loopback and tokens would travel unencrypted. Start the server with "
+    "--http-cert and --http-key, or with --http-behind-proxy if a proxy in front of it provides TLS"
+)
 TEXT_FORMAT: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class Server:
     """A running HTTP server. It serves until ``close`` is called or its ``with`` block exits.
 
-    ``address`` is the address that it listens on, with the actual port if port 0 was requested.
+    ``address`` is the address that it listens on, with the actual port if port 0 was requested. ``url`` is the same with
+    ``http://`` or ``https://`` in front.
     """
 
-    def __init__(self, cluster: Source, address: str) -> None:
+    def __init__(
+        self,
+        cluster: Source,
+        address: str,
+        *,
+        others: Sequence[Source] = (),
+        cert_file: str | os.PathLike[str] | None = None,
+        key_file: str | os.PathLike[str] | None = None,
+        behind_proxy: bool = False,
+        max_connections: int | None = None,
+    ) -> None:
+        clusters = _distinct([cluster, *others])
+        most = _checked_connections(max_connections)
+        tls = _tls_context(cert_file, key_file)
         self._socket = _bound(address)
         host, port = self._socket.getsockname()[:2]
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.url = f"{'http' if tls is None else 'https'}://{self.address}"
+        is_protected = tls is not None or behind_proxy or is_loopback(normal(self.address))
+        api = Api(clusters, time.time, most, "" if is_protected else _API_OFF)
         numbers = Numbers()
         self._console = Console(cluster, numbers, time.time)
+        # Earlier releases of `tauraft console` know only plain addresses, and skip one with a scheme as unreachable.
+        announced = self.address if tls is None else self.url
         config = uvicorn.Config(
-            _application(cluster, self.address, self._console, numbers),
+            _with_api(api, _application(cluster, announced, self._console, numbers)),
             loop="asyncio",
-            http=Connection,
+            http=type("Connection", (Connection,), {"most": most}),
+            timeout_keep_alive=IDLE_TIMEOUT_S,
             backlog=BACKLOG,
             ws="none",
             lifespan="on",
@@ -66,6 +98,8 @@ class Server:
             server_header=False,
             timeout_graceful_shutdown=CLOSE_TIMEOUT_S,
         )
+        config.load()
+        config.ssl = tls
         self._server = uvicorn.Server(config)
         self._thread = threading.Thread(
             target=self._server.run, kwargs={"sockets": [self._socket]}, name="tauraft-http", daemon=True
@@ -86,6 +120,56 @@ class Server:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _distinct(clusters: list[Source]) -> list[Source]:
+    namespaces = [one.namespace for one in clusters]
+    if len(set(namespaces)) < len(namespaces):
+        raise InvalidOption(f"each namespace can be served once, got {', '.join(namespaces)}", option="others")
+    return clusters
+
+
+def _checked_connections(wanted: int | None) -> int:
+    """Leave half of the process's file descriptors to the node, which stops if it cannot open its own files."""
+    if wanted is None:
+        return MOST_CONNECTIONS
+    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if type(wanted) is not int or wanted < LEAST_CONNECTIONS or 0 <= files < 2 * wanted:
+        raise InvalidOption(
+            f"the limit on HTTP connections must be from {LEAST_CONNECTIONS} to half of `ulimit -n`, which is {files}; "
+            f"got {wanted!r}",
+            option="max_connections",
+        )
+    return wanted
+
+
+def _tls_context(
+    cert_file: str | os.PathLike[str] | None, key_file: str | os.PathLike[str] | None
+) -> ssl.SSLContext | None:
+    if cert_file is None:
+        if key_file is not None:
+            raise InvalidOption("a TLS key needs its certificate: pass --http-cert or cert_file=", option="cert_file")
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(cert_file, key_file, password="")  # without a password, OpenSSL would prompt for one
+    except OSError as error:
+        raise InvalidOption(
+            f"expected a certificate in {cert_file} and its unencrypted key in {key_file or cert_file}, both in PEM "
+            f"format: {error}; nothing was started",
+            option="cert_file",
+        ) from error
+    return context
+
+
+def _with_api(api: Api, others: ASGIApp) -> ASGIApp:
+    """Send ``/v1`` to the API. A ``Mount`` would match the unquoted path, and fail on a key that contains a newline."""
+
+    async def dispatch(scope: Scope, receive: Receive, send: Send) -> None:
+        is_api = scope["type"] == "http" and f"{scope['path']}/".startswith(f"{API_ROOT}/")
+        await (api if is_api else others)(scope, receive, send)
+
+    return dispatch
 
 
 def _bound(address: str) -> socket.socket:

@@ -36,7 +36,7 @@ def test_every_hook_says_where_it_is_called() -> None:
     for name, hook in vars(hookspecs).items():
         if name.startswith("tauraft_"):
             assert hook.__doc__ and re.search(
-                r"engine|hook thread|command line|console", " ".join(hook.__doc__.split())
+                r"engine|hook thread|command line|console|HTTP server", " ".join(hook.__doc__.split())
             ), name
 
 

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 
 CONNECT_TIMEOUT_S: Final = 2.0
+TLS: Final = "https://"  # the prefix of an address that is served with TLS
 
 
 @click.command()
@@ -62,7 +63,8 @@ def console(client: Client, read_only: bool, no_browser: bool) -> Output:
     addresses = addresses_from(served, me)
     answering = next(filter(_answers, addresses), None)
     is_reached = answering is not None
-    address = f"http://{answering or addresses[0]}/console/enter?code={code}"
+    chosen = answering or addresses[0]
+    address = f"{chosen if chosen.startswith(TLS) else f'http://{chosen}'}/console/enter?code={code}"
     has_opened = is_reached and not no_browser and webbrowser.open(address)
     advice = (
         "" if is_reached else f"\nThat address is not reachable from this host. Try an SSH tunnel: {_tunnel(served[0])}"
@@ -77,16 +79,16 @@ def addresses_from(served: Sequence[Serving], me: Owner) -> list[str]:
     """
     found = []
     for one in sorted(served, key=lambda one: one.host != me.host):
-        host, _, port = one.address.rpartition(":")
+        host, _, port = one.address.removeprefix(TLS).rpartition(":")
         if host in ("0.0.0.0", "[::]"):
             host = "127.0.0.1" if one.host == me.host else one.host
-        found.append(f"{host}:{port}")
+        found.append(f"{TLS * one.address.startswith(TLS)}{host}:{port}")
     return found
 
 
 def _answers(address: str) -> bool:
     """Return whether the address accepts connections. Its node may have just died, or listen only on loopback."""
-    host, _, port = address.rpartition(":")
+    host, _, port = address.removeprefix(TLS).rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
     except OSError:
@@ -95,4 +97,4 @@ def _answers(address: str) -> bool:
 
 
 def _tunnel(one: Serving) -> str:
-    return f"ssh -L {one.address.rpartition(':')[2]}:{one.address} {one.host}"
+    return f"ssh -L {one.address.rpartition(':')[2]}:{one.address.removeprefix(TLS)} {one.host}"

@@ -9,6 +9,7 @@ from tauraft.hookspecs import hookimpl, lazy_attributes
 if TYPE_CHECKING:
     from tauraft.cli import CommandGroup
     from tauraft.fsm import FSM
+    from tauraft.http import Route
 
 __getattr__ = lazy_attributes(__name__, Counters="tauraft_plugins.counters.fsm", Ids="tauraft_plugins.counters.fsm")
 
@@ -23,3 +24,10 @@ def tauraft_fsms() -> list[type[FSM]]:
 @hookimpl
 def tauraft_cli(group: CommandGroup) -> None:
     group.add_lazy_command("counter", "tauraft_plugins.counters.cli:counter", "Add to a counter, or read it.")
+
+
+@hookimpl
+def tauraft_http_routes() -> list[Route]:
+    from tauraft_plugins.counters.routes import ROUTES
+
+    return list(ROUTES)

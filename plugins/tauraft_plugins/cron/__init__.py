@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
+    from tauraft.http import Route
 
 __getattr__ = lazy_attributes(__name__, Cron="tauraft_plugins.cron.fsm")
 
@@ -41,3 +42,10 @@ def tauraft_doctor(client: Client) -> Iterable[Finding]:
     from tauraft_plugins.cron.doctor import check
 
     return check(client)
+
+
+@hookimpl
+def tauraft_http_routes() -> list[Route]:
+    from tauraft_plugins.cron.routes import ROUTES
+
+    return list(ROUTES)

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
+    from tauraft.http import Route
 
 __getattr__ = lazy_attributes(__name__, Elections="tauraft_plugins.elections.fsm")
 
@@ -33,3 +34,10 @@ def tauraft_console_pages() -> list[ConsolePage]:
     from tauraft_plugins.elections.page import PAGE
 
     return [PAGE]
+
+
+@hookimpl
+def tauraft_http_routes() -> list[Route]:
+    from tauraft_plugins.elections.routes import ROUTES
+
+    return list(ROUTES)

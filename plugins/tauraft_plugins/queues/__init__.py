@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
+    from tauraft.http import Route
 
 __getattr__ = lazy_attributes(__name__, Queues="tauraft_plugins.queues.fsm")
 
@@ -38,3 +39,10 @@ def tauraft_console_pages() -> list[ConsolePage]:
 @hookimpl
 def tauraft_plotted_metrics() -> list[str]:
     return ["tauraft_queue_items", "tauraft_queue_oldest_seconds"]
+
+
+@hookimpl
+def tauraft_http_routes() -> list[Route]:
+    from tauraft_plugins.queues.routes import ROUTES
+
+    return list(ROUTES)

@@ -334,7 +334,7 @@ class Election:
         """
         has_begun = since_revision is not None
         watch = self._holder.watch(TERMS, key=self.name, since_revision=since_revision, with_state=not has_begun)
-        return watch.map(_leaders)
+        return watch.map(leaders_of)
 
     def _term(self) -> Term:
         for term in reversed(self._terms):
@@ -416,7 +416,8 @@ def _under(leadership: Leading, main: Callable[[Term], Returned[R]]) -> R:
     return results[0]
 
 
-def _leaders(told: Frame[str, TermRow] | State[str, TermRow]) -> Iterator[Leader | None]:
+def leaders_of(told: Frame[str, TermRow] | State[str, TermRow]) -> Iterator[Leader | None]:
+    """Convert what a watch on one row of ``TERMS`` yields to the successive leaders."""
     if isinstance(told, State):
         yield _leader_of(next((row for _, row in told.rows), None))
         return

@@ -333,7 +333,7 @@ class AsyncElection:
         """
         has_begun = since_revision is not None
         watch = self._holder.watch(TERMS, key=self.name, since_revision=since_revision, with_state=not has_begun)
-        return watch.map(_leaders)
+        return watch.map(leaders_of)
 
     def _term(self) -> AsyncTerm:
         for term in reversed(self._terms):
@@ -415,7 +415,8 @@ async def _under(leadership: AsyncLeading, main: Callable[[AsyncTerm], AsyncRetu
     return results[0]
 
 
-def _leaders(told: Frame[str, TermRow] | State[str, TermRow]) -> Iterator[Leader | None]:
+def leaders_of(told: Frame[str, TermRow] | State[str, TermRow]) -> Iterator[Leader | None]:
+    """Convert what a watch on one row of ``TERMS`` yields to the successive leaders."""
     if isinstance(told, State):
         yield _leader_of(next((row for _, row in told.rows), None))
         return

@@ -312,11 +312,11 @@ class KV:
         if key is not None and prefix is not None:
             raise errors.InvalidArgument("pass either key or prefix, not both; nothing was sent", option="key")
         if key is not None:
-            return self._cluster.watch(KEYS, key=check_name(key, "key"), since_revision=since_revision).map(_events_of)
+            return self._cluster.watch(KEYS, key=check_name(key, "key"), since_revision=since_revision).map(events_of)
         start = _check_prefix("" if prefix is None else prefix)
         return self._cluster.watch(
             KEYS, low=start or None, high=after_prefix(start), since_revision=since_revision
-        ).map(_events_of)
+        ).map(events_of)
 
     def batch(self, *, timeout: float | timedelta | None = None) -> Batching:
         """Collect writes in a block, and commit them atomically when it exits: ``with kv.batch() as b``.
@@ -402,7 +402,8 @@ def after_prefix(prefix: str) -> str | None:
     return None
 
 
-def _events_of(found: Frame[str, Row] | State[str, Row]) -> Iterator[events.Event]:
+def events_of(found: Frame[str, Row] | State[str, Row]) -> Iterator[events.Event]:
+    """Convert what a watch on ``KEYS`` yields to events."""
     now_ns, revision = found.now_ns, found.revision
     if isinstance(found, State):
         yield events.Resync(revision, tuple(row.entry(key, now_ns) for key, row in found.rows))

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
+    from tauraft.http import Route
 
 
 @hookimpl
@@ -32,6 +33,14 @@ def tauraft_console_pages() -> list[ConsolePage]:
     from acme_tickets.page import PAGE
 
     return [PAGE]
+
+
+@hookimpl
+def tauraft_http_routes() -> list[Route]:
+    from acme_tickets.fsm import TicketsV2
+    from tauraft.http import expose
+
+    return expose(TicketsV2)
 
 
 @hookimpl

@@ -1,0 +1,64 @@
+"""The elections' routes in the JSON API."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Final
+
+from tauraft.fsm.checks import check_name
+from tauraft.http import Call, Event, Int32, route
+from tauraft_primitives.elections.handle import leaders_of
+from tauraft_primitives.elections.messages import TERMS, AskElection, Campaign, ElectionInfo, Leader, Proclaim, Resign
+
+
+@dataclass(frozen=True, slots=True)
+class Elected:
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderChange:
+    leader: Leader | None
+
+
+@route("POST", "/elections/{name}/campaign", needs_session=True, waits=True)
+async def campaign(call: Call, name: str, value: bytes = b"", priority: Int32 = 0) -> Elected:
+    """Become the leader, publish `value`, and return the term's fencing token.
+
+    This fails with `wait-timeout` if the session is not elected within `wait` seconds. It leads until it resigns or ends.
+    """
+    return Elected((await call.wait_for(Campaign(name, value, priority, who=call.who))).token)
+
+
+@route("POST", "/elections/{name}/proclaim", needs_session=True)
+async def proclaim(call: Call, name: str, token: int, value: bytes) -> None:
+    """Change the leader's published value. This fails with `not-holder` unless the session leads with `token`."""
+    await call.submit(Proclaim(check_name(name), token, value))
+
+
+@route("POST", "/elections/{name}/resign", needs_session=True)
+async def resign(call: Call, name: str, token: int) -> None:
+    """Give up leadership. This fails with `not-holder` unless the session leads with `token`."""
+    await call.submit(Resign(check_name(name), token))
+
+
+@route("GET", "/elections/{name}")
+async def get_election(call: Call, name: str) -> ElectionInfo:
+    """Show the leader, and the candidates in the order in which they will be elected."""
+    return await call.query(AskElection(check_name(name)))
+
+
+@route("GET", "/watch/elections/{name}")
+async def watch_election(call: Call, name: str) -> AsyncIterator[Event[LeaderChange]]:
+    """Watch the leader. The first event has the current one, unless the stream resumes."""
+    since = call.last_event_id
+    async with call.watch(TERMS, key=check_name(name), since_revision=since, with_state=since is None) as watch:
+        if since is not None:
+            yield Event(since)
+        async for found in watch:
+            *_, leader = leaders_of(found)
+            yield Event(found.revision, LeaderChange(leader))
+
+
+ROUTES: Final = (campaign, proclaim, resign, get_election, watch_election)

@@ -1,0 +1,85 @@
+"""The locks' routes in the JSON API."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final
+
+from tauraft.fsm.checks import check_name
+from tauraft.http import Call, Int32, route
+from tauraft.types import Owner
+from tauraft_primitives.locks.messages import Acquire, Break, Holds, Info, Release
+
+
+@dataclass(frozen=True, slots=True)
+class Acquired:
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class Lock:
+    name: str
+    holder: Owner | None
+    token: int | None
+    reason: str | None
+    since: datetime | None
+    waiters: tuple[Owner, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Validity:
+    valid: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Broken:
+    token: int | None
+
+
+@route("POST", "/locks/{name}/acquire", needs_session=True, waits=True)
+async def acquire_lock(
+    call: Call, name: str, reason: str | None = None, priority: Int32 = 0, lock_delay: float = 0.0
+) -> Acquired:
+    """Acquire a lock, and return its fencing token. The session holds it until it is released or the session ends.
+
+    This fails with `wait-timeout` if the lock is not free within `wait` seconds. Waiters with a higher `priority` go
+    first. If the session expires, nobody gets the lock for another `lock_delay` seconds.
+    """
+    # Each request is a party of its own. Otherwise two tasks that share a session would look like a deadlock.
+    command = Acquire(name, None, lock_delay, priority, reason, call.who, party=call.number)
+    return Acquired((await call.wait_for(command)).token)
+
+
+@route("POST", "/locks/{name}/release", needs_session=True)
+async def release_lock(call: Call, name: str, token: int) -> None:
+    """Release a lock. This fails with `not-holder` unless the session holds it with `token`."""
+    await call.submit(Release(check_name(name), token))
+
+
+@route("GET", "/locks/{name}")
+async def get_lock(call: Call, name: str) -> Lock:
+    """Show who holds a lock, and who waits for it."""
+    info = await call.query(Info(check_name(name)))
+    return Lock(info.name, info.holder, info.token, info.reason, info.since, info.waiters)
+
+
+@route("GET", "/locks/{name}/tokens/{token}")
+async def check_lock_token(call: Call, name: str, token: int) -> Validity:
+    """Check whether `token` still holds the lock.
+
+    A holder should check this with each keepalive, and release the lock if an operator has broken it.
+    """
+    return Validity(await call.query(Holds(check_name(name), token)))
+
+
+@route("POST", "/locks/{name}/break", rank="operator")
+async def break_lock(call: Call, name: str, reason: str, token: int | None = None) -> Broken:
+    """Invalidate the holder's token, and return it. The lock is free once the holder releases it or its session ends.
+
+    With `token`, this fails with `not-holder` if the lock has changed hands.
+    """
+    return Broken(await call.submit(Break(name, reason, call.who, token)))
+
+
+ROUTES: Final = (acquire_lock, release_lock, get_lock, check_lock_token, break_lock)

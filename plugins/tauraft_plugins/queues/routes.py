@@ -1,0 +1,179 @@
+"""The queues' routes in the JSON API. A claim is identified by its token alone, so its routes do not name the queue."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from tauraft.errors import Refused, StaleClaim, WaitTimeout
+from tauraft.http import Call, Int32, route
+from tauraft_primitives.queues.messages import (
+    Ack,
+    Bury,
+    Enqueue,
+    Enqueued,
+    Extend,
+    ItemInfo,
+    ItemStatus,
+    Nack,
+    Peek,
+    Purge,
+    Redrive,
+    Stats,
+    Swept,
+    TakeItems,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    token: int
+    id: str
+    body: bytes
+    headers: Mapping[str, str]
+    group: str | None
+    attempts: Int32
+
+
+@dataclass(frozen=True, slots=True)
+class Claims:
+    claims: tuple[Claim, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Queue:
+    ready: Int32
+    delayed: Int32
+    claimed: Int32
+    dead: Int32
+    oldest_age: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class ItemChanged:
+    previous_state: ItemStatus
+
+
+@route("POST", "/queues/{queue}/items")
+async def put_item(
+    call: Call,
+    queue: str,
+    body: bytes,
+    id: str | None = None,
+    priority: Int32 = 0,
+    delay: float = 0.0,
+    group: str | None = None,
+    dedupe_for: float | None = None,
+    ttl: float | None = None,
+    headers: Mapping[str, str] | None = None,
+) -> Enqueued:
+    """Add an item to a queue.
+
+    If the queue already has an item with this `id`, nothing is added, and `duplicate` is true. The options are those of
+    Python's `queue.put`, with times in seconds.
+    """
+    return await call.submit(Enqueue(queue, body, id, delay, priority, group, dedupe_for, ttl, headers or {}))
+
+
+@route("POST", "/queues/{queue}/claim", needs_session=True, waits=True)
+async def claim_items(
+    call: Call, queue: str, n: Int32 = 1, visibility: float = 30.0, groups: tuple[str, ...] | None = None
+) -> Claims:
+    """Claim up to `n` items (1 by default). `claims` is empty if none is ready within `wait` seconds.
+
+    An item is delivered again unless it is acknowledged within `visibility` seconds (30 by default), and before the
+    session ends.
+    """
+    try:
+        taken = await call.wait_for(TakeItems(queue, visibility, n, groups, wait=True))
+    except WaitTimeout:
+        taken = ()
+    return Claims(tuple(Claim(one.token, one.id, one.body, one.headers, one.group, one.attempts) for one in taken))
+
+
+@route("GET", "/queues/{queue}")
+async def get_queue(call: Call, queue: str) -> Queue:
+    """Count a queue's items in each state. `oldest_age` is in seconds."""
+    stats = await call.submit(Stats(queue))
+    return Queue(stats.ready, stats.delayed, stats.claimed, stats.dead, stats.oldest_age)
+
+
+@route("GET", "/queues/{queue}/items/{id}")
+async def get_item(call: Call, queue: str, id: str) -> ItemInfo:
+    """Show one item in any state, without claiming it."""
+    found = await call.query(Peek(queue, id))
+    if found is None or found.info is None:
+        raise _unknown(queue, id)
+    return found.info
+
+
+@route("DELETE", "/queues/{queue}/items/{id}")
+async def cancel_item(
+    call: Call, queue: str, id: str, interrupt: bool = False, if_revision: int | None = None
+) -> ItemChanged:
+    """Cancel a ready, delayed or dead-lettered item or, with `interrupt`, a claimed one.
+
+    This fails with `wrong-state` for an item in another state.
+    """
+    return _changed(await call.submit(Purge(queue, id=id, if_revision=if_revision, interrupt=interrupt)), queue, id)
+
+
+@route("POST", "/queues/{queue}/items/{id}/reschedule")
+async def reschedule_item(
+    call: Call, queue: str, id: str, delay: float = 0.0, if_revision: int | None = None
+) -> ItemChanged:
+    """Make a ready, delayed or dead-lettered item available in `delay` seconds.
+
+    This fails with `wrong-state` for an item in another state.
+    """
+    return _changed(await call.submit(Redrive(queue, 1, id=id, if_revision=if_revision, delay=delay)), queue, id)
+
+
+@route("POST", "/claims/{token}/ack")
+async def ack_claim(call: Call, token: int) -> None:
+    """Acknowledge a claimed item, which removes it. This fails with `stale-claim` if the claim has ended."""
+    await call.submit(Ack(token))
+
+
+@route("POST", "/claims/{token}/nack")
+async def nack_claim(call: Call, token: int, delay: float = 0.0, reason: str | None = None) -> None:
+    """Return a claimed item to its queue, to be delivered again after `delay` seconds. This counts as an attempt."""
+    await call.submit(Nack(token, delay, reason))
+
+
+@route("POST", "/claims/{token}/snooze")
+async def snooze_claim(call: Call, token: int, delay: float, reason: str | None = None) -> None:
+    """Return a claimed item to its queue for `delay` seconds, without using up an attempt."""
+    await call.submit(Nack(token, delay, reason, snooze=True))
+
+
+@route("POST", "/claims/{token}/bury")
+async def bury_claim(call: Call, token: int, reason: str) -> None:
+    """Dead-letter a claimed item."""
+    await call.submit(Bury(token, reason))
+
+
+@route("POST", "/claims/{token}/extend")
+async def extend_claim(call: Call, token: int, seconds: float) -> None:
+    """Make a claim expire `seconds` from now. This fails with `stale-claim` if it has ended or was cancelled."""
+    if not await call.submit(Extend((token,), seconds)):
+        raise StaleClaim(f"the claim with the token {token} has ended, or its item was cancelled; nothing changed")
+
+
+def _changed(swept: Swept, queue: str, id: str) -> ItemChanged:
+    if swept.found is None:
+        raise _unknown(queue, id)
+    if not swept.count:
+        raise Refused("wrong-state", f"the item {id!r} is {swept.found}; nothing changed", state=swept.found)
+    return ItemChanged(swept.found)
+
+
+def _unknown(queue: str, id: str) -> Refused:
+    return Refused("not-found", f"the queue {queue!r} has no record of the item {id!r}")
+
+
+ROUTES: Final = (
+    put_item, claim_items, get_queue, get_item, cancel_item, reschedule_item,
+    ack_claim, nack_claim, snooze_claim, bury_claim, extend_claim,
+)  # fmt: skip

@@ -1,0 +1,30 @@
+"""Finds the keys against which a process checks the callers that it acts for, such as those of the JSON API."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tauraft.keys import Key, Rank, read_key_file
+from tauraft.storage.user_key import user_key
+
+
+def served_keys(cluster: Any) -> tuple[Key, ...]:
+    """Return the current keys of a cluster or client object. This reads files, so call it in a worker thread.
+
+    If no key is configured, the result is this user's default key, even with ``insecure=True``: a server is never open
+    to everybody. It is empty while a node with a join token has not received the keys yet. Raises ``OSError``,
+    ``ValueError`` or ``DataDirectoryError`` if a file cannot be used.
+    """
+    options = cluster.options
+    if options.key_file is not None:
+        return read_key_file(options.key_file)
+    node = getattr(cluster._caller.host, "node", None)
+    if options.encryption_key:
+        # The namespaces of a ``Node`` have a copy of its first keys, and only the node follows the key file.
+        keys: tuple[Key, ...] = options.encryption_key if node is None else node.keys
+        return keys
+    if getattr(options, "join_token", None) is not None:
+        from tauraft.node.join_tokens import saved_keys
+
+        return () if node is None else saved_keys(node.data_dir)
+    return (Key(Rank.MEMBER, user_key()),)

@@ -1,0 +1,266 @@
+"""The ASGI application at ``/v1``. It authenticates a request, applies the limits, runs its route and sends the result.
+
+Nothing but the bearer token grants access: cookies are never read, and no CORS header is sent. A web page can therefore
+gain nothing from a cross-site request or from DNS rebinding. docs/internals/http.md has the reasons for this design.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager, nullcontext
+from functools import partial
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import anyio
+from starlette.requests import ClientDisconnect
+from starlette.responses import Response
+from starlette.routing import compile_path
+from starlette.types import Receive, Scope, Send
+
+from tauraft.errors import CommandFailed, Overloaded, Refused, TauraftError, TooLarge
+from tauraft.facade.delegate import Delegate
+from tauraft.facade.served_keys import served_keys
+from tauraft.http import failures
+from tauraft.http.calls import HttpCall
+from tauraft.http.connections import IS_AUTHENTICATED, IS_LONG
+from tauraft.http.contributions import endpoints_of
+from tauraft.http.endpoints import MAX_BODY_BYTES, Endpoint, encode
+from tauraft.http.keyring import Keyring
+from tauraft.http.openapi import describe
+from tauraft.http.routes import Event
+from tauraft.http.tokens import unauthenticated
+from tauraft.keys import Rank
+
+_log: Final = logging.getLogger(__name__)  # noqa: TID251 - never used on the engine's thread
+ROOT: Final = "/v1"
+BODY_TIMEOUT_S: Final = 10.0
+HEARTBEAT_S: Final = 15.0  # proxies close a stream that is silent for a minute
+_HEADERS: Final = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")]
+_STREAM_HEADERS: Final = [(b"content-type", b"text/event-stream"), (b"x-accel-buffering", b"no"), *_HEADERS]
+
+
+class Api:
+    """Serves the JSON API of ``clusters``, of which the first is the default. ``clock`` returns the Unix time.
+
+    If ``why_off`` is not empty, every request is refused with that reason.
+
+    Of ``max_connections``, three quarters may wait or watch, and seven eighths may have any request in progress. Waits
+    therefore never crowd out the keepalives and releases that end them, and the API never crowds out health checks.
+    """
+
+    def __init__(
+        self, clusters: Sequence[Any], clock: Callable[[], float], max_connections: int, why_off: str = ""
+    ) -> None:
+        self._why_off = why_off
+        self._default: str = clusters[0].namespace
+        self._served = {one.namespace: (one, Keyring(partial(served_keys, one), clock)) for one in clusters}
+        self._requests = _Limit(max_connections * 7 // 8, "requests in progress")
+        self._waits = _Limit(max_connections * 3 // 4, "waits and watches")
+        # Plugins are loaded now, as the node does, because other packages may be installed while this process runs.
+        plugins = [plugin for one in clusters for plugin in getattr(getattr(one, "options", None), "plugins", ())]
+        self.endpoints = [] if why_off else endpoints_of(plugins, self._log_plugin_error)
+        self._paths: dict[str, list[tuple[re.Pattern[str], Endpoint]]] = {}  # by their first segment
+        for endpoint in self.endpoints:
+            path = ROOT + endpoint.route.path
+            self._paths.setdefault(path.split("/")[2], []).append((compile_path(path)[0], endpoint))
+        self._description = ""
+
+    def _log_plugin_error(self, error: TauraftError) -> None:
+        _log.error("%s: the JSON API runs without a part of a plugin: %s", self._default, error, exc_info=error)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            response = await self._respond(scope, receive, send)
+        except ClientDisconnect:
+            return
+        except Exception as error:
+            response = _error_response(self._reported(error, scope))
+        if response is not None:
+            await response(scope, receive, send)
+
+    def _reported(self, error: Exception, scope: Scope) -> TauraftError:
+        if isinstance(error, TauraftError):
+            return error
+        _log.error("%s: %s %r failed", self._default, scope["method"], scope["path"], exc_info=error)
+        why = f"the route failed with {type(error).__name__}; the server has logged the traceback"
+        return CommandFailed(why, code="internal", outcome="unknown")
+
+    async def _respond(self, scope: Scope, receive: Receive, send: Send) -> Response | None:
+        """Return the response, or None if it was streamed or the client is gone."""
+        if self._why_off:
+            raise Refused("api-off", self._why_off)
+        # Routes are matched before the path is unquoted, so that a name may contain %2F.
+        path, method, query = scope["raw_path"].decode(), scope["method"], scope["query_string"]
+        if path == f"{ROOT}/openapi.json" and method == "GET":
+            self._description = self._description or encode(describe(self.endpoints))
+            return _json_response(self._description)
+        endpoint, in_path = self._match(method, path)
+        route, headers = endpoint.route, dict(scope["headers"])
+
+        # The token is checked first, so that a stranger learns nothing, and makes the server read and parse nothing.
+        namespace = self._default
+        if query and len(self._served) > 1:
+            namespace = dict(parse_qsl(query.decode("latin-1"))).get("namespace", namespace)
+        cluster, keyring = self._served.get(namespace) or self._served[self._default]
+        token = _token(headers)
+        bearer = await keyring.verify(token)
+        if route.rank == "operator" and not bearer.rank.includes(Rank.OPERATOR):
+            raise Refused("not-authorized", "this needs an operator's token: `tauraft key token --rank operator`")
+        scope[IS_AUTHENTICATED] = True
+
+        arguments, options = endpoint.parse_url(in_path, query)
+        if options.get("namespace", cluster.namespace) != cluster.namespace:
+            raise Refused("no-such-namespace", f"this server does not serve {options['namespace']!r:.200}")
+        call = HttpCall(
+            Delegate(cluster, peer=f"http:{bearer.name}", rank=bearer.rank),
+            token,
+            bearer.name,
+            wait=options.get("wait", 0.0),
+            **endpoint.parse_headers(headers),
+        )
+        with self._requests:
+            arguments |= endpoint.parse_body(await _read_body(headers, receive))
+            if route.streams:
+                with self._waits, _until_disconnect(scope, receive):
+                    await self._stream(endpoint, route.function(call, **arguments), keyring, token, scope, send)
+                return None
+            if not route.waits:
+                return _json_response(encode(endpoint.answer.write(await route.function(call, **arguments))))
+            with self._waits if call.wait else nullcontext(), _until_disconnect(scope, receive):
+                return _json_response(encode(endpoint.answer.write(await route.function(call, **arguments))))
+        return None
+
+    def _match(self, method: str, path: str) -> tuple[Endpoint, dict[str, str]]:
+        allowed = ["GET"] if path == f"{ROOT}/openapi.json" else []
+        for pattern, endpoint in self._paths.get(path[len(ROOT) + 1 :].partition("/")[0], ()):
+            if match := pattern.fullmatch(path):
+                if endpoint.route.method == method:
+                    return endpoint, match.groupdict()
+                allowed.append(endpoint.route.method)
+        if allowed:
+            allow = ", ".join(dict.fromkeys(allowed))
+            raise Refused("method-not-allowed", f"this path has the methods {allow}", allow=allow)
+        raise Refused(
+            "no-such-route", f"there is no such route; {ROOT}/openapi.json lists them. Write / in a name as %2F"
+        )
+
+    async def _stream(
+        self, endpoint: Endpoint, events: Any, keyring: Keyring, token: str, scope: Scope, send: Send
+    ) -> None:
+        """Send server-sent events. An error before the first one is raised, and a later one is the last event."""
+
+        async def write(text: str) -> None:
+            await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
+
+        async def write_events(first: Event[Any]) -> None:
+            await write(_event_text(endpoint, first))
+            async for event in events:
+                await write(_event_text(endpoint, event))
+
+        async def write_heartbeats() -> None:
+            while True:
+                await anyio.sleep(HEARTBEAT_S)
+                await keyring.verify(token)  # a stream must not outlive its token
+                await write(":\n\n")
+
+        async with aclosing(events):
+            first = await anext(events)
+            await send({"type": "http.response.start", "status": 200, "headers": _STREAM_HEADERS})
+            try:
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(write_heartbeats)
+                    await write_events(first)
+                    tasks.cancel_scope.cancel()
+            except ExceptionGroup as group:
+                error = self._reported(group.exceptions[0], scope)
+                await write(f"event: error\ndata: {encode(failures.body_of(error))}\n\n")
+            await send({"type": "http.response.body", "body": b""})
+
+
+class _Limit:
+    """Counts the blocks in progress, and refuses one too many at once."""
+
+    def __init__(self, most: int, what: str) -> None:
+        self._most, self._what, self._count = most, what, 0
+
+    def __enter__(self) -> None:
+        if self._count >= self._most:
+            raise Overloaded(
+                f"this server has {self._most} {self._what}, which is its limit; nothing was sent. Use another member, "
+                "or raise --http-connections",
+                retry_after=1.0,
+            )
+        self._count += 1
+
+    def __exit__(self, *exception: object) -> None:
+        self._count -= 1
+
+
+@contextmanager
+def _until_disconnect(scope: Scope, receive: Receive) -> Iterator[None]:
+    """Cancel the block when the client disconnects. The body must have been read."""
+    scope[IS_LONG] = True
+    with anyio.CancelScope() as block:
+        disconnect = asyncio.ensure_future(receive())
+        disconnect.add_done_callback(lambda _: block.cancel())
+        try:
+            yield
+        finally:
+            disconnect.cancel()
+
+
+def _token(headers: Mapping[bytes, bytes]) -> str:
+    scheme, _, token = headers.get(b"authorization", b"").partition(b" ")
+    if scheme.lower() != b"bearer":
+        raise unauthenticated("expected the header `Authorization: Bearer TOKEN`")
+    return token.strip().decode("latin-1")
+
+
+async def _read_body(headers: Mapping[bytes, bytes], receive: Receive) -> bytes:
+    """Read the body, whatever its content type: `curl -d` labels JSON as a form."""
+    declared = int(headers.get(b"content-length", 0))
+    body: bytes = b""
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            while max(declared, len(body)) <= MAX_BODY_BYTES:
+                message = await receive()
+                if message["type"] == "http.disconnect":
+                    raise ClientDisconnect
+                body += message["body"]
+                if not message["more_body"] and len(body) <= MAX_BODY_BYTES:
+                    return body
+    except TimeoutError:
+        raise Refused(
+            "body-timeout", f"the body did not arrive within {BODY_TIMEOUT_S:g} s; nothing was sent"
+        ) from None
+    raise TooLarge(f"the body must have at most {MAX_BODY_BYTES} bytes; nothing was sent")
+
+
+def _event_text(endpoint: Endpoint, event: Event[Any]) -> str:
+    data = "" if event.data is None else f"data: {encode(endpoint.answer.write(event.data))}\n"
+    return f"id: {event.id:d}\n{data}\n"
+
+
+def _json_response(text: str, status: int = 200) -> Response:
+    response = Response(f"{text}\n", status, media_type="application/json")
+    response.raw_headers += _HEADERS
+    return response
+
+
+def _error_response(error: TauraftError) -> Response:
+    status = failures.status_of(error)
+    response = _json_response(encode(failures.body_of(error)), status)
+    if status == 401:
+        response.headers["WWW-Authenticate"] = "Bearer"
+    if status == 405:
+        response.headers["Allow"] = getattr(error, "allow", "")
+    if status == 408:
+        response.headers["Connection"] = "close"
+    if error.retry_after is not None:
+        response.headers["Retry-After"] = str(math.ceil(error.retry_after))
+    return response

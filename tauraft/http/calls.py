@@ -1,0 +1,72 @@
+"""Implements ``Call``: it adds one request's session, request id and wait to what a route sends to the cluster."""
+
+from __future__ import annotations
+
+import hmac
+from dataclasses import dataclass
+from secrets import randbits
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from tauraft.facade.delegate import Delegate
+from tauraft.fsm import Command, Query, TableName
+from tauraft.types import Consistency, Owner
+
+if TYPE_CHECKING:
+    from tauraft.handle import AsyncWatch
+
+R = TypeVar("R")
+
+
+@dataclass(slots=True, repr=False)  # the token and the session are secrets
+class HttpCall:
+    """The ``Call`` of one request. See that class for the public part."""
+
+    delegate: Delegate
+    token: str
+    caller: str
+    session: str | None
+    request_id: str | None
+    wait: float
+    last_event_id: int | None
+    _commands: int = 0
+
+    @property
+    def who(self) -> Owner:
+        return Owner(host="http", label=self.caller)
+
+    @property
+    def number(self) -> int:
+        secret = self.secret(b"number")
+        return randbits(62) if secret is None else int.from_bytes(secret[:8]) >> 2
+
+    def secret(self, purpose: bytes) -> bytes | None:
+        """Derive bytes that every member computes alike for a retry of this request. They are None without an id."""
+        if self.request_id is None:
+            return None
+        return hmac.digest(self.token.encode(), b"%b %b" % (purpose, self.request_id.encode()), "sha256")
+
+    def _next_id(self) -> str | None:
+        """Give each command of a route its own id. The client's ids have no spaces, so they cannot collide with these."""
+        self._commands += 1
+        if self.request_id is None or self._commands == 1:
+            return self.request_id
+        return f"{self.request_id} {self._commands}"
+
+    async def submit(self, command: Command[R], *, timeout: float | None = None) -> R:
+        return await self.delegate.submit(command, session=self.session, request_id=self._next_id(), timeout=timeout)
+
+    async def wait_for(self, command: Command[R]) -> R:
+        return await self.delegate.submit(command, session=self.session, request_id=self._next_id(), wait=self.wait)
+
+    async def transaction(self, *commands: Command[Any], timeout: float | None = None) -> Any:
+        request_id = self._next_id()
+        return await self.delegate.transaction(*commands, session=self.session, request_id=request_id, timeout=timeout)
+
+    async def query(
+        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | None = None
+    ) -> R:
+        return await self.delegate.query(query, consistency=consistency, timeout=timeout)
+
+    def watch(self, table: TableName[Any, Any], **options: Any) -> AsyncWatch[Any]:
+        """End the stream when this member is cut off, so that the client reconnects to another one."""
+        return self.delegate.watch(table, **options).require_leader()

@@ -1,0 +1,132 @@
+"""Parses the URL, headers and body of a request into a route's arguments, and converts its result to JSON, without any I/O."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any, Final, NoReturn
+from urllib.parse import parse_qsl, unquote
+
+from tauraft.fsm.resolve import schema_of
+from tauraft.fsm.schema import NONE, Record
+from tauraft.http.json_forms import Form, Json, Member, form_of, invalid, object_form
+from tauraft.http.routes import Route
+from tauraft.limits import MAX_DEPTH
+
+MAX_BODY_BYTES: Final = 2 << 20  # a value of 1 MiB in base64, with room for the other fields
+MAX_WAIT_S: Final = 300.0
+MAX_QUERY_FIELDS: Final = 32
+REQUEST_ID: Final = re.compile(r"[!-~]{1,100}")
+EVENT_ID: Final = re.compile(r"[0-9]{1,18}")
+
+NAMESPACE: Final = Member("namespace", schema_of(str), is_required=False)
+WAIT: Final = Member("wait", schema_of(float), is_required=False)
+
+
+class Endpoint:
+    """A route with its JSON forms, which are built once."""
+
+    def __init__(self, route: Route) -> None:
+        self.route = route
+        self.in_path = [one for one in route.parameters if one.name in route.in_path]
+        others = [one for one in route.parameters if one not in self.in_path]
+        self.options = [NAMESPACE, *[WAIT] * route.waits]
+        self.in_query = [] if route.has_body else others
+        self.body = object_form(others if route.has_body else ())
+        self.answer = _answer_form(route)
+        self._path_forms = {one.name: one.form for one in self.in_path}
+        self._query_forms = {one.name: one.form for one in (*self.in_query, *self.options)}
+        self._required = [one.name for one in (*self.in_query, *self.options) if one.is_required]
+
+    def parse_url(self, path: Mapping[str, str], query: bytes) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the route's arguments, and the options that the server reads itself. Both inputs are still quoted."""
+        try:
+            texts = {name: unquote(text, errors="strict") for name, text in path.items()}
+            pairs = parse_qsl(query.decode(), True, errors="strict", max_num_fields=MAX_QUERY_FIELDS) if query else []
+        except ValueError:
+            raise invalid("the URL", f"must be UTF-8, with at most {MAX_QUERY_FIELDS} parameters") from None
+        found: dict[str, Any] = {}
+        for name, text in pairs:
+            if name not in self._query_forms:
+                known = ", ".join(self._query_forms)
+                raise invalid(name[:60] or "=", f"is not a query parameter of this route, which has: {known}")
+            if name in found:
+                raise invalid(name, "appears twice in the query")
+            found[name] = _read_text(self._query_forms[name], text, name)
+        for name in self._required:
+            if name not in found:
+                raise invalid(name, f"is required: add ?{name}= to the URL")
+        options = {one.name: found.pop(one.name) for one in self.options if one.name in found}
+        if not 0 <= options.get("wait", 0) <= MAX_WAIT_S:
+            raise invalid("wait", f"must be from 0 to {MAX_WAIT_S:g} seconds")
+        return found | {name: _read_text(self._path_forms[name], text, name) for name, text in texts.items()}, options
+
+    def parse_headers(self, headers: Mapping[bytes, bytes]) -> dict[str, Any]:
+        """Return the ``session``, ``request_id`` and ``last_event_id`` of a request."""
+        session, request_id, event_id = (
+            headers[name].decode("latin-1") if name in headers else None
+            for name in (b"tauraft-session", b"idempotency-key", b"last-event-id")
+        )
+        if session is None and self.route.needs_session:
+            raise invalid("Tauraft-Session", "is required: pass `session` from POST /v1/sessions in this header")
+        if request_id is not None and not REQUEST_ID.fullmatch(request_id):
+            raise invalid("Idempotency-Key", "must be 1 to 100 ASCII characters without spaces, such as a UUID")
+        if event_id and not EVENT_ID.fullmatch(event_id):
+            raise invalid("Last-Event-ID", "must be the id of an event")
+        return {"session": session, "request_id": request_id, "last_event_id": int(event_id) if event_id else None}
+
+    def parse_body(self, body: bytes) -> dict[str, Any]:
+        """Return the arguments in the body. An empty body counts as ``{}``."""
+        found: dict[str, Any] = self.body.read(_parse_json(body) if body else {}, "")
+        return found
+
+
+def _answer_form(route: Route) -> Form:
+    """Make every response an object, so that fields can be added to it later."""
+    if isinstance(route.answer, Record):
+        return form_of(route.answer)
+    form = object_form([] if route.answer is NONE else [Member("result", route.answer)])
+    return Form(form.read, lambda value: form.write(SimpleNamespace(result=value)), form.accepted, form.written)
+
+
+def _read_text(form: Form, text: str, name: str) -> Any:
+    """Read a part of the URL as a string if its type allows that, and otherwise as a JSON number or bool."""
+    try:
+        return form.read(text, name)
+    except ValueError:
+        with suppress(ValueError, RecursionError):
+            if type(found := json.loads(text)) in (int, float, bool):
+                return form.read(found, name)
+        raise
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a JSON number")
+
+
+_decode: Final = json.JSONDecoder(parse_constant=_refuse_constant).decode
+encode: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False, check_circular=False).encode
+
+
+def _parse_json(body: bytes) -> Json:
+    too_deep = f"must not be nested more than {MAX_DEPTH} levels deep"
+    try:
+        found = _decode(body.decode())
+    except RecursionError:
+        raise invalid("", too_deep) from None
+    except ValueError as error:
+        raise invalid("", f"must be JSON in UTF-8 ({error!s:.200})") from None
+    if body.count(b"[") + body.count(b"{") > MAX_DEPTH and _is_too_deep(found):
+        raise invalid("", too_deep)
+    return found
+
+
+def _is_too_deep(found: Json) -> bool:
+    level = [found] if type(found) in (list, dict) else []
+    for _ in range(MAX_DEPTH):
+        inside = (one.values() if type(one) is dict else one for one in level)
+        level = [item for items in inside for item in items if type(item) in (list, dict)]
+    return bool(level)

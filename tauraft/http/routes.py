@@ -1,0 +1,225 @@
+"""What a plugin declares its HTTP routes with. Importing this module does not import Starlette.
+
+A route is an async function. Its signature is the only definition of the request and the response: the server parses
+and validates from it (``endpoints``), and the OpenAPI description is generated from it (``openapi``).
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+from tauraft.fsm import FSM, Command, Message, Query, answer_schema
+from tauraft.fsm.codec import message_schema
+from tauraft.fsm.resolve import schema_of
+from tauraft.fsm.schema import NONE, Schema
+from tauraft.handle import AsyncSubmitter
+from tauraft.http.json_forms import Member, construct, is_int32, members_of
+
+if TYPE_CHECKING:
+    from tauraft.types import Owner
+
+T = TypeVar("T")
+R = TypeVar("R")
+Method: TypeAlias = Literal["GET", "PUT", "POST", "DELETE"]
+RESERVED: Final = ("namespace", "wait")  # the query parameters that the server reads itself
+PLACEHOLDER: Final = re.compile(r"\{(\w+)(:path)?\}")
+_PATH: Final = re.compile(r"(/([\w.-]+|\{\w+\}))*/([\w.-]+|\{\w+(:path)?\})", re.ASCII)
+
+
+class Call(AsyncSubmitter, Protocol):
+    """The first argument of a route: the cluster, as the caller of this request may use it.
+
+    Commands, queries and watches are authorized with the rank of the caller's token. Commands run in the request's
+    session. A call is an ``AsyncSubmitter``, so a route can pass it to an async handle.
+
+    A retry may reach another member, and counts as the same request only if the route makes the same commands for it.
+    Build commands from the arguments, ``who`` and ``number`` alone: not from a clock, a random number or ``wait``.
+    """
+
+    @property
+    def who(self) -> Owner:
+        """The caller, as others see it when it holds or waits for something."""
+
+    @property
+    def number(self) -> int:
+        """A 62-bit number that differs between requests, but is the same in all retries of one request."""
+
+    @property
+    def wait(self) -> float:
+        """The seconds that the caller wants to wait, from ``?wait=``. It is 0 by default."""
+
+    @property
+    def last_event_id(self) -> int | None:
+        """The id of the last event that the caller received before it reconnected, if any."""
+
+    async def wait_for(self, command: Command[R]) -> R:
+        """Submit a command that may wait. It is withdrawn when ``wait`` has passed, which raises ``WaitTimeout``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Event(Generic[T]):
+    """One server-sent event. A client that reconnects passes the last ``id`` back, as ``call.last_event_id``.
+
+    Without ``data``, the event only tells the client from where to resume.
+    """
+
+    id: int
+    data: T | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """One operation of the JSON API. Create it with ``route`` or ``expose``."""
+
+    method: Method
+    path: str
+    name: str
+    description: str
+    function: Callable[..., Any]
+    parameters: tuple[Member, ...]
+    answer: Schema
+    rank: Literal["client", "operator"] = "client"
+    needs_session: bool = False
+    waits: bool = False
+    streams: bool = False
+
+    @property
+    def has_body(self) -> bool:
+        return self.method in ("PUT", "POST")
+
+    @property
+    def in_path(self) -> list[str]:
+        return [name for name, _ in PLACEHOLDER.findall(self.path)]
+
+
+def route(
+    method: Method,
+    path: str,
+    *,
+    rank: Literal["client", "operator"] = "client",
+    needs_session: bool = False,
+    waits: bool = False,
+) -> Callable[[Callable[..., Any]], Route]:
+    """Turn an async function into a route at ``/v1`` + ``path``. Return the route from ``tauraft_http_routes``.
+
+        @route("POST", "/acme.counter/{name}/add")
+        async def add_to_count(call: Call, name: str, amount: int = 1) -> Total:
+            return Total(await call.submit(Add(name, amount)))
+
+    The parameters after ``call`` come from the path if it names them. The others come from the JSON body of a PUT or
+    POST, and from the query string of a GET or DELETE. A last placeholder such as ``{key:path}`` may contain slashes.
+    The function's name and docstring become the operation's id and description.
+
+    The response has the fields of the returned dataclass, or the one field ``result`` for any other type. An async
+    generator of ``Event`` objects responds with server-sent events, and must yield its first one at once.
+
+    - ``rank``: The lowest rank of a token that may call the route.
+    - ``needs_session``: Refuse requests without the header ``Tauraft-Session``. Set it if the route acquires something.
+    - ``waits``: Accept ``?wait=``, and cancel the function if the client disconnects. See ``Call.wait_for``.
+
+    Raises ``TypeError`` if the declaration is not valid.
+    """
+
+    def declare(function: Callable[..., Any]) -> Route:
+        name, streams = function.__name__, inspect.isasyncgenfunction(function)
+        if not streams and not inspect.iscoroutinefunction(function):
+            raise TypeError(f"the route {name} must be defined with `async def`")
+        hints = get_type_hints(function, include_extras=True)
+        given = list(inspect.signature(function).parameters.values())[1:]
+        if missing := [one for one in (*(one.name for one in given), "return") if one not in hints]:
+            raise TypeError(f"the route {name} needs type annotations for: {', '.join(missing)}")
+        parameters = tuple(
+            Member(one.name, schema_of(hints[one.name]), one.default is one.empty, is_int32(hints[one.name]))
+            for one in given
+        )
+        answer = schema_of(_event_type(name, hints["return"]) if streams else hints["return"])
+        description = inspect.getdoc(function) or ""
+        made = Route(method, path, name, description, function, parameters, answer, rank, needs_session, waits, streams)
+        _check(made)
+        return made
+
+    return declare
+
+
+def _event_type(name: str, hint: Any) -> Any:
+    if get_origin(hint) is not AsyncIterator or get_origin(get_args(hint)[0]) is not Event:
+        raise TypeError(f"the route {name} yields events, so its return type must be AsyncIterator[Event[...]]")
+    return get_args(get_args(hint)[0])[0]
+
+
+def _check(made: Route) -> None:
+    where = f"the route {made.name}"
+    if made.method not in get_args(Method):
+        raise TypeError(f"{where}: the method must be GET, PUT, POST or DELETE, got {made.method!r}")
+    if made.rank not in ("client", "operator"):
+        raise TypeError(f'{where}: rank must be "client" or "operator", got {made.rank!r}')
+    if not _PATH.fullmatch(made.path):
+        raise TypeError(f"{where}: expected a path such as /acme.counter/{{name}}, got {made.path!r}")
+    if made.path.startswith("/{"):
+        raise TypeError(f"{where}: the path must begin with the plugin's name, got {made.path!r}")
+    if unknown := set(made.in_path) - {one.name for one in made.parameters}:
+        raise TypeError(f"{where}: its path names {', '.join(sorted(unknown))}, but the function has no such parameter")
+    for one in made.parameters:
+        if one.name not in made.in_path and made.has_body:
+            continue
+        if one.name in RESERVED and one.name not in made.in_path:
+            raise TypeError(f"{where}: the server reads ?{one.name}= itself; rename the parameter")
+        inner = getattr(one.schema, "optional", None) or one.schema
+        if inner.parts or one.is_bytes or inner is NONE:
+            raise TypeError(f"{where}: {one.name} is part of the URL, so it must be text, a number, a bool or an enum")
+
+
+def expose(*exposed: type[FSM] | type[Message[Any]]) -> list[Route]:
+    """Return a route for each of these commands and queries, or for all those of a state machine.
+
+        @hookimpl
+        def tauraft_http_routes() -> list[Route]:
+            return expose(Counter)
+
+    ``Add`` of ``acme.counter`` becomes ``POST /v1/acme.counter/Add``. The body has the message's fields, and the response
+    its answer. A command that only timers may send is left out. One with ``by_operator=True`` needs an operator's token.
+    """
+    kinds: list[type[Message[Any]]] = []
+    for one in exposed:
+        if not isinstance(one, type) or not issubclass(one, (FSM, Command, Query)):
+            raise TypeError(f"expose() takes classes of state machines, commands or queries, got {one!r:.100}")
+        kinds += one.messages() if issubclass(one, FSM) else [one]
+    return [_message_route(kind) for kind in dict.fromkeys(kinds) if not kind.by_timer]
+
+
+def _message_route(kind: type[Message[Any]]) -> Route:
+    is_command = issubclass(kind, Command)
+
+    async def send(call: Call, /, **fields: Any) -> Any:
+        message = construct("", kind, **fields)
+        return await (call.wait_for(message) if is_command else call.query(message))
+
+    # Without a docstring, ``dataclass`` uses the signature, which says nothing that the schema does not.
+    described = inspect.cleandoc(kind.__doc__ or "")
+    return Route(
+        "POST",
+        f"/{kind.fsm}/{kind.tag}",
+        re.sub(r"\W", "_", f"{kind.fsm}_{kind.tag}"),
+        "" if described.startswith(f"{kind.__name__}(") else described,
+        send,
+        tuple(members_of(message_schema(kind))),
+        answer_schema(kind),
+        "operator" if kind.by_operator else "client",
+        waits=is_command,
+    )

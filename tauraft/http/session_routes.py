@@ -1,0 +1,59 @@
+"""The routes of sessions. They belong to no plugin, because every plugin's holds depend on them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from tauraft.facade.delegate import SessionGrant
+from tauraft.http.calls import HttpCall
+from tauraft.http.routes import route
+
+
+@dataclass(frozen=True, slots=True)
+class Session:
+    """``session`` is the secret for the header ``Tauraft-Session``. ``id`` is the number that others see."""
+
+    session: str
+    id: int
+    ttl: float
+
+
+@dataclass(frozen=True, slots=True)
+class SessionClosed:
+    was_open: bool
+
+
+@route("POST", "/sessions")
+async def open_session(call: HttpCall, ttl: float = 15.0, label: str | None = None) -> Session:
+    """Open a session, which owns locks, leaderships and claims until it is closed or expires.
+
+    It expires `ttl` seconds (1 to 3600, 15 by default) after its last keepalive. Pass `session` from the response in the
+    header `Tauraft-Session`, at any member.
+    """
+    label = call.caller if label is None else label
+    return _shown(await call.delegate.open_session(ttl=ttl, label=label, secret=call.secret(b"session")))
+
+
+@route("POST", "/session/keepalive", needs_session=True)
+async def keep_session_alive(call: HttpCall) -> Session:
+    """Restart the session's ttl.
+
+    Rely on the session only until 97 % of `ttl` after you *sent* the last keepalive that was answered.
+    """
+    assert call.session is not None
+    return _shown(await call.delegate.keep_alive(call.session))
+
+
+@route("DELETE", "/session", needs_session=True)
+async def close_session(call: HttpCall) -> SessionClosed:
+    """Close the session, and release everything that it holds or waits for."""
+    assert call.session is not None
+    return SessionClosed(await call.delegate.close_session(call.session))
+
+
+def _shown(grant: SessionGrant) -> Session:
+    return Session(grant.credential, grant.id, grant.ttl)
+
+
+ROUTES: Final = (open_session, keep_session_alive, close_session)

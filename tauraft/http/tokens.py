@@ -1,0 +1,76 @@
+"""Creates and verifies the bearer tokens of the JSON API, without any I/O.
+
+A token is ``tauraft.RANK.NAME.EXPIRES.SIGNATURE``. The signature is an HMAC of the other parts under a secret that is
+derived from the key of that rank. A token therefore reveals no key, its terms cannot be altered, and every member can
+verify it without storing anything. Removing a key revokes all tokens that were made from it.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from tauraft.errors import Refused
+from tauraft.keys import Key, Rank, hkdf
+
+RANKS: Final = (Rank.CLIENT, Rank.OPERATOR)  # HTTP offers nothing that needs the rank of a member
+NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
+NEVER: Final = 0
+_TOKEN: Final = re.compile(rf"(tauraft\.(client|operator)\.({NAME.pattern})\.([0-9]{{1,12}}))\.([0-9a-f]{{64}})")
+_REMEDY: Final = "`tauraft key token` prints one"
+
+
+@dataclass(frozen=True, slots=True)
+class Bearer:
+    """The caller that a token stands for. ``expires_s`` is a Unix time, or ``NEVER``."""
+
+    rank: Rank
+    name: str
+    expires_s: int = NEVER
+
+
+def make_token(key: Key, bearer: Bearer) -> str:
+    """Sign a token. Raises ``ValueError`` if the name is not valid, or if the key's rank is too low."""
+    if not NAME.fullmatch(bearer.name):
+        raise ValueError(f"a token's name must be 1 to 64 letters, digits, - or _, got {bearer.name!r}")
+    terms = f"tauraft.{bearer.rank.word}.{bearer.name}.{bearer.expires_s}"
+    return f"{terms}.{_signature(_secret(key, bearer.rank), terms)}"
+
+
+class Verifier:
+    """Verifies the tokens that were made from ``keys``, up to the rank of those keys."""
+
+    def __init__(self, keys: Iterable[Key]) -> None:
+        self._secrets: dict[str, list[bytes]] = {rank.word: [] for rank in RANKS}
+        for key in keys:
+            for rank in filter(key.rank.includes, RANKS):
+                self._secrets[rank.word].append(_secret(key, rank))
+
+    def verify(self, token: str, now_s: float) -> Bearer:
+        """Return the token's bearer, or raise ``Refused``. No error quotes the token."""
+        match = _TOKEN.fullmatch(token)
+        if match is None:
+            if token.startswith(f"{Rank.GUEST.word}:"):
+                raise Refused("not-authorized", f"a join token has the rank guest, which is too low; {_REMEDY}")
+            raise unauthenticated("expected the header `Authorization: Bearer TOKEN` with a token, which is not a key")
+        terms, rank, name, expires_s, signature = match.groups()
+        if not any(hmac.compare_digest(_signature(secret, terms), signature) for secret in self._secrets[rank]):
+            raise unauthenticated("the token was not made from a key that this server has")
+        if NEVER != int(expires_s) <= now_s:
+            raise unauthenticated("the token has expired")
+        return Bearer(Rank[rank.upper()], name, int(expires_s))
+
+
+def unauthenticated(why: str) -> Refused:
+    return Refused("not-authenticated", f"{why}; {_REMEDY}")
+
+
+def _secret(key: Key, rank: Rank) -> bytes:
+    return hkdf(key.derive(rank).secret, b"tauraft http tokens 1")
+
+
+def _signature(secret: bytes, terms: str) -> str:
+    return hmac.digest(secret, terms.encode(), "sha256").hex()

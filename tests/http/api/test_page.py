@@ -1,0 +1,57 @@
+"""The commands of docs/http.md run in a shell against `tauraft up --http`, and print what the page shows."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.docs.pages import DOCS, snippets
+from tests.http.nodes import NAMESPACE, Nodes
+
+SEPARATOR = "-- next command --"
+# `jq` is rarely installed, and the page only uses it to select one field, as in `jq -r .claims[0].body`.
+SELECT = """
+import json, re, sys
+found = json.load(sys.stdin)
+for step in re.findall(r"\\w+", sys.argv[2]):
+    found = found[int(step) if step.isdigit() else step]
+print(found)
+"""
+PRELUDE = """
+tauraft() { "$PYTHON" -m tauraft "$@"; }
+command -v jq >/dev/null || jq() { "$PYTHON" -I -S -c "$SELECT" "$@"; }
+"""
+
+
+def without_ids(text: str) -> str:
+    return re.sub(r'(revision":"|"id":"|^id: |"session":")\d[\w.-]*', r"\1N", text.strip(), flags=re.MULTILINE)
+
+
+@pytest.mark.middle
+def test_the_commands_print_what_the_page_shows(nodes: Nodes, tmp_path: Path) -> None:
+    fences = [one.text for one in snippets(DOCS / "http.md", "console") if one.mark != "started"]
+    steps = [step.partition("\n") for step in re.split(r"^\$ ", "".join(fences), flags=re.MULTILINE)[1:]]
+    assert len(steps) > 30
+    address = nodes.start("node", "--force-bootstrap")
+    nodes.said(address)
+    script = "".join(f"{command}\necho '{SEPARATOR}'\n" for command, _, _ in steps)
+    script = script.replace("127.0.0.1:8080", address).replace("/raft/app", f"{NAMESPACE} --data-dir node")
+    # The page's watch ends by a timeout. Here it ends with its last line, so that the machine's speed does not matter.
+    script = re.sub(r"(?m)^(api .*) --max-time 2 2>/dev/null$", r"head -n 7 <(exec 2>/dev/null; \1)", script)
+    environment = nodes.environment | {"PYTHON": sys.executable, "SELECT": SELECT, "no_proxy": "*"}
+    ran = subprocess.run(
+        ["bash", "-c", PRELUDE + script], cwd=tmp_path, env=environment, capture_output=True, text=True
+    )
+    assert ran.stderr == ""
+    for (command, _, shown), printed in zip(steps, ran.stdout.split(SEPARATOR)[:-1], strict=True):
+        assert without_ids(printed) == without_ids(shown), command
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3_600)
+def test_schemathesis_finds_no_server_error_and_no_response_outside_the_description() -> None:
+    subprocess.run([sys.executable, "-m", "tools.fuzz_http"], cwd=DOCS.parent, check=True)
