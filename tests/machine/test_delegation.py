@@ -13,8 +13,9 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.keys import Rank
 from tauraft.limits import MAX_ATTEMPTS, REQUEST_ID_NS
 from tauraft.machine import delegation_runner, request_ledger, session_runner
+from tauraft.node.new_cluster import _end_sessions
 from tauraft.protocol.delegation import SESSION_GONE, WAIT_TIMED_OUT, CloseFor, KeepAliveFor, OpenFor, RunFor
-from tauraft.protocol.system import Open, Transaction
+from tauraft.protocol.system import Open, SetQuota, Transaction
 from tauraft_plugins.counters.fsm import Counters
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
@@ -174,6 +175,27 @@ def test_the_end_of_a_session_answers_its_waits(
     assert [code_of(attempt) for attempt in attempts] == [SESSION_GONE] * 2
     rival.end()
     assert holder(replica) is None
+
+
+def test_a_restore_ends_the_sessions_and_keeps_the_request_ids(
+    replica: Harness, a: SessionOf, caller: Caller, rival: SessionOf
+) -> None:
+    Caller().run(a, Add("n"), "id")
+    caller.run(a, Acquire("lock"), "id", wait_s=60)
+    _end_sessions(replica.machine, "restorer")
+    assert holder(replica) is None
+    gateway = replica.open()
+    assert code_of(caller.keep_alive(gateway)) == SESSION_GONE
+    assert Caller().run(gateway, Add("n"), "id").value == 1
+
+
+def test_at_the_quota_writes_are_refused_but_sessions_locks_and_ids_work(replica: Harness, a: SessionOf) -> None:
+    a.run(Put("large", bytes(100_000)))
+    replica.system(SetQuota(50_000, is_automatic=False))
+    caller = Caller.open(a)
+    assert {code_of(one.run(a, Put("k", b"v"), "put")) for one in (caller, Caller())} == {"quota-exceeded"}
+    token = caller.run(a, Acquire("lock"), "acquire").value.token
+    assert caller.run(a, Release("lock", token), "release").value is None
 
 
 # Commands without a session.
