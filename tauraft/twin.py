@@ -131,13 +131,15 @@ def drift(*, write: bool) -> list[str]:
     if write:
         for path in stale:
             path.write_text(wanted[path], encoding="utf-8")
-    return [f"{path} is not what its source gives" for path in stale]
+    return [f"{path} is out of date with its source" for path in stale]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="tauraft.twin", description="The twins of tauraft's own modules.")
     chosen = parser.add_mutually_exclusive_group(required=True)
-    chosen.add_argument("--check", action="store_true", help="fail when a committed twin is not what its source gives")
+    chosen.add_argument(
+        "--check", action="store_true", help="fail when a committed twin is out of date with its source"
+    )
     chosen.add_argument("--write", action="store_true", help="renew the committed twins")
     writes = parser.parse_args(arguments).write
     stale = drift(write=writes)

@@ -94,7 +94,7 @@ class KazooClient(ZooKeeperClient):
         if self._connection.pid not in (None, os.getpid()):
             async_object.set_exception(
                 exceptions.ConnectionClosedError(
-                    "this client was started before a fork, in the parent: start another one here"
+                    "this client was started in the parent of this forked process; create a new one"
                 )
             )
             return False

@@ -159,7 +159,7 @@ class StreamLink:
         return True
 
     async def receive_all(self) -> None:
-        reason = "the connection could not take more"
+        reason = "the connection's send queue is full"
         try:
             with self._scope:
                 offer_to(self._stream, self._take)

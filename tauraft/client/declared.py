@@ -56,4 +56,4 @@ def unanswered(outstanding: Iterable[Submission]) -> list[Submission]:
 
 def _declared_again(data: bytes | None, error: BaseException | None) -> None:
     if error is not None:
-        _log.warning("what this process had declared is refused by the cluster that it has joined now: %s", error)
+        _log.warning("the cluster that this process has now joined refused one of its declarations: %s", error)

@@ -455,7 +455,7 @@ class CallerCore(OfThisProcess):
 
     def _has_opened(self) -> None:
         if self.phase == _RUNNING:
-            logger.warning("%s: a new session was opened; what the last one held is lost", self.namespace)
+            logger.warning("%s: a new session was opened; the previous session's locks are lost", self.namespace)
             if self.on_session is not None:
                 self.on_session()
         self.phase = _RUNNING
@@ -659,7 +659,7 @@ class CallerCore(OfThisProcess):
 
     def _must_be_watching(self, reply: Reply) -> None:
         if not reply.is_done:
-            raise errors.NoLeader(f"no leader confirmed the watch within {self.timeout:g} s; it was not begun")
+            raise errors.NoLeader(f"no leader confirmed the watch within {self.timeout:g} s; the watch was not started")
         if reply.error is not None:
             raise reply.error
 

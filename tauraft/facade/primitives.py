@@ -121,7 +121,7 @@ class AsyncPrimitives(AsyncWith):
         signals: bool = False,
     ) -> None:
         if not isinstance(signals, bool):
-            raise TypeError(f"signals is a bool, not {type(signals).__name__}")
+            raise TypeError(f"signals must be a bool, not {type(signals).__name__}")
         self.namespace = caller.namespace = namespace
         self._caller = caller
         if on_session is not None:
@@ -815,7 +815,7 @@ class AsyncPrimitives(AsyncWith):
             if leader is not None:
                 return leader
             if give_up is not None and self.now() >= give_up:
-                raise errors.NoLeader(f"this member knew no leader within {seconds:g} s; nothing was changed")
+                raise errors.NoLeader(f"this member found no leader within {seconds:g} s; nothing was changed")
 
     # ---- shorthands for the key-value store ----
 
@@ -839,7 +839,7 @@ class AsyncPrimitives(AsyncWith):
 
 def _check_moment(time: datetime | None, revision: int | None) -> datetime | int:
     if (time is None) == (revision is None):
-        raise TypeError("as_of takes a moment, or revision=: exactly one of them")
+        raise TypeError("as_of needs either a datetime or revision=, but not both")
     if revision is not None:
         if type(revision) is not int:
             raise TypeError(f"revision must be int, not {type(revision).__name__}")
@@ -847,9 +847,11 @@ def _check_moment(time: datetime | None, revision: int | None) -> datetime | int
             raise errors.InvalidArgument(f"revision is {revision}; revisions start at 0", option="revision")
         return revision
     if not isinstance(time, datetime):
-        raise TypeError(f"as_of takes a datetime, not {type(time).__name__}; a revision is given as revision=")
+        raise TypeError(f"as_of takes a datetime, not {type(time).__name__}; pass a revision as revision=")
     if time.tzinfo is None:
-        raise errors.InvalidArgument("the moment has no timezone; give an aware datetime, as in UTC", option="time")
+        raise errors.InvalidArgument(
+            "the datetime has no timezone; pass an aware one, for example with tzinfo=UTC", option="time"
+        )
     return time
 
 
@@ -857,4 +859,6 @@ def _cursor_bytes(cursor: str | None) -> bytes | None:
     try:
         return None if cursor is None else bytes.fromhex(cursor)
     except ValueError:
-        raise errors.InvalidArgument(f"{cursor!r:.50} is no cursor of `browse`", option="cursor") from None
+        raise errors.InvalidArgument(
+            f"{cursor!r:.50} is not a cursor that `browse` returned", option="cursor"
+        ) from None

@@ -177,9 +177,7 @@ class EngineTenure(SignalState):
         self._blocks[work.number] = work
 
     def binds(self, caller: CallerCore) -> bool:
-        """Return whether this hold was lost with an earlier session of ``caller``, and its ``with`` block is still
-        running.
-        """
+        """Return whether this hold was lost with an earlier session of ``caller`` while its ``with`` block runs."""
         return caller is self._caller and caller.life is not self._life and not self.has_ended
 
     def _await(self, payload: bytes) -> None:

@@ -222,4 +222,21 @@ EARLIER: Final = {
     "a query inside a transaction cannot read an earlier revision": (
         "a query inside a transaction cannot ask for the past"
     ),
+    "it is unavailable during its lock_delay, because its last holder lost it": (
+        "it cools down (lock_delay): its last hold was lost, not released"
+    ),
+    "it is reserved for the first waiter, who also needs locks that are not free": (
+        "it is kept for the first who waits, who wants it together with locks that are not free"
+    ),
+    "it was broken, and the next waiter gets it when the holder releases it or its ttl or session ends": (
+        "it was broken: the next has it when its holder, who is being told, gives it back, or its ttl or session ends"
+    ),
+    "session {to} is not a candidate in the election {name!r}; nothing changed": (
+        "session {to} is no candidate of {name!r}; nothing changed"
+    ),
+    "cannot acquire the write lock {name!r} while holding its read lock, which is still held; "
+    "release the read lock first, or acquire the write lock from the start": (
+        "{name!r} is held for reading here, and writing would wait for that to end: release it "
+        "first, or take it for writing from the start; what is held stays held"
+    ),
 }

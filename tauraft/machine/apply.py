@@ -352,7 +352,7 @@ class Machine(DelegationRunner):
             self._deliver_effects()
 
     def _read(self, payload: bytes, depth: int = 0) -> Message[Any] | None:
-        """Decode a command from the log. Return None if it is invalid, so that every replica refuses it in its turn.
+        """Decode a command from the log. Return None if it is invalid, in which case every replica refuses it.
 
         Raise ``PluginMissing`` if the command, or one nested in it, belongs to an active plugin but cannot be decoded
         here. The leader could decode it (SAFETY 29), so this process must be running an older release. Answering with
@@ -482,7 +482,7 @@ class Machine(DelegationRunner):
             self.system.forget_retired()
 
     def _set_quota(self, size_bytes: int, is_automatic: bool) -> None:
-        """Store the quota. If the state is already larger, the reserve begins at its size, so that locks still work."""
+        """Store the quota. If the state already exceeds it, put the reserve for locks above the state's actual size."""
         row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
         self._in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
         self._quota_bytes = size_bytes or NO_QUOTA
@@ -548,7 +548,7 @@ class Machine(DelegationRunner):
     # The manifest.
 
     def _must_have_plugins(self, batch: Batch) -> None:
-        """Raise ``PluginMissing`` unless this process has each version and each schema that the entry makes binding."""
+        """Raise ``PluginMissing`` if this entry activates a plugin version or schema that this process cannot run."""
         versions = {name: row.version for name, row in self.system.manifest.items()}
         schemas: dict[str, StoredSchema | None] = dict(self.system.schemas)
         for session, _, _, _, payload, *_ in batch.items:
@@ -698,8 +698,9 @@ class Machine(DelegationRunner):
         self._in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, told))
 
     def run_as(self, other: Machine, names: Iterable[str]) -> None:
-        """Set up this new machine with the revision and clocks of ``other``, and empty copies of its plugins
-        ``names``.
+        """Prepare this new machine for a trial upgrade.
+
+        It gets the revision and clocks of ``other``, and empty copies of the plugins listed in ``names``.
         """
         self.revision, self.now_ns, self.wall_ns, self.level = other.revision, other.now_ns, other.wall_ns, other.level
         self.timers.order = other.timers.order

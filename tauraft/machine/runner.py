@@ -84,10 +84,10 @@ class Runner:
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
 
     def now_of_reads_ns(self, cluster_now_ns: int) -> int:
-        """Return the time that a read between entries sees when the cluster clock shows ``cluster_now_ns``.
+        """Return the time that a query should see when the cluster's clock shows ``cluster_now_ns``.
 
-        If a deadline has passed but its timer has not fired here yet, the state is still that of the moment before the
-        deadline, so the read sees that moment (docs/internals/sessions.md).
+        If a timer is overdue but has not fired on this replica, return the moment just before its deadline. The state
+        is correct for that moment, so the query never shows an expired row (docs/internals/sessions.md).
         """
         return _unless_due(self.now_ns, cluster_now_ns, self.timers.next_deadlines_ns()[0])
 
@@ -159,7 +159,7 @@ class Runner:
         return found
 
     def is_held(self, token: int) -> bool:
-        """Return whether an active plugin vouches for this fencing token. Call it only while a command runs."""
+        """Return whether any active plugin reports this fencing token as held. Call this only while a command runs."""
         for name, fsm in self._fsms.items():
             if not isinstance(fsm, IssuesTokens):
                 continue
@@ -309,9 +309,7 @@ class Runner:
     def _own_answer(
         self, ticket: Ticket[Any], session_id: int | None, sequence: int, started_with: int
     ) -> tuple[AnswerKind, bytes] | None:
-        """Return the answer if the handler has already answered the ticket that it took. The command then does not
-        wait.
-        """
+        """Return the answer if the handler has already answered its own ticket, so that the command need not wait."""
         if (ticket.session, ticket.sequence) != (session_id, sequence):
             raise TypeError("a handler returned another caller's ticket")
         for place in range(started_with, len(self._effects)):
@@ -442,7 +440,7 @@ class Runner:
             self._effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
 
     def _finish_scope(self, first: int = 0, session: int | None = None) -> None:
-        """Commit the current scope. ``first`` is its first revision, if it spans several."""
+        """Commit the current transaction. If it spans several revisions, ``first`` is the first of them."""
         changes = self.tables.commit()
         if changes:
             revision = self.revision
@@ -504,10 +502,10 @@ class Raised:
     error: BaseException
 
     def release(self) -> BaseException:
-        """Return the exception, and drop the reference to it.
+        """Return the exception, and drop this object's reference to it to break a reference cycle.
 
-        Its traceback refers to the frames that hold this object. That cycle would keep the log entry and the handler's
-        local variables, perhaps a list of all rows, in memory until the garbage collector happens to run.
+        The traceback refers to stack frames that hold this object. The cycle would keep the log entry and the handler's
+        local variables, perhaps a list of all rows, in memory until the next garbage collection.
         """
         error = self.error
         del self.error
@@ -515,7 +513,7 @@ class Raised:
 
 
 def _measure(fsm: FSM, context: AnswerContext) -> list[Sample]:
-    """Collect a plugin's samples in a form that the code which sorts, sends and prints them cannot fail on."""
+    """Collect a plugin's metrics, and convert them to plain values that are safe to sort, send and print."""
     found = []
     for sample in islice(fsm.measurements(context), MAX_MEASUREMENTS + 1):
         if not isinstance(sample, Sample):

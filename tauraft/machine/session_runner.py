@@ -60,9 +60,9 @@ class SessionRunner(Runner):
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
     def has_grants(self, session_id: int, below: int, kept: Collection[int]) -> bool:
-        """Return whether ending the session would undo a grant whose sequence number is below ``below``.
+        """Return whether ending the session would undo an unacknowledged grant, such as a lock.
 
-        Sequence numbers in ``kept`` are ignored.
+        Only sequence numbers below ``below`` and not in ``kept`` are considered.
         """
         session, unfinished = self.sessions.get(session_id), frozenset(kept)
         return session is not None and any(
@@ -182,7 +182,7 @@ class SessionRunner(Runner):
         self._events.append(SessionEvent("opened", session.id, command.nonce))
 
     def _keep_alive(self, session_id: int, serial: int, rests_at: str | None = None) -> None:
-        """Renew a session for a keepalive. If ``rests_at`` names a member, let the session rest there."""
+        """Renew a session. If ``rests_at`` names a member, let it answer further keepalives without logging them."""
         session = self.sessions.to_change(session_id)
         if session is None:
             self._events.append(SessionEvent("ended", session_id))
@@ -211,7 +211,11 @@ class SessionRunner(Runner):
                 self._events.append(SessionEvent("rest-ended", session_id))
 
     def _expire_in(self, session: Session, duration_ns: int) -> None:
-        """Set the session's deadline. Its timer moves only if a rest begins or ends, and otherwise when it fires."""
+        """Set the session's deadline.
+
+        Its timer is normally left alone, and reschedules itself when it fires. It is moved at once only if the session
+        starts or stops resting (docs/internals/idle.md).
+        """
         was_resting = session.is_resting(self.now_ns)
         session.expires_ns = min(self.now_ns + duration_ns, INT_MAX)
         if was_resting or duration_ns > session.ttl_ns:
@@ -309,7 +313,7 @@ class SessionRunner(Runner):
         return self.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
 
     def _end_rest_later(self, session: Session) -> None:
-        """Keep an ending session, without its waits and answers, until the plugins have released all that it held."""
+        """Drop an ending session's waits and answers, but keep it until the plugins have released its holds."""
         for sequence in list(session.tickets):
             session.end_wait(sequence)
         session.acknowledge(INT_MAX)
@@ -341,7 +345,7 @@ class SessionRunner(Runner):
                 self.timers.schedule(name, key, self.now_ns, payload, False)
 
     def _join_changes(self, start: int, first: int) -> None:
-        """Join the changes of several scopes into one frame, so that watchers see a session's end as one revision."""
+        """Merge the changes of several transactions, so that watchers see the end of a session as one revision."""
         scopes = self._changes[start:]
         if len(scopes) < 2:
             return

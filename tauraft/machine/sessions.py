@@ -254,7 +254,7 @@ class Sessions:
         return {one.id: one.presence for one in self if one.presence and one.peer_id == peer_id}
 
     def resting(self, now_ns: int) -> list[tuple[Session, str, int]]:
-        """Return each resting session with the peer id of its member and the serial number of its rest."""
+        """List the sessions whose keepalives a member answers locally, with that member and the keepalive serial."""
         return [(one, *one.rest) for one in self._by_id.values() if one.rest is not None and one.is_resting(now_ns)]
 
     def opened_by(self, nonce: bytes) -> Session | None:

@@ -24,7 +24,7 @@ def unavailable_reason(replica: Replica) -> str:
         return replica.suspension.reason
     membership = replica.raft.membership
     if replica.me not in membership.all_members():
-        return "waiting: this node is no member any more; it was removed from the cluster and has not been readmitted"
+        return "waiting: this node is no longer a member; it was removed from the cluster and has not been readmitted"
     voters = sorted(membership.voters)
     away = [member for member in voters if member != replica.me and not replica.is_connected(member.peer_id)]
     blockers = _possible_blockers(replica, [member for member in voters if member not in away])

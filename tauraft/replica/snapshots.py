@@ -105,7 +105,7 @@ class SnapshotMover:
         run_in_worker: RunInWorker,
         namespace: str | None = None,
     ) -> None:
-        """Progress is logged under the name ``namespace``, unless that is None."""
+        """Set up snapshot handling. Progress is logged under the name ``namespace``, unless that is None."""
         self.namespace = namespace
         self._store = store
         self._clock = clock

@@ -161,7 +161,7 @@ class SimulatedNode:
 
     @property
     def presence(self) -> str:
-        """The presence (see ``storage.presence``) of the node's current process."""
+        """The name that marks the node's current process as alive in its data directory (see ``storage.presence``)."""
         return f"life {self.lives}"
 
     def pause(self) -> None:
@@ -411,10 +411,10 @@ class World:
         home: SimulatedNode | None = None,
         host: SimulatedNode | None = None,
     ) -> SimulatedClient:
-        """Create a client. Use it with ``async with``.
+        """Create a simulated client. Use it with ``async with``.
 
-        If ``has_choice`` is true, the client moves to the leader; None decides that at random. A client with a ``home``
-        runs inside that node's process. One with a ``host`` is another process that uses that node's socket.
+        If ``has_choice`` is true, the client switches to the leader. None decides that at random. With ``home``, the
+        client runs inside that node's process. With ``host``, it is another process that uses that node's socket.
         """
         self._clients += 1
         return SimulatedClient(self, f"client-{self._clients}", ttl_s, False if host else has_choice, home, host)
@@ -732,9 +732,9 @@ __all__ = ["SeedFailed", "SimulatedClient", "SimulatedNode", "TauraftError", "Wo
 
 
 def _load_release(plugins: Sequence[object]) -> Registry:
-    """Load ``plugins`` and the installed ones, without installed versions that are newer than those in ``plugins``.
+    """Load ``plugins`` and the installed plugins, but ignore installed versions that are newer than those passed.
 
-    A plugin's author has the newest release installed, and must still be able to simulate a member that does not.
+    This lets a plugin's author, who has the newest version installed, simulate a member with an older one.
     """
     given = find_plugins(plugins, autoload=False).fsms
     newest = dict(sorted((fsm.fsm_name, fsm.version) for fsm in given))

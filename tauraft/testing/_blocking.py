@@ -54,7 +54,7 @@ class MemoryCluster(Cluster):
             self._stepped.stop()
 
     def _leave(self) -> None:
-        """Let time pass by itself while closing, because a session with hundreds of holds takes time to end."""
+        """Let simulated time pass while the cluster closes, because ending a session with many locks takes time."""
         super()._leave()
         if self._stepped is not None and not self._caller.is_forked:
             self._stepped.begin_closing()

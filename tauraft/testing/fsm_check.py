@@ -124,7 +124,7 @@ class Scenario:
         ``session`` is 0, 1 or 2. The generated steps continue with the same three sessions.
         """
         if not isinstance(command, Command):
-            raise TypeError(f"a scenario submits commands, got {command!r}")
+            raise TypeError(f"Scenario.submit needs a Command, got {command!r}")
         if session not in range(SESSIONS):
             raise ValueError(f"session must be between 0 and {SESSIONS - 1}, got {session!r}")
         return cast(R, self._send(Send(session, command)))
@@ -169,14 +169,17 @@ def _check_arguments(fsm: type[FSM], examples: int, upgrade_from: type[FSM] | No
 
 @dataclass(frozen=True, slots=True)
 class _Move:
-    """A step that can be played again after other steps were removed. Later moves refer to it by ``number``."""
+    """A recorded test step that can be replayed even after other steps were removed to shrink a failure.
+
+    Later steps refer to it by ``number``.
+    """
 
     number: int
     make_step: Callable[[Facts], Step]
 
 
 class _Run:
-    """One sequence of moves, played on a new replica. The moves of ``prefix`` were checked before, and are not again."""
+    """Plays one sequence of test steps on a new replica, without rechecking the steps in ``prefix``."""
 
     def __init__(self, player: Player, registry: Registry, coverage: Coverage, prefix: Sequence[_Move]) -> None:
         self.player = player
@@ -211,7 +214,7 @@ class _Unsendable(Exception):
 
 
 class _Search:
-    """One call of ``check_fsm``."""
+    """The state of one ``check_fsm`` call, which generates and plays sequences of steps in search of a violation."""
 
     def __init__(self, fsm: type[FSM], upgrade_from: type[FSM] | None, samples: Samples) -> None:
         self.coverage = Coverage(fsm)
@@ -223,7 +226,7 @@ class _Search:
         self._random = Random(0)
 
     def run(self, scenario: Iterable[Command[Any]] | Callable[[Scenario], object], examples: int) -> None:
-        """Raises ``FSMViolation``."""
+        """Generate and play the test sequences. Raises ``FSMViolation`` if one breaks a rule."""
         run = self._start()
         finished = []
         try:
@@ -280,7 +283,7 @@ class _Search:
                 return
 
     def _draw_event(self, run: _Run, session: int, *, is_upgraded: bool) -> Step | None:
-        """Return a step that sends no message, or None if the next step should send one."""
+        """Choose a random step such as a timeout or the end of a session, or return None to send a message instead."""
         random = self._random
         if not is_upgraded and random.random() < 0.2:
             return Upgrade(self._fsm)
@@ -292,7 +295,7 @@ class _Search:
         return random.choice(events if timer_ns is None else [*events, Advance(timer_ns)])
 
     def _weight(self, kind: type[Message[Any]]) -> int:
-        """Prefer commands to queries, and messages that have not succeeded yet to those that have."""
+        """Return a message's sampling weight. Commands, and messages that have not succeeded yet, weigh more."""
         if kind.by_timer:
             return 0
         if kind.fsm != self._fsm.fsm_name:  # of a state machine in ``reads=``, whose rows the checked one depends on
@@ -313,7 +316,7 @@ class _Search:
     # Shortening a failure.
 
     def _shorten(self, found: FSMViolation, moves: Sequence[_Move]) -> FSMViolation:
-        """Remove moves for as long as the same rule is still broken."""
+        """Shrink a failing sequence, by removing steps for as long as it still breaks the same rule."""
         place = len(moves)
         while (place := place - 1) >= 0:
             run = self._start()

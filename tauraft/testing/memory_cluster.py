@@ -53,7 +53,7 @@ class AsyncMemoryCluster(AsyncCluster):
             self._stepped.stop()
 
     async def _leave(self) -> None:
-        """Let time pass by itself while closing, because a session with hundreds of holds takes time to end."""
+        """Let simulated time pass while the cluster closes, because ending a session with many locks takes time."""
         await super()._leave()
         if self._stepped is not None and not self._caller.is_forked:
             self._stepped.begin_closing()

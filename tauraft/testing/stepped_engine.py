@@ -96,7 +96,7 @@ class SteppedEngine(Engine):
         self.post(lambda _: self.spawn(self._pass_in_calls, lambda result, error: None), None)
 
     def begin_closing(self) -> None:
-        """Act like ``pass_in_calls``, but hold the time while a worker thread runs.
+        """Let simulated time pass during shutdown, except while a worker thread runs.
 
         Otherwise a plugin's shutdown hook would time out immediately.
         """
@@ -138,7 +138,7 @@ class SteppedEngine(Engine):
     # Called in the engine's thread.
 
     def _take_call(self, call: Call, reply: Reply) -> None:
-        """Mark a call as pending and run it. Marking it when it is posted would let time pass before it starts."""
+        """Mark a call as pending and run it. If it were marked when posted, time could pass before it starts."""
         # A reply is posted once to start the call, and a second time if its caller stops waiting.
         if not reply.is_done and self._under_way.pop(id(reply), None) is None:
             self._under_way[id(reply)] = self.time.now_s

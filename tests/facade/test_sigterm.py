@@ -76,5 +76,5 @@ async def test_an_error_of_the_block_itself_is_not_hidden(host: MachineHost, sle
 def test_it_is_refused_where_no_signal_is_handled(host: MachineHost) -> None:
     with pytest.raises(errors.InvalidOption, match="only in the main thread"):
         InThread(lambda: heeding(host).__enter__()).value()
-    with pytest.raises(TypeError, match="signals is a bool"):
+    with pytest.raises(TypeError, match="signals must be a bool"):
         tauraft.Cluster(NAMESPACE, signals=1)  # type: ignore[arg-type]

@@ -258,7 +258,7 @@ def test_the_result_of_a_long_task_survives_that_nobody_leads(
 
 
 def test_what_no_worker_could_run_is_refused(backend: TauraftBackend, tauraft_cluster: MemoryCluster) -> None:
-    with pytest.raises(InvalidTask, match="is no task, but function: a task has the name of its function"):
+    with pytest.raises(InvalidTask, match="must be a function decorated with @task, got function"):
         no_task_either.enqueue()
     with pytest.raises(
         tauraft.TooLarge, match=r"test_django_tasks\.note with these arguments has .* it was not enqueued"

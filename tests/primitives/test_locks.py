@@ -145,7 +145,7 @@ def test_a_lost_lock_cools_down(replica: Harness, how: str) -> None:
         alice.end()
     replica.advance(4.9)
     assert not second.is_done
-    assert "cools down" in replica.query(ExplainLock("x")).ends
+    assert "during its lock_delay" in replica.query(ExplainLock("x")).ends
     with pytest.raises(WouldWait):
         _ = bob.run(Acquire("x", patience=0.0, party=1)).value
     replica.advance(0.2)

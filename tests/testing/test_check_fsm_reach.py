@@ -165,7 +165,7 @@ def test_the_tracer_of_a_debugger_or_of_coverage_is_put_back() -> None:
         ({"samples": {"show": ["a"]}}, "must be a class"),
         ({"samples": {NewType("Show", str): ["a"]}}, "must be a class"),
         ({"samples": {str: "abc"}}, "needs a list"),
-        ({"scenario": [deep.Open]}, "submits commands"),
+        ({"scenario": [deep.Open]}, "needs a Command"),
     ],
 )
 def test_bad_arguments_are_refused(options: dict[str, Any], message: str) -> None:

@@ -146,7 +146,7 @@ class Record:
         except ImportError as error:
             raise InvalidTask(f"there is no task {self.path} in this code: {error}") from error
         if not isinstance(task, Task):
-            raise InvalidTask(f"{self.path} is no task, but {type(task).__name__}: a task has the name of its function")
+            raise InvalidTask(f"{self.path} must be a function decorated with @task, got {type(task).__name__}")
         result = TaskResult(
             task=task.using(
                 priority=self.priority, queue_name=self.queue_name, run_after=_time(self.run_after), backend=alias
@@ -286,7 +286,7 @@ class TauraftBackend(BaseTaskBackend):
                 self._write(claim, record)
             try:
                 if not may_start:
-                    raise WorkerDied(f"{', '.join(record.worker_ids)} began with it, and did not say what became of it")
+                    raise WorkerDied(f"{', '.join(record.worker_ids)} started this task, but never reported a result")
                 finished = record.succeeded(self._call(claim, record))
                 Put(self._name(claim.id), finished.encode())  # raise ``TooLarge`` here, so that it fails the task
             except KeyboardInterrupt:
@@ -330,7 +330,8 @@ class TauraftBackend(BaseTaskBackend):
     def _write(self, claim: tauraft.Claim, record: Record, ttl: float | None = None) -> None:
         """Store the task's record, retrying while the claim is valid, so that an election does not lose a result.
 
-        A used-up quota is waited for too. Giving the task back would use up its attempts without running it.
+        It also retries while the quota is exceeded. Returning the task to the queue would use up its attempts without
+        running it.
         """
         while True:
             try:

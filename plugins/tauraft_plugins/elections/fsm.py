@@ -122,7 +122,13 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
         term = self._led_by(name, command.token, context)
         found = next(self.standing_by.under(name, command.to), None)
         if found is None:
-            raise NoCandidate(f"session {command.to} is no candidate of {name!r}; nothing changed")
+            raise NoCandidate(
+                worded(
+                    "session {to} is not a candidate in the election {name!r}; nothing changed",
+                    to=command.to,
+                    name=name,
+                )
+            )
         _, _, priority, revision = found[0]
         candidate = self.candidates[name, priority, revision]
         self._stand_down(name, candidate)

@@ -261,9 +261,9 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         hold = self.holds.get(query.name)
         if hold is None:
             if cooling:
-                ends = "it cools down (lock_delay): its last hold was lost, not released"
+                ends = worded("it is unavailable during its lock_delay, because its last holder lost it")
             elif waits:
-                ends = "it is kept for the first who waits, who wants it together with locks that are not free"
+                ends = worded("it is reserved for the first waiter, who also needs locks that are not free")
             else:
                 ends = "nobody holds it"
             return LockExplained(self.info(Info(query.name)), None, None, None, 0.0, cooling, ends, waits)
@@ -275,7 +275,9 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
             ways.insert(1, "its ttl, unless it is renewed before" if request.renews else "its ttl")
         ends = "ended by " + ", ".join(ways[:-1]) + f" or {ways[-1]}"
         if hold.is_broken:
-            ends = "it was broken: the next has it when its holder, who is being told, gives it back, or its ttl or session ends"
+            ends = worded(
+                "it was broken, and the next waiter gets it when the holder releases it or its ttl or session ends"
+            )
         return LockExplained(
             self.info(Info(query.name)),
             None if request.ttl_ns is None else request.ttl_ns / NANOSECONDS,

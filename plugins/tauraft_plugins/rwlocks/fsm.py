@@ -72,8 +72,11 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
             return self._grant(command.name, asked, context)
         if own == "read":
             raise UpgradeRefused(
-                f"{command.name!r} is held for reading here, and writing would wait for that to end: release it "
-                "first, or take it for writing from the start; what is held stays held"
+                worded(
+                    "cannot acquire the write lock {name!r} while holding its read lock, which is still held; "
+                    "release the read lock first, or acquire the write lock from the start",
+                    name=command.name,
+                )
             )
         if own == "write" and command.patience is None:
             raise Deadlock(

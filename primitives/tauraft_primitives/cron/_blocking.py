@@ -228,7 +228,7 @@ class Schedules:
         return self._holder.query(query)
 
     def _after_declarations(self) -> None:
-        """Wait until the jobs just added with ``cluster.cron`` have reached the cluster, so that this call sees them."""
+        """Wait until the jobs just added with ``cluster.cron`` have reached the cluster, so that calls see them."""
         cron = self._holder.background(Cron, create=False)
         if cron is not None:
             cron.tasks.settled()
@@ -424,7 +424,7 @@ class Cron(BackgroundWork):
             return None
         if assigned.timeout is not None and self.holder.now() >= tenure.deadline:
             return f"TimeoutError: it ran longer than {assigned.timeout:g} s"
-        return "LockLost: it no longer counted, and was cut off"
+        return "LockLost: the run was lost, timed out or replaced, and was cancelled"
 
     def _report(self, assigned: Assigned, finish: Finish) -> None:
         try:

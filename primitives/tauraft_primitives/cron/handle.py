@@ -227,7 +227,7 @@ class AsyncSchedules:
         return await self._holder.query(query)
 
     async def _after_declarations(self) -> None:
-        """Wait until the jobs just added with ``cluster.cron`` have reached the cluster, so that this call sees them."""
+        """Wait until the jobs just added with ``cluster.cron`` have reached the cluster, so that calls see them."""
         cron = self._holder.background(AsyncCron, create=False)
         if cron is not None:
             await cron.tasks.settled()
@@ -423,7 +423,7 @@ class AsyncCron(AsyncBackgroundWork):
             return None
         if assigned.timeout is not None and self.holder.now() >= tenure.deadline:
             return f"TimeoutError: it ran longer than {assigned.timeout:g} s"
-        return "LockLost: it no longer counted, and was cut off"
+        return "LockLost: the run was lost, timed out or replaced, and was cancelled"
 
     async def _report(self, assigned: Assigned, finish: Finish) -> None:
         try:

@@ -196,7 +196,7 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
 
 
 def generated_id(revision: int) -> str:
-    """Return the id that the queue generates for an item that was put at ``revision``, provided that it is not taken."""
+    """Return the id that the queue generates for an item that was put at ``revision``, unless that id is taken."""
     return f"revision-{revision}"
 
 
@@ -371,7 +371,7 @@ class Stats(Checked, Command[QueueStats], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Peeked(Item):
-    """The answer to ``Peek``. If ``info`` is not set, its encoding equals that of ``Item``, which older clients expect."""
+    """The answer to ``Peek``. Without ``info``, it is encoded like ``Item``, which older clients expect."""
 
     info: ItemInfo | None = None
 

@@ -494,7 +494,7 @@ class Cluster(Administration):
         if not forward and not self.is_leader:
             leader = self.leader
             where = "no leader is known" if leader is None else f"{leader.peer_id} on {leader.host} leads"
-            raise errors.NotLeader(f"this process does not lead: {where}; nothing was sent", leader=leader)
+            raise errors.NotLeader(f"this process is not the leader: {where}; nothing was sent", leader=leader)
         return self._caller.submit(command, seconds)
 
 
