@@ -145,7 +145,7 @@ class Coalescer:
         for peer_id, heartbeats in frames.items():
             # The channels take turns, so that one broken replica of the peer loses no more than single frames.
             carrier = heartbeats[now_ns // self.interval_ns % len(heartbeats)].namespace
-            self._replicas[carrier].channel.send(peer_id, wire.pack(wire.HEARTBEATS, list(map(list, heartbeats))))
+            self._replicas[carrier].channel.send(peer_id, wire.pack(wire.HEARTBEATS, heartbeats))
 
     def take_frame(self, sender: str, frame: bytes, channel: Channel) -> None:
         """Handle a batch of coalesced heartbeats or replies from ``channel``. Raise ``WireError`` if it is malformed.

@@ -12,14 +12,14 @@ A leader creates new instances of these classes for each term, and only replies 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from operator import attrgetter
 from typing import Any, TypeVar, get_type_hints
 
 import msgpack
 
 from tauraft.core import Index, Member
-from tauraft.records import dataclass
+from tauraft.records import dataclass, transient
 from tauraft.replica.clock import median
 from tauraft.replica.wire import WireError
 
@@ -47,7 +47,7 @@ class LeaderSays:
         return _packed(self)
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class MemberSays:
     """The payload of a member's reply to heartbeat number ``round``.
 
@@ -90,7 +90,7 @@ _VALUES_OF: Mapping[type, attrgetter[tuple[Any, ...]]] = {
 _TYPES_OF: Mapping[type, list[Any]] = {kind: list(get_type_hints(kind).values()) for kind in (LeaderSays, MemberSays)}
 
 
-@dataclass(frozen=True, slots=True)
+@transient
 class _Reading:
     """A voter's clocks, relative to the leader's clock at the time when the answered heartbeat was sent."""
 
@@ -144,7 +144,9 @@ class Rounds:
         if sent_ns is None or (before is not None and says.round < before.round):
             return False
         self._readings[voter] = self._read(says, sent_ns, before, voters)
-        rounds = sorted((self._readings[one].round for one in voters if one in self._readings), reverse=True)
+        if says.round <= self._confirmed:
+            return False
+        rounds = sorted([self._readings[one].round for one in voters if one in self._readings], reverse=True)
         needed = len(voters) // 2
         if len(rounds) < needed or rounds[needed - 1] <= self._confirmed:
             return False
@@ -170,12 +172,10 @@ class Rounds:
         """Estimate what each voter's wall clock showed when this heartbeat round began. Silent voters are skipped."""
         return [self._sent_ns[self.number] + reading.wall_ns for reading in self._recent(voters)]
 
-    def _recent(self, voters: Iterable[Member]) -> Iterator[_Reading]:
-        """Yield the clock readings of all voters that have replied recently, not only of the fastest majority.
+    def _recent(self, voters: Iterable[Member]) -> list[_Reading]:
+        """Return the clock readings of all voters that have replied recently, not only of the fastest majority.
 
         A silent voter's old reading is skipped, because its clock may have been corrected since.
         """
-        for voter in sorted(voters):
-            reading = self._readings.get(voter)
-            if reading is not None and self.number - reading.round <= CLOCK_ROUNDS:
-                yield reading
+        readings = map(self._readings.get, sorted(voters))
+        return [reading for reading in readings if reading is not None and self.number - reading.round <= CLOCK_ROUNDS]

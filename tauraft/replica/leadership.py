@@ -47,7 +47,8 @@ class Leadership:
 
     def _confirm_alone(self) -> None:
         """Confirm the cluster's clock without heartbeats if this replica is the only voter, and thus a quorum."""
-        if self._raft.membership.voters == {self._raft.me}:
+        voters = self._raft.membership.voters
+        if len(voters) == 1 and self._raft.me in voters:
             self._cluster_clock.confirmed((), ())
             self._proposer.look_at_timers()
 

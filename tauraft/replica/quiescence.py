@@ -26,6 +26,8 @@ from tauraft.transport.transport import Channel
 
 # A quiescent leader performs an ordinary tick at least this often, for the maintenance that depends on time alone.
 REFRESH_NS: Final = 30 * SECOND_NS
+# Nearly all work arrives in a turn. Without one, a quiescent replica looks this often for the rest, such as a new address.
+RECHECK_NS: Final = 2 * SECOND_NS
 AFTER_REFUSAL_NS: Final = 2 * SECOND_NS  # how long a member that refused a brief heartbeat gets ordinary ones
 
 
@@ -53,6 +55,7 @@ class Quiescence:
     ) -> None:
         self.coalescer, self.namespace, self.pacer, self.channel = coalescer, namespace, pacer, channel
         self.followers: Sequence[str] = ()  # the peers that get this leader's brief heartbeats
+        self.recheck_ns = 0  # until then the replica is known to be idle; each of its turns resets this
         self._raft, self._proposer, self._cluster_clock, self._boot = raft, proposer, cluster_clock, boot
         self._health, self._has_work, self._wake = health, has_work, wake
         # These describe the moment at which this replica last became quiescent as a leader.
@@ -86,6 +89,14 @@ class Quiescence:
     def _is_leader_idle(self, leadership: Leadership) -> bool:
         return self._raft.is_quiet and not leadership.is_comparing_states and not self._has_work()
 
+    def _is_still_idle(self, now_ns: int) -> bool:
+        """Return whether there is nothing to do. The full check is much of a beat's cost, so its result is reused."""
+        if now_ns < self.recheck_ns and not self._health.is_due:
+            return True
+        is_idle = self._raft.is_quiet and not self._has_work()
+        self.recheck_ns = now_ns + RECHECK_NS if is_idle else 0
+        return is_idle
+
     def beat(self, now_ns: int) -> BriefHeartbeat | None:
         """Perform an idle replica's tick on the shared timer, and return the heartbeat to send, if any.
 
@@ -116,9 +127,10 @@ class Quiescence:
 
     def _may_stay(self, leadership: Leadership, now_ns: int) -> bool:
         raft = self._raft
-        if raft.term != leadership.term or raft.last_index != self._last_index or now_ns >= self._refresh_ns:
+        if raft.term != leadership.term or raft.log.last_index != self._last_index or now_ns >= self._refresh_ns:
             return False
-        return self._are_answering(leadership, self._members) and self._is_leader_idle(leadership)
+        is_idle = not leadership.is_comparing_states and self._is_still_idle(now_ns)
+        return is_idle and self._are_answering(leadership, self._members)
 
     def _are_answering(self, leadership: Leadership, members: Mapping[str, Member]) -> bool:
         """Return whether all members have answered within about an election timeout.
@@ -163,11 +175,12 @@ class Quiescence:
         raft.peer_at_work(sender)
         self._cluster_clock.saw(heartbeat.now_ns)
         self._health.heard_leader(heartbeat.last_index, now_ns)
-        if heartbeat.last_index != raft.last_index or not raft.is_quiet or self._has_work():
+        if heartbeat.last_index != raft.log.last_index or not self._is_still_idle(now_ns):
             return REFUSED
         raft.tick_quietly(1)  # a follower also ticks at each ordinary heartbeat
+        if not self.pacer.is_quiescent:
+            self.coalescer.keep_time_for(self)
         self.pacer.heard_brief_heartbeat(now_ns)
-        self.coalescer.keep_time_for(self)
         return self._boot
 
     def _wait_for_leader(self, now_ns: int) -> None:
@@ -185,5 +198,5 @@ class Quiescence:
             self._resume()
 
     def _resume(self) -> None:
-        self.pacer.is_quiescent = False
+        self.pacer.is_quiescent, self.recheck_ns = False, 0
         self._wake()

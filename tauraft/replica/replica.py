@@ -357,7 +357,7 @@ class Replica:
             if self.clock.monotonic_ns() < self._rests_until_ns:
                 return
             self._rests_until_ns = 0
-        loop.is_turning, loop.is_behind = True, False
+        loop.is_turning, loop.is_behind, self._quiescence.recheck_ns = True, False, 0
         self._engine.begin_turn()
         self._channel.cork()
         try:

@@ -12,6 +12,7 @@ import trio
 from tauraft.commands import Put
 from tauraft.replica import HealthState, Replica, wire
 from tauraft.replica.coalescer import BriefHeartbeat, Coalescer
+from tauraft.replica.quiescence import RECHECK_NS
 from tauraft.simulator.world import TIMING, SimulatedClient, SimulatedNode, World, run_world
 from tauraft.transport.memory import MemoryChannel
 from tauraft_primitives.kv.messages import Get
@@ -102,6 +103,20 @@ def test_idle_namespaces_cost_one_wake_up_and_one_frame_for_each_peer_and_no_syn
         assert not any(client.is_past_deadline for client in clients)
         for replica in replicas(world):
             assert {one.state for one in replica.health.members().values()} == {HealthState.HEALTHY}
+
+    run_world(1, story)
+
+
+def test_a_quiescent_replica_rarely_looks_for_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    counts: Counter[str] = Counter()
+    for owner, name in ((Replica, "_has_work"), (Replica, "turn")):
+        count_calls(monkeypatch, counts, owner, name)
+
+    async def story(world: World) -> None:
+        await become_idle(world, 7)
+        counts.clear()
+        await trio.sleep(2 * RECHECK_NS / 1e9)
+        assert 0 < counts["_has_work"] <= counts["turn"] + 3 * len(list(replicas(world)))
 
     run_world(1, story)
 
