@@ -576,7 +576,10 @@ def _libp2p(where: str, value: Any) -> tuple[str, ...]:
 
 
 def _of_libp2p(where: str, value: Any) -> Any:
-    """Accept an object of py-libp2p. ``tauraft.mesh.options`` checks its type, because that imports the library."""
+    """Accept an option whose value is a py-libp2p object, without checking its type.
+
+    ``tauraft.mesh.options`` checks it later, because that requires importing the library.
+    """
     _require_libp2p(where)
     return value
 

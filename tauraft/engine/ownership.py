@@ -35,12 +35,15 @@ class Acquisitions(Generic[T]):
 
     @staticmethod
     def begin(scope: int) -> None:
-        """Note that the caller acquires for itself. Even if that fails, it no longer acts for the task that made it."""
+        """Record that the current task is trying to acquire the lock itself.
+
+        From now on it can no longer release a lock on behalf of its parent task, even if this attempt fails.
+        """
         _acquirer.set(scope)
 
     @staticmethod
     def owners(scope: int) -> tuple[int, int]:
-        """Return the scopes for which the caller may release: its own, and that of the acquirer that started it."""
+        """Return the tasks or threads whose locks the caller may release: itself, and the holder that started it."""
         return scope, _acquirer.get()
 
     def add(self, acquired: T, scope: int) -> None:
@@ -59,6 +62,6 @@ class Acquisitions(Generic[T]):
     def orphan(self) -> T | None:
         """Return the oldest acquisition whose task or thread has finished, or None.
 
-        It is the oldest so that the late release of a lost hold does not release the hold that followed it.
+        Choosing the oldest keeps a late release of a lost lock from releasing a newer acquisition instead.
         """
         return next((one for one, where in list(self._scopes.items()) if has_ended(where)), None)

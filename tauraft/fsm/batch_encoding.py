@@ -69,7 +69,10 @@ def _record_packer(schema: Record) -> Callable[[Column], Column | None]:
 
 
 def _has_default(column: Column, default: Any) -> bool | None:
-    """Return True if all values have the bytes of the packed ``default``, False if none has, and otherwise None."""
+    """Check a column of values against its encoded ``default``.
+
+    Return True if all values equal it, False if none does, and None if only some do.
+    """
     if default == []:
         default = ()
     elif type(default) in (float, list):

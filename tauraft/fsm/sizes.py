@@ -40,7 +40,7 @@ def rows_size(keys: Sequence[bytes], rows: Sequence[bytes], is_flat: bool) -> in
 
 
 def extra_size(schema: Schema, encoded: Sequence[bytes]) -> int:
-    """Return how much the fields and items beyond ``FREE_VALUES`` add to the size of these keys, or of these rows."""
+    """Return the extra quota size of these keys or rows that comes from having more than ``FREE_VALUES`` fields."""
     most = _most_values(schema)
     if isinstance(schema, Record) and (fields := max(encoded)[0] - _SHORT_ARRAY) <= FREE_VALUES:
         # A dataclass is stored without its trailing defaults, and its first byte says how many fields are left.

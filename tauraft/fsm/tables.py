@@ -193,7 +193,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             raise
 
     def _add_plain(self, batch: dict[Any, Any]) -> bool:
-        """Add rows as ``__setitem__`` would. Do nothing and return False if any of them needs more than the checks."""
+        """Add many rows at once, and return True. If any row needs converting, add none and return False."""
         keys, rows, tables = list(batch), list(batch.values()), self._set
         if tables is None or not tables.marks or tables.writer != self.owner or any(map(self.rows.__contains__, keys)):
             return False
@@ -570,7 +570,10 @@ def _encode_accepted(codec: ValueCodec, values: Sequence[Any]) -> Iterator[bytes
 
 
 def _bounded(rows: Iterable[bytes]) -> Iterator[tuple[list[bytes], int]]:
-    """Yield encoded rows in batches of a few MiB at most, each with the number of small rows that take as long to hash."""
+    """Yield encoded rows in batches of at most a few MiB.
+
+    Each batch comes with its hashing cost, expressed as an equivalent number of small rows.
+    """
     batch, size = [], 0
     for row in rows:
         batch.append(row)

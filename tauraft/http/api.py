@@ -183,7 +183,7 @@ class Api:
 
 
 class _Limit:
-    """Counts the blocks in progress, and refuses one too many at once."""
+    """Limits how many requests are in progress at once, and rejects further ones without waiting."""
 
     def __init__(self, most: int, what: str) -> None:
         self._most, self._what, self._count = most, what, 0

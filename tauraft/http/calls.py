@@ -19,7 +19,7 @@ R = TypeVar("R")
 
 @dataclass(slots=True, repr=False)  # the token and the session are secrets
 class HttpCall:
-    """The ``Call`` of one request. See that class for the public part."""
+    """Implements the ``Call`` interface that a route uses to reach the cluster. ``Call`` documents the methods."""
 
     delegate: Delegate
     token: str
@@ -40,13 +40,19 @@ class HttpCall:
         return randbits(62) if secret is None else int.from_bytes(secret[:8]) >> 2
 
     def secret(self, purpose: bytes) -> bytes | None:
-        """Derive bytes that every member computes alike for a retry of this request. They are None without an id."""
+        """Derive secret bytes from this request's id, so that a retry gets the same bytes at any member.
+
+        Return None if the request has no id.
+        """
         if self.request_id is None:
             return None
         return hmac.digest(self.token.encode(), b"%b %b" % (purpose, self.request_id.encode()), "sha256")
 
     def _next_id(self) -> str | None:
-        """Give each command of a route its own id. The client's ids have no spaces, so they cannot collide with these."""
+        """Return a distinct request id for the route's next command.
+
+        The first command uses the client's id. Later ones append a space and a number, which no client's id contains.
+        """
         self._commands += 1
         if self.request_id is None or self._commands == 1:
             return self.request_id
@@ -68,5 +74,5 @@ class HttpCall:
         return await self.delegate.query(query, consistency=consistency, timeout=timeout)
 
     def watch(self, table: TableName[Any, Any], **options: Any) -> AsyncWatch[Any]:
-        """End the stream when this member is cut off, so that the client reconnects to another one."""
+        """Start a watch that ends if this member loses its leader, so that the client reconnects to another one."""
         return self.delegate.watch(table, **options).require_leader()

@@ -40,7 +40,10 @@ class Connection(H11Protocol):
             evicted.transport.abort()
 
     def shutdown(self) -> None:
-        """Close at once if the request might take minutes. The client retries at another member."""
+        """Shut this connection down. If its request is a long wait or a stream, close it without waiting.
+
+        The client then retries at another member.
+        """
         if self._has(IS_LONG) and not self.cycle.response_complete:
             self.transport.abort()
         else:
@@ -50,6 +53,6 @@ class Connection(H11Protocol):
         return self.scope is not None and mark in self.scope
 
     def _claim(self, spares_callers: bool) -> tuple[bool, bool, float]:
-        """Order the connections for eviction. A request that has a valid token and is in progress comes last."""
+        """Return a sort key for evicting connections. Those with an authenticated request in progress go last."""
         is_caller = self._has(IS_AUTHENTICATED)
         return is_caller and not self.cycle.response_complete, is_caller == spares_callers, self.since

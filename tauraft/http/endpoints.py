@@ -85,7 +85,7 @@ class Endpoint:
 
 
 def _answer_form(route: Route) -> Form:
-    """Make every response an object, so that fields can be added to it later."""
+    """Return the JSON form of a response. It is always an object, so that fields can be added later."""
     if isinstance(route.answer, Record):
         return form_of(route.answer)
     form = object_form([] if route.answer is NONE else [Member("result", route.answer)])

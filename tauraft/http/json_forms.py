@@ -127,7 +127,7 @@ def _expected(what: str, found: Json, where: str) -> InvalidArgument:
 
 
 def construct(where: str, make: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-    """Call a type's own code on what the client sent, and report its objections as the client's mistake."""
+    """Construct a value from the client's input, and report any validation error as a bad request."""
     try:
         return make(*arguments, **named)
     except TauraftError:
@@ -238,7 +238,10 @@ def _optional(form: Form) -> Form:
 
 
 def _union(schema: schemas.Union) -> Form:
-    """Name the member explicitly, because many types share one JSON type: an int and a str are both strings."""
+    """Return the JSON form of a union, which names the chosen type explicitly.
+
+    The JSON value alone would be ambiguous, because an int and a str are both written as strings.
+    """
     names = [getattr(getattr(part, "cls", None), "__name__", None) or type(part).__name__ for part in schema.parts]
     names = [name if names.count(name) == 1 else f"{name}{place}" for place, name in enumerate(names, 1)]
     forms = {name: form_of(part) for name, part in zip(names, schema.parts, strict=True) if part is not NONE}

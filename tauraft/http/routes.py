@@ -1,4 +1,4 @@
-"""What a plugin declares its HTTP routes with. Importing this module does not import Starlette.
+"""The API with which a plugin declares its HTTP routes. Importing this module does not import Starlette.
 
 A route is an async function. Its signature is the only definition of the request and the response: the server parses
 and validates from it (``endpoints``), and the OpenAPI description is generated from it (``openapi``).

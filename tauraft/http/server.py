@@ -130,7 +130,10 @@ def _distinct(clusters: list[Source]) -> list[Source]:
 
 
 def _checked_connections(wanted: int | None) -> int:
-    """Leave half of the process's file descriptors to the node, which stops if it cannot open its own files."""
+    """Validate the connection limit, which may use at most half of the process's file descriptors.
+
+    The node needs the rest, because it stops if it cannot open its own files.
+    """
     if wanted is None:
         return MOST_CONNECTIONS
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]

@@ -12,7 +12,7 @@ from tauraft.http.routes import route
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """``session`` is the secret for the header ``Tauraft-Session``. ``id`` is the number that others see."""
+    """A session in the JSON API. ``session`` is the secret for the ``Tauraft-Session`` header, and ``id`` is public."""
 
     session: str
     id: int

@@ -129,7 +129,7 @@ class SessionlessContext(CommandContext):
         super().__init__(machine)
 
     def replacing(self, usual: CommandContext) -> SessionlessContext:
-        """Prepare this context for one command of the entry that ``usual`` describes, and return it."""
+        """Set up this context to run one command in place of the entry's ``usual`` context, and return it."""
         self.index, self.now_ns, self.wall_ns, self.proposer = usual.index, usual.now_ns, usual.wall_ns, usual.proposer
         self.readers.clear()
         return self

@@ -140,7 +140,10 @@ class DelegationRunner(SessionRunner):
     # Commands.
 
     def _run_for(self, command: RunFor, gateway: Session, sequence: int, hash_: bytes) -> _Answer | None:
-        """Run a caller's command unless an earlier attempt has. Return None if ``_hand_over`` answers the attempt."""
+        """Run a caller's command, unless an earlier try of the same request has already run it.
+
+        Return None if the answer will be delivered separately, by ``_hand_over``.
+        """
         if len(command.commands) != 1:
             raise InvalidCommand(f"RunFor takes one command, got {len(command.commands)}; nothing changed")
         [payload] = command.commands
@@ -202,7 +205,7 @@ class DelegationRunner(SessionRunner):
         return record.kind, record.data
 
     def _run_sessionless(self, message: Message[Any], request: Request | None) -> _Answer:
-        """Run a command whose session id is its own revision, which no real session has."""
+        """Run the command of a caller that has no session. Its revision serves as a unique, one-off session id."""
         usual = self._context
         self._context = self._sessionless.replacing(usual)
         try:
@@ -216,7 +219,7 @@ class DelegationRunner(SessionRunner):
         return kind, data
 
     def _run_without_holding(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
-        """Run a command, and raise ``Refused`` if it waits or if the end of its session would release something."""
+        """Run a command, and raise ``Refused`` if it waits or acquires anything that needs a session."""
         assert session_id is not None
         result = self._run_command(message, session_id, sequence)
         readers = [self._fsms[name] for name in self._sessionless.readers]
@@ -227,7 +230,7 @@ class DelegationRunner(SessionRunner):
     # Attempts.
 
     def _join(self, session: Session, own_sequence: int, gateway: Session, sequence: int, hash_: bytes) -> None:
-        """Let an attempt wait for the answer to a command of the detached ``session``."""
+        """Make a retry wait for the answer to the original command, which is still waiting in ``session``."""
         assert session.shared_waits is not None
         attempts = session.shared_waits[own_sequence].attempts
         if len(attempts) >= MAX_ATTEMPTS:
@@ -266,7 +269,10 @@ class DelegationRunner(SessionRunner):
             self._reply(gateway, attempt[1], ticket.hash, answer, undo)
 
     def _reply(self, gateway: Session, sequence: int, hash_: bytes, answer: _Answer, undo: bytes | None = None) -> None:
-        """Store an attempt's answer. Unlike ``_store``, this leaves it out of the digests, which have it already."""
+        """Store the answer to one try of a request in the gateway's session.
+
+        Unlike ``_store``, this does not add it to the replicas' checksums, which already include the original answer.
+        """
         gateway.answer(sequence, StoredAnswer(*answer, hash_, self.revision, undo))
         self._outcomes.append(Outcome(gateway.id, sequence, *answer))
 
@@ -288,7 +294,7 @@ class DelegationRunner(SessionRunner):
             self._undo_sole_grant(attempt, (session_id, sequence))
 
     def _leave_wait(self, session: Session, own_sequence: int, leaving: tuple[int, int]) -> None:
-        """Remove an attempt from a waiting command, and withdraw the command if that was its last attempt."""
+        """Remove one try of a waiting request, and cancel the request if no other try is left."""
         assert session.shared_waits is not None
         wait = session.shared_waits.get(own_sequence)
         if wait is None:
@@ -299,7 +305,7 @@ class DelegationRunner(SessionRunner):
             self._withdraw(Withdraw(session.id, own_sequence, 0, True))
 
     def _undo_sole_grant(self, attempt: Attempt, leaving: tuple[int, int]) -> None:
-        """Undo a grant whose attempt was withdrawn, unless a retry may have received it (SAFETY 51)."""
+        """Undo a grant whose caller has disconnected, unless a retry may have received it (SAFETY 51)."""
         if attempt.request:
             record = self.requests.get(attempt.request, self.now_ns)
             if record is None or record.sole_attempt != leaving:

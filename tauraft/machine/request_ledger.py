@@ -42,10 +42,10 @@ class Request(NamedTuple):
 
 
 class Record(NamedTuple):
-    """An answered request. ``data`` is None if there was no capacity for the answer.
+    """The stored answer to a request. ``data`` is None if there was no space to keep the answer.
 
-    ``sole_attempt`` is the (session, sequence) of the only attempt that was given the answer. It is None if there have
-    been several, or if the answer cannot be withdrawn.
+    If only one try of the request has received the answer, ``sole_attempt`` is its (session, sequence), and cancelling
+    that try undoes the command. Otherwise, or if the command cannot be undone, it is None.
     """
 
     key: bytes
@@ -67,7 +67,7 @@ class Record(NamedTuple):
 
 
 class RequestLedger:
-    """The records of one replica, in the order in which they expire."""
+    """Stores the answers to recent requests by their ids, in the order in which they expire."""
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.records: OrderedDict[bytes, Record] = OrderedDict()
@@ -81,7 +81,7 @@ class RequestLedger:
         return record if record is not None and record.expires_ns > now_ns else None
 
     def has_capacity(self, request: Request) -> bool:
-        """Return whether the request's share has fewer records than remain free."""
+        """Return whether this request's session or rank may store another id without exceeding its fair share."""
         return self._counts[request.share] < MAX_REQUEST_IDS - len(self.records)
 
     def add(
@@ -92,7 +92,7 @@ class RequestLedger:
         self._insert(Record(*request, now_ns + REQUEST_ID_NS, kind, data if fits else None, sole_attempt))
 
     def make_final(self, record: Record) -> None:
-        """Note that another attempt was given the answer, so that no withdrawal may undo it."""
+        """Record that a retry has also received this answer, so that a cancellation can no longer undo the command."""
         self.records[record.key] = record._replace(sole_attempt=None)
 
     def remove(self, key: bytes) -> None:

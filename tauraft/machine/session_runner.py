@@ -133,7 +133,7 @@ class SessionRunner(Runner):
             self._hand_over(session, sequence, answer)
 
     def _hand_over(self, session: Session, sequence: int, stored: StoredAnswer) -> None:
-        """Pass the answer to a command of a detached session on to its attempts. See ``DelegationRunner``."""
+        """Deliver a detached session's answer to every gateway request that waits for it. See ``DelegationRunner``."""
         raise NotImplementedError
 
     def _limit_wait(self, session_id: int, sequence: int, wait_ns: int) -> None:

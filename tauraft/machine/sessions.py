@@ -92,7 +92,10 @@ class OpenTicket:
 
 @dataclass(slots=True)
 class SharedWait:
-    """An unanswered command of a detached session. Each attempt is the (session, sequence) of a gateway's command."""
+    """A waiting command of a detached session, with the tries that wait for its answer.
+
+    Each try (*attempt*) is identified by the session and sequence number of the gateway that sent it.
+    """
 
     request: Request | None
     attempts: list[tuple[int, int]]
@@ -180,7 +183,7 @@ class Session:
         return packed
 
     def _optional_fields(self) -> list[Any]:
-        """Return the fields that earlier releases lack, as far as they are in use. A detached session never rests."""
+        """Return the session's newer fields for a snapshot, omitting unused ones so that older releases can read it."""
         if self.shared_waits is not None:
             return [self.rank.value, [[s, w.request, w.attempts] for s, w in self.shared_waits.items()]]
         return [] if self.rank is Rank.MEMBER and self.rest is None else [self.rank.value, *(self.rest or ())]

@@ -150,7 +150,7 @@ class HostLoop:
     # Called in the host's loop.
 
     def start_task(self, function: Callable[..., Awaitable[object]], *arguments: Any) -> None:
-        """Start a task that ends with the host at the latest. Raises ``RuntimeError`` if the host has stopped."""
+        """Start a task in the host's loop that is cancelled when the host stops. Raises ``RuntimeError`` if it has."""
         self._nursery.start_soon(contained, function, *arguments)
 
     def call_engine(self, function: Callable[..., object], *arguments: Any) -> bool:

@@ -90,10 +90,11 @@ class AuthorizeFor(Query[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Attempt(Command[None], fsm=SYSTEM):
-    """What a gateway's session stores in place of a ``RunFor`` that can be withdrawn. It is never sent.
+    """The record that a gateway's session keeps for a ``RunFor`` command that can be cancelled. It is never sent.
 
-    ``session`` and ``sequence`` identify the command in the detached session. Once the command has been granted
-    something, ``granted`` is its payload, ``revision`` is its ticket's, and ``request`` is its key in the ledger.
+    ``session`` and ``sequence`` identify the command in the caller's detached session. Once the command has acquired
+    something, ``granted`` is its payload, ``revision`` is its ticket's revision, and ``request`` is its stored request
+    id.
     """
 
     session: int

@@ -87,7 +87,10 @@ class Admission:
         return admitted
 
     def _must_be_operators(self, item: Item, whole: Message[Any], message: Message[Any]) -> None:
-        """Raise ``Refused`` unless the sender of ``whole`` is an operator. ``message`` is ``whole`` or a part of it."""
+        """Raise ``Refused`` unless the command ``whole`` was sent by an operator.
+
+        ``message`` is the part of it that requires this, and may be the whole command.
+        """
         session = self._machine.sessions.get(item.session)
         # A new leader may not have applied the session's opening yet. The forwarding replica has then checked the
         # session.

@@ -153,7 +153,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return Enqueued(generated_id(first), False, first)
 
     def _add_ready(self, orders: dict[Key, int], bodies: Iterable[bytes], command: Enqueue, now_ns: int) -> list[Place]:
-        """Do what ``_add`` does for items without timers or a group, but with one write to each table."""
+        """Store several items that have no timers and no group, with one write to each table."""
         queue, priority, dedupe_ns = command.queue, command.priority, _ns(command.dedupe_for or 0)
         headers = tuple(sorted(command.headers.items()))
         self.contents.update({key: Content(body, headers) for key, body in zip(orders, bodies, strict=True)})

@@ -219,7 +219,10 @@ class Election:
         return self._stand(as_bytes(value), priority, check_patience(timeout), None)
 
     def _stand(self, data: bytes, priority: int, wait_timeout: float | None, body: object) -> Term:
-        """Campaign until elected. ``body`` is the task or thread that will run the term's ``with`` block, if any."""
+        """Campaign until elected.
+
+        ``body`` identifies the task or thread that will run the leader's ``with`` block, if any.
+        """
         attempt = next_attempt()
         command = Campaign(self.name, data, priority, self._min_tenure, self._holder.whoami(), wait_timeout, attempt)
 
@@ -417,7 +420,7 @@ def _under(leadership: Leading, main: Callable[[Term], Returned[R]]) -> R:
 
 
 def leaders_of(told: Frame[str, TermRow] | State[str, TermRow]) -> Iterator[Leader | None]:
-    """Convert what a watch on one row of ``TERMS`` yields to the successive leaders."""
+    """Convert an event from a watch on one election's row in ``TERMS`` to the leaders that it shows, in order."""
     if isinstance(told, State):
         yield _leader_of(next((row for _, row in told.rows), None))
         return

@@ -403,7 +403,7 @@ def after_prefix(prefix: str) -> str | None:
 
 
 def events_of(found: Frame[str, Row] | State[str, Row]) -> Iterator[events.Event]:
-    """Convert what a watch on ``KEYS`` yields to events."""
+    """Convert the row changes from a watch on ``KEYS`` to key-value events, such as ``Put`` and ``Delete``."""
     now_ns, revision = found.now_ns, found.revision
     if isinstance(found, State):
         yield events.Resync(revision, tuple(row.entry(key, now_ns) for key, row in found.rows))

@@ -172,7 +172,10 @@ class Lock(Acquirable[Hold]):
         return self.name, kind, None if kind == "session" else scope
 
     def _shared_hold(self, *scopes: int) -> Hold | None:
-        """Return the reentrant hold of the first of ``scopes`` that has one, whichever handle acquired it."""
+        """Find a reentrant hold on this lock that one of the tasks or threads in ``scopes`` has acquired.
+
+        The scopes are searched in order, and the hold may have been acquired through any handle.
+        """
         known = _reentrant.get(self._holder, {})
         return next(filter(None, (known.get(self._key(scope)) for scope in scopes)), None)
 

@@ -106,7 +106,7 @@ class RwLock:
 
 
 class RwDecorators(DecoratorOnly):
-    """The decorators ``read`` and ``write`` of a read-write lock whose name ``compute`` returns for each call."""
+    """The ``read`` and ``write`` decorators of a read-write lock whose name is computed for each call."""
 
     _accessor = "rwlock"
 

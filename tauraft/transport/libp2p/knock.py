@@ -57,7 +57,7 @@ async def has_key(stream: GuardedStream, ring: KeyRing | None) -> bool:
 
 
 async def answer_knock(stream: GuardedStream, ring: KeyRing | None) -> bool:
-    """Continue ``has_key`` after the bytes of ``KNOCK`` have been read."""
+    """Finish the shared-key check on an incoming connection whose opening bytes (``KNOCK``) have been read."""
     responder = Responder(ring, _CONTEXT, os.urandom(NONCE_BYTES))
     answer = responder.answer(await stream.read_exactly(1 + NONCE_BYTES))
     await stream.write(len(answer).to_bytes(2, "big") + answer)
