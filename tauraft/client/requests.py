@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
@@ -35,7 +36,8 @@ class Requests:
         self._is_followed = is_followed
         self._unanswered: dict[int, Request] = {}
         self._held: dict[int, Request] = {}  # The requests that are held back until earlier commands are answered.
-        self._awaited = 0  # The number of those commands.
+        self._awaited: OrderedDict[int, None] = OrderedDict()  # The marks of those commands, oldest first.
+        self._newest_mark = 0
         self._newest = 0
         self._link: Link | None = None
 
@@ -52,6 +54,7 @@ class Requests:
 
     def add(self, request: Request) -> None:
         self._unanswered[request.number] = request
+        request.after = self._newest_mark
         self._send(request)
 
     def take(self, number: int) -> Request | None:
@@ -59,19 +62,27 @@ class Requests:
         self._held.pop(number, None)
         return self._unanswered.pop(number, None)
 
-    def wait_for_command(self) -> None:
-        """Hold back later ``in_order`` requests until ``command_answered`` is called.
+    def wait_for_command(self) -> int:
+        """Hold back later ``in_order`` requests until ``command_answered`` is called with the mark that this returns.
 
-        This lets a caller read the effect of a command whose answer it did not wait for.
+        This lets a caller read the effect of a command whose answer it did not wait for. Marks increase. A request
+        waits only for the commands before it, so a steady stream of them cannot starve it.
         """
-        self._awaited += 1
+        self._newest_mark += 1
+        self._awaited[self._newest_mark] = None
+        return self._newest_mark
 
-    def command_answered(self) -> None:
-        self._awaited -= 1
-        if not self._awaited:
-            held, self._held = self._held, {}
-            for request in held.values():
-                self._send(request)
+    def command_answered(self, mark: int) -> None:
+        del self._awaited[mark]
+        while self._held:
+            request = next(iter(self._held.values()))
+            if self._must_wait(request):
+                break
+            del self._held[request.number]
+            self._send(request)
+
+    def _must_wait(self, request: Request) -> bool:
+        return bool(self._awaited) and next(iter(self._awaited)) <= request.after
 
     def link_up(self, link: Link) -> None:
         self._link = link
@@ -101,7 +112,7 @@ class Requests:
         return list(unanswered.values())
 
     def _send(self, request: Request) -> None:
-        if request.in_order and self._awaited:
+        if request.in_order and self._awaited and self._must_wait(request):
             self._held[request.number] = request
         elif self._link is not None:
             if self._is_followed():

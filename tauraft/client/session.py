@@ -17,6 +17,10 @@ An answer is acknowledged only after its caller has taken it, so that a grant ca
 cancelled just as it arrived (SAFETY 4). The next command carries the acknowledgement (``acknowledging.py``). A session
 that is idle or closing sends a command just for that.
 
+A withdrawal can enter the log after a command that was sent later. So if a caller goes on before its withdrawal is
+confirmed, later commands and queries stay unsent until it is. Otherwise a barrier could count a cancelled wait together
+with the same caller's next one.
+
 A read-only session is unknown to the cluster: nothing is opened, renewed or held. It works as soon as any replica
 answers, even without a majority. It accepts no commands, and its queries are stale reads.
 
@@ -30,7 +34,7 @@ the callers notice nothing.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from functools import partial
@@ -166,6 +170,8 @@ class Session:
         self._outstanding: dict[int, Submission] = {}
         self._unsent: deque[Submission] = deque()
         self._unsent_count = 0
+        # The marks (see ``Requests``) of the withdrawals that later commands wait for, by sequence and oldest first.
+        self._withdrawals: OrderedDict[int, int] = OrderedDict()
         self._sent_bytes = 0  # The total size of the payloads in ``_outstanding``.
         # This returns whether callers have posted more calls, which can share a write with the current message.
         self._is_followed = is_followed
@@ -241,7 +247,7 @@ class Session:
 
         ``is_unwatched`` means that no caller waits for the answer, so later queries are held back until it arrives.
         ``is_upkeep`` means that the command renews something the session holds, so it overtakes commands that are
-        waiting for capacity.
+        waiting for capacity or for a withdrawal.
 
         Raises ``Overloaded``, ``SessionLost`` or ``AlreadyClosed`` if the command is not accepted.
         """
@@ -269,11 +275,12 @@ class Session:
         submission.remind, submission.declares = remind, declares
         if is_unwatched:
             submission.is_unwatched = True
-            submission.done = partial(self._unwatched_answered, done)
-            self._requests.wait_for_command()
+            submission.done = partial(self._unwatched_answered, self._requests.wait_for_command(), done)
+        if self._withdrawals and not is_upkeep:
+            submission.after = next(reversed(self._withdrawals.values()))
         if deadline < NEVER:
             self._push_deadline(submission)
-        if self._attached and (is_upkeep or (not self._unsent_count and self._has_room(submission))):
+        if self._attached and (is_upkeep or (not self._unsent_count and self._may_send(submission))):
             self._send_first(submission)
         elif is_upkeep:
             self._send_before_others([submission])
@@ -308,6 +315,8 @@ class Session:
                     self._withdraw(submission)
             case _:
                 pass
+        if submission.step is Step.WITHDRAWING:
+            self._order_after(submission)
 
     def ask(self, payload: bytes, *, consistency: str, timeout_ns: int, done: Done) -> Request:
         """Send a query to the current replica. If the link breaks, the query is resent on the next one."""
@@ -331,7 +340,7 @@ class Session:
             timeout_ns,
             done,
             repeatable=method in IDEMPOTENT_CALLS,
-            in_order=method == "sql",
+            in_order=method == "sql" and not arguments.get("stale"),
         )
 
     def forget(self, request: Request) -> None:
@@ -360,6 +369,10 @@ class Session:
         self._renewals.stop()
         self._close_done = done
         self._take_by_ns = self._clock() + TAKE_WITHIN_NS
+        for submission in self._unsent if self._attached else ():
+            # These commands report results and release holds, and their callers rely on their being sent.
+            if submission.is_unwatched and submission.step is Step.UNSENT and submission.after:
+                self._send_first(submission)
         self._fail_callers(errors.AlreadyClosed, "the cluster was closed")
         if self.id == 0 and self._open_sent_ns is None:
             self._closed(Closed(0))
@@ -501,24 +514,40 @@ class Session:
     def _done_with(self, submission: Submission) -> None:
         del self._outstanding[submission.sequence]
         self._sent_bytes -= len(submission.payload)
+        if submission.sequence in self._withdrawals:
+            self._requests.command_answered(self._withdrawals.pop(submission.sequence))
         if self._unsent_count and self._attached:
             self._send_unsent()
 
-    def _has_room(self, submission: Submission) -> bool:
-        """Return whether this submission fits within the limit on unanswered bytes.
+    def _order_after(self, withdrawn: Submission) -> None:
+        """Hold back the commands and queries that come from now on until this withdrawal is confirmed."""
+        if withdrawn.sequence not in self._withdrawals:
+            self._withdrawals[withdrawn.sequence] = self._requests.wait_for_command()
 
-        A replica would refuse one that does not. While a submission is queued here, its timeout keeps running, and it
-        certainly has no effect if that expires.
+    def _forget_withdrawals(self) -> None:
+        while self._withdrawals:
+            self._requests.command_answered(self._withdrawals.popitem()[1])
+
+    def _may_send(self, submission: Submission) -> bool:
+        """Return whether earlier withdrawals are confirmed, and this submission fits the limit on unanswered bytes.
+
+        A replica would refuse one that does not fit. While a submission is queued here, its timeout keeps running, and
+        it certainly has no effect if that expires.
         """
+        if self._withdrawals and next(iter(self._withdrawals.values())) <= submission.after:
+            return False
         return not self._sent_bytes or self._sent_bytes + len(submission.payload) <= MAX_UNANSWERED_BYTES
 
     def _send_unsent(self) -> None:
         unsent = self._unsent
-        while unsent and (unsent[0].step is not Step.UNSENT or self._has_room(unsent[0])):
+        while unsent and (unsent[0].step is not Step.UNSENT or self._may_send(unsent[0])):
             submission = unsent.popleft()
             if submission.step is Step.UNSENT:
                 self._unsent_count -= 1
                 self._send_first(submission)
+                if submission.is_overdue:
+                    submission.deadline_ns = self._clock()
+                    self._push_deadline(submission)
 
     def _send_first(self, submission: Submission) -> None:
         submission.sequence = self._next_sequence
@@ -554,6 +583,13 @@ class Session:
     def _run_out(self, submission: Submission, now: int) -> None:
         """Handle a submission's timeout: drop it if it is unsent or cannot wait, and withdraw it otherwise."""
         match submission.step:
+            case Step.UNSENT if (
+                submission.after and submission.waits is None and not submission.is_overdue and self._has_leader
+            ):
+                # Only the cluster knows whether this command waits, and so whether its caller gets ``WaitTimeout``.
+                # Send it when the earlier withdrawal is confirmed, and withdraw it at once.
+                submission.is_overdue, submission.deadline_ns = True, now + GRACE_NS
+                self._push_deadline(submission)
             case Step.UNSENT:
                 self._unsent_count -= 1
                 submission.finish(None, timed_out() if submission.waits else self._unavailable("not-applied"))
@@ -562,17 +598,23 @@ class Session:
                 submission.finish(None, self._unavailable("unknown"))
             case Step.SENT:
                 self._withdraw(submission)
-                if submission.waits is None and (not self._attached or self.leader is None or not self.leader.peer_id):
+                if submission.waits is None and not self._has_leader:
                     # This is probably a command that does not wait, and no leader could confirm a withdrawal, so fail
                     # its caller now.
+                    self._order_after(submission)
                     submission.tell(None, self._unavailable("unknown"))
                     return
                 submission.deadline_ns = now + GRACE_NS
                 self._push_deadline(submission)
             case Step.WITHDRAWING:
+                self._order_after(submission)
                 submission.tell(None, self._unavailable("unknown"))  # The withdrawal is still resent.
             case _:
                 pass
+
+    @property
+    def _has_leader(self) -> bool:
+        return self._attached and self.leader is not None and bool(self.leader.peer_id)
 
     def _unavailable(self, outcome: str) -> errors.TauraftError:
         tail = "nothing was applied" if outcome == "not-applied" else "it may have taken effect, once"
@@ -744,8 +786,8 @@ class Session:
         self._requests.add(request)
         return request
 
-    def _unwatched_answered(self, done: Done, data: bytes | None, error: BaseException | None) -> None:
-        self._requests.command_answered()
+    def _unwatched_answered(self, mark: int, done: Done, data: bytes | None, error: BaseException | None) -> None:
+        self._requests.command_answered(mark)
         done(data, error)
 
     def _response(self, response: Response) -> None:
@@ -823,6 +865,7 @@ class Session:
         self._renewals = Renewals(self.ttl_ns)
         self.seen_index = self._seen_now_ns = 0
         self._acknowledged.begin_anew(self._next_sequence)
+        self._forget_withdrawals()
         outstanding, self._outstanding, self._sent_bytes = self._outstanding, {}, 0
         self._send_before_others(unanswered(one for _, one in sorted(outstanding.items())))
 
@@ -879,6 +922,7 @@ class Session:
         for submission in self._outstanding.values():
             submission.step = Step.DONE
         self._fail_callers(kind, why)
+        self._forget_withdrawals()
         self._outstanding, self._sent_bytes = {}, 0
 
     def _fail_callers(self, kind: type[errors.TauraftError], why: str) -> None:

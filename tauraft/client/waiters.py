@@ -32,8 +32,8 @@ class Submission:
     """A submitted command. ``waits`` says whether it waits in the cluster, and is None until that is known."""
 
     __slots__ = (
-        "deadline_ns", "declares", "done", "is_reminded", "is_unwatched", "payload", "remind", "sequence", "step",
-        "times_sent", "wait_ns", "waits",
+        "after", "deadline_ns", "declares", "done", "is_overdue", "is_reminded", "is_unwatched", "payload", "remind",
+        "sequence", "step", "times_sent", "wait_ns", "waits",
     )  # fmt: skip
 
     def __init__(self, payload: bytes, waits: bool | None, wait_ns: int, deadline_ns: int, done: Done | None) -> None:
@@ -45,6 +45,8 @@ class Submission:
         self.sequence = 0
         self.step = Step.UNSENT
         self.times_sent = 0
+        self.after = 0  # It is not sent before the withdrawals up to this mark are confirmed.
+        self.is_overdue = False  # True if its timeout expired while it waited for them.
         self.is_unwatched = False  # True if no caller waits for the answer.
         self.declares = False  # See ``fsm.Message.declares``.
         self.remind: tuple[int, Callable[[], object]] | None = None  # A delay in ns, and the function to call after it.
@@ -76,10 +78,11 @@ def timed_out() -> WaitTimeout:
 class Request:
     """A query or an administrative call. It has no sequence number, and is resent on a new link if it is repeatable.
 
-    A request that is ``in_order`` is sent only after earlier unwatched commands are answered, so it sees their effects.
+    A request that is ``in_order`` is sent only after earlier unwatched commands and withdrawals are answered, so it sees
+    their effects. ``after`` is the mark of the last of them.
     """
 
-    __slots__ = ("deadline_ns", "done", "in_order", "make", "number", "repeatable", "step")
+    __slots__ = ("after", "deadline_ns", "done", "in_order", "make", "number", "repeatable", "step")
 
     def __init__(
         self,
@@ -94,6 +97,7 @@ class Request:
         self.make = make
         self.repeatable = repeatable
         self.in_order = in_order
+        self.after = 0
         self.deadline_ns = deadline_ns
         self.done: Done | None = done
         self.step = Step.UNSENT

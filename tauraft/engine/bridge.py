@@ -7,7 +7,8 @@ engine once, and all completions from one engine turn wake each caller's loop on
 
 If cancellation or Ctrl-C ends a wait early, the caller posts ``abandon``. The engine then withdraws the wait, releases
 a lock that was granted in the meantime, or forgets a plain command. ``taken`` tells the engine that the caller has
-received the value. It does not wake the engine, because nothing depends on it.
+received the value. It does not wake the engine, because nothing depends on it. A cancellation posts ``abandon`` at once,
+without waiting for the cancelled task to run, so that it precedes the next call of whoever cancelled.
 
 ``SignalState`` is a flag that is set once. Any thread may read it, and any loop may wait for it. A ``Feed`` delivers
 items in order. Waiting for an item and taking it are separate calls, so a cancelled wait loses nothing.
@@ -20,7 +21,7 @@ import threading
 from _thread import allocate_lock
 from collections import deque
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeAlias, TypeVar
@@ -93,6 +94,23 @@ class Waiter:
         return bool(self.handle.acquire(True, -1 if timeout is None else timeout))
 
 
+@cache
+def _future_class() -> type[Any]:
+    """Return a future class that reports its cancellation at once. A done callback would run only later."""
+    import asyncio
+
+    class ReportingFuture(asyncio.Future[None]):
+        on_cancel: Callable[[], object] | None = None
+
+        def cancel(self, msg: Any = None) -> bool:
+            is_cancelled = super().cancel(msg)
+            if is_cancelled and self.on_cancel is not None:
+                self.on_cancel()
+            return is_cancelled
+
+    return ReportingFuture
+
+
 class AsyncioMailbox:
     __slots__ = ("_is_called", "has_woken_one", "is_dirty", "loop", "promised_to", "waiters")
 
@@ -103,8 +121,8 @@ class AsyncioMailbox:
         self.waiters: deque[Waiter] = deque()
         self._is_called = False
 
-    def new_handle(self) -> asyncio.Future[None]:
-        return self.loop.create_future()
+    def new_handle(self) -> Any:
+        return _future_class()(loop=self.loop)
 
     def wake(self) -> None:
         self.is_dirty = False
@@ -125,8 +143,13 @@ class AsyncioMailbox:
             if not future.done():
                 future.set_result(None)
 
-    async def park(self, waiter: Waiter) -> None:
-        await waiter.handle
+    async def park(self, waiter: Waiter, on_cancel: Callable[[], object] | None = None) -> None:
+        future = waiter.handle
+        future.on_cancel = on_cancel
+        try:
+            await future
+        finally:
+            future.on_cancel = None  # it refers to the waiter, which refers to the future
 
     async def park_for(self, waiter: Waiter, timeout: float | None) -> None:
         # Avoid ``asyncio.wait``, which needs two more loop iterations. The caller's next request would then be too late
@@ -139,7 +162,7 @@ class AsyncioMailbox:
             if timer is not None:
                 timer.cancel()
             if not waiter.is_done:
-                waiter.handle = self.loop.create_future()  # the waiter may be awaited again
+                waiter.handle = self.new_handle()  # the waiter may be awaited again
 
     def soon(self, call: Callable[[], object]) -> None:
         self.loop.call_soon(call)
@@ -193,7 +216,7 @@ class TrioMailbox:
             if task is not None:
                 reschedule(task)
 
-    async def park(self, waiter: Waiter) -> None:
+    async def park(self, waiter: Waiter, on_cancel: Callable[[], object] | None = None) -> None:
         from trio.lowlevel import Abort, checkpoint_if_cancelled, current_task, wait_task_rescheduled
 
         await checkpoint_if_cancelled()
@@ -202,6 +225,8 @@ class TrioMailbox:
 
         def abort(raise_cancel: object) -> Abort:
             waiter.handle = None
+            if on_cancel is not None:
+                on_cancel()
             return Abort.SUCCEEDED
 
         waiter.handle = current_task()
@@ -401,12 +426,13 @@ class Reply(Waiter):
     uses ``held`` to abandon or acknowledge the reply in the same ``session``.
     """
 
-    __slots__ = ("_abandon", "_taken", "_way", "ask", "blocks", "data", "error", "held", "session")
+    __slots__ = ("_abandon", "_is_given_up", "_taken", "_way", "ask", "blocks", "data", "error", "held", "session")
 
     def __init__(self, way: Way, ask: Any, abandon: Call, taken: Call | None = None) -> None:
         super().__init__(self._mailbox())
         self._way = way
         self._abandon = abandon
+        self._is_given_up = False
         self._taken = taken
         self.ask = ask
         self.data: Any = None
@@ -435,8 +461,9 @@ class Reply(Waiter):
         return self.data
 
     def _given_up(self) -> None:
-        if self.error is None:
+        if self.error is None and not self._is_given_up:
             self._way.post(self._abandon, self)
+            self._is_given_up = True
 
 
 class AsyncPending(Reply):
@@ -455,7 +482,7 @@ class AsyncPending(Reply):
 
     async def result(self) -> Any:
         try:
-            await self.mailbox.park(self)
+            await self.mailbox.park(self, self._given_up)
             return self._given()
         except BaseException:
             self._given_up()
