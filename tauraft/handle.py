@@ -830,6 +830,11 @@ class AsyncHere:
         """Return a number that identifies the running asyncio or trio task uniquely within this process."""
         return bridge.task_number()
 
+    @staticmethod
+    async def raise_if_cancelled() -> None:
+        """Raise if the task is in a cancelled scope, so that a wait that is already cancelled is not sent."""
+        await bridge.raise_if_cancelled()
+
 
 class Here:
     """The sync version of ``AsyncHere``, which identifies the calling thread."""
@@ -837,6 +842,10 @@ class Here:
     @staticmethod
     def scope() -> int:
         return bridge.thread_number()
+
+    @staticmethod
+    def raise_if_cancelled() -> None:
+        """Do nothing, because a thread cannot be cancelled."""
 
 
 def how_long_since(instant: datetime) -> str:

@@ -318,6 +318,14 @@ def task_number() -> int:
     return number
 
 
+async def raise_if_cancelled() -> None:
+    """Raise the cancellation if the running task is in a cancelled scope of trio or anyio. Otherwise do not suspend."""
+    library = sys.modules.get("trio.lowlevel" if asyncio_loop_here() is None else "anyio.lowlevel")
+    check = getattr(library, "checkpoint_if_cancelled", None)  # another thread may still be importing it
+    if check is not None:
+        await check()
+
+
 def thread_number() -> int:
     """Return a unique number for the current thread. Unlike a thread's ident, the number is never reused."""
     number: int | None = getattr(_here, "number", None)

@@ -114,6 +114,7 @@ async def acquire_hold(
     ttl = None if ttl is None else as_seconds(ttl)
     if ttl is not None and renewals is None:
         raise TypeError("acquire_hold() with a ttl needs renewals=, to confirm a grant that arrives late")
+    await AsyncHere.raise_if_cancelled()
     reminder = None if ask is None else reminder_of(what, ask)
     began = holder.now()
     is_granted = has_asked = False
@@ -190,6 +191,7 @@ async def wait_for(
     """
     is_answered = False
     try:
+        await AsyncHere.raise_if_cancelled()
         with tracing.waiting(command):
             answer = await holder.submit(command, timeout=wait_timeout)
         is_answered = True

@@ -115,6 +115,7 @@ def acquire_hold(
     ttl = None if ttl is None else as_seconds(ttl)
     if ttl is not None and renewals is None:
         raise TypeError("acquire_hold() with a ttl needs renewals=, to confirm a grant that arrives late")
+    Here.raise_if_cancelled()
     reminder = None if ask is None else reminder_of(what, ask)
     began = holder.now()
     is_granted = has_asked = False
@@ -191,6 +192,7 @@ def wait_for(
     """
     is_answered = False
     try:
+        Here.raise_if_cancelled()
         with tracing.waiting(command):
             answer = holder.submit(command, timeout=wait_timeout)
         is_answered = True

@@ -25,6 +25,7 @@ from tauraft import errors, tracing
 from tauraft.fsm import Command
 from tauraft.fsm.checks import check_count
 from tauraft.handle import (
+    AsyncHere,
     AsyncHolder,
     AsyncOpen,
     AsyncOpening,
@@ -525,6 +526,7 @@ class AsyncQueue:
         holder = self._holder
         give_up = None if wait_timeout is None else holder.now() + wait_timeout
         while True:
+            await AsyncHere.raise_if_cancelled()
             started = holder.now()
             left = None if give_up is None else give_up - started
             if command.wait and left is not None and left <= 0:
