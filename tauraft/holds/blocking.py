@@ -422,7 +422,7 @@ class HoldBlock(With, Generic[H]):
         if on_loss not in ("cancel", "signal"):
             raise errors.InvalidArgument(f"on_loss is {on_loss!r}; it is cancel or signal", option="on_loss")
         self._on_loss = on_loss
-        self._entered: dict[Entered[H], None] = {}  # in order
+        self._entered: dict[FrameType, list[Entered[H]]] = {}  # the running blocks of each frame, oldest first
 
     def __call__(self, function: F) -> F:
         """Decorate ``function`` so that each call runs inside this block."""
@@ -466,7 +466,7 @@ class HoldBlock(With, Generic[H]):
                     raise lost
             if self._on_loss == "cancel":
                 guard = LossGuard(*[hold._tenure for hold in holds])
-            self._entered[Entered(frame, Here.scope(), held, guard)] = None
+            self._entered.setdefault(frame, []).append(Entered(frame, Here.scope(), held, guard))
             if guard is not None:
                 guard.__enter__()
             return held
@@ -493,7 +493,10 @@ class HoldBlock(With, Generic[H]):
                     hold._drop()
             raise
         finally:
-            del self._entered[self._left_here()]
+            entered = self._left_here()
+            self._entered[entered.frame].remove(entered)
+            if not self._entered[entered.frame]:
+                del self._entered[entered.frame]
 
     def _exit(
         self,
@@ -540,12 +543,12 @@ class HoldBlock(With, Generic[H]):
         end in another task or thread than it began in. An ``ExitStack`` enters and leaves from frames of its own. In
         that case this returns the newest block of this task or thread, or else the newest of all.
         """
-        frame, here = sys._getframe(2), Here.scope()
-        last_first = list(self._entered)[::-1]
-        return next(
-            (entered for entered in last_first if entered.frame is frame),
-            next((entered for entered in last_first if entered.scope == here), last_first[-1]),
-        )
+        of_frame = self._entered.get(sys._getframe(2))
+        if of_frame:
+            return of_frame[-1]
+        here = Here.scope()
+        last_first = [entered for blocks in list(self._entered.values()) for entered in blocks][::-1]
+        return next((entered for entered in last_first if entered.scope == here), last_first[0])
 
 
 class SingleHoldBlock(HoldBlock[H], Generic[H]):
