@@ -1,7 +1,9 @@
 """The immutable data classes that the cluster's own calls return, and those that all primitives share.
 
-Times are datetimes in UTC, and durations are seconds as floats (arguments may also be timedeltas). The result types of a bundled primitive, such as
+Times are datetimes in UTC, and durations are seconds as floats. The result types of a bundled primitive, such as
 ``LockInfo``, are defined beside its messages in ``tauraft_primitives``. They can be imported from here too.
+
+Arguments may give a duration as a ``timedelta`` instead, which ``as_seconds`` converts.
 """
 
 from __future__ import annotations

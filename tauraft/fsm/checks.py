@@ -155,7 +155,7 @@ def check_rate(rate: float, option: str, least: float, most: float) -> float:
 
 
 def check_seconds(seconds: float | timedelta, option: str, least: float) -> float:
-    """Check that a number of seconds or a ``timedelta`` is from ``least`` to ``MAX_DURATION_S``, and return the seconds."""
+    """Check that a duration, in seconds or as a ``timedelta``, is within its limits, and return it in seconds."""
     if isinstance(seconds, timedelta):
         seconds = as_seconds(seconds)
     elif isinstance(seconds, bool) or not isinstance(seconds, int | float):

@@ -67,7 +67,7 @@ class NameFunction:
 
 
 def _selected(wanted: Signature, call: BoundArguments) -> _Arguments:
-    """Pick the arguments that ``wanted`` names. Its ``*args`` and ``**kwargs``, if it has them, get the remaining ones."""
+    """Pick the arguments that ``wanted`` names. If it has ``*args`` or ``**kwargs``, they get the remaining ones."""
     values = {name: call.arguments[name] for name in _named(wanted)}
     rest = {one.kind: one.name for one in wanted.parameters.values() if one.kind in _VARIADIC}
     positional: list[Any] = []

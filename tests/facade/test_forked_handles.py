@@ -29,7 +29,7 @@ ARGUMENTS: dict[str, Any] = {
     "table": 1, "body": b"x", "bodies": [b"x"], "burst": 1, "command": Add("c", 1), "data": b"x", "expected": b"x", "id": "i", "key": "k",
     "main": lambda *_: None, "metadata": b"x", "n": 1, "name": "n", "new": b"x", "patience": 0.0, "permits": 2,
     "query": Get("k"), "rate": 1.0, "reason": "why", "seconds": 5.0, "session": 1, "spec": "@hourly", "to": 1, "ttl": 10.0, "value": b"x",
-    "work": lambda *_: None, "statement": "SELECT 1", "call": lambda: None,
+    "work": lambda *_: None, "statement": "SELECT 1", "call": lambda: None, "delay": 1.0,
 }  # fmt: skip
 EXACTLY: dict[tuple[str, str], tuple[Any, ...]] = {
     ("Primitives", "browse"): ("a_table",),
@@ -244,8 +244,9 @@ def test_the_walk_knows_every_handle_there_is() -> None:
         "Tick",
         "Turn",
     }  # of a method walked here, or inside a call of the user's
+    decorators = {"HoldDecorator", "RwDecorators"}  # For each call, they make one of the handles that are walked here.
     known = {"Primitives", "Session", "Signal", "Permit"}
-    assert found - bases - met_otherwise == set(_kinds()) - known
+    assert found - bases - met_otherwise - decorators == set(_kinds()) - known
 
 
 def _kinds() -> list[str]:
