@@ -55,6 +55,7 @@ from tauraft.transport.local_socket import LocalSocketServer, LocalStream
 from tauraft.transport.transport import Transport
 
 if TYPE_CHECKING:
+    from tauraft.mesh.taubyte.server import Server as TaubyteServer
     from tauraft.mesh.transport import MeshTransport
 
 TRY_LOCK_S = 0.1
@@ -138,6 +139,7 @@ class NodeHost:
         self.snapshot_secret = b""  # a snapshot with a seal by this secret was written by this node
         self._transport: Transport | None = None
         self.mesh: MeshTransport | None = None  # the transport, if it runs on a py-libp2p host
+        self.taubyte: TaubyteServer | None = None  # serves Taubyte's commands on that host
         self._listening = options.listen or options.libp2p  # or the addresses of the application's host
         self._nursery: trio.Nursery | None = None
         self._local: LocalSocketServer | None = None
@@ -216,6 +218,10 @@ class NodeHost:
     def admits(self, peer_id: str, namespace: str) -> bool:
         """Return whether this peer may join the namespace's cluster."""
         return self._admit(peer_id, formation_protocol(namespace), "join", Rank.MEMBER)
+
+    def admits_client(self, peer_id: str, namespace: str, rank: Rank) -> bool:
+        """Return whether this peer may send commands to the namespace."""
+        return self._admit(peer_id, namespace, "commands", rank)
 
     def age_s(self) -> float:
         return (self.clock.monotonic_ns() - self._began_ns) / 1e9
@@ -589,8 +595,10 @@ class NodeHost:
             self._directory.bind(identity)
         self.snapshot_secret = hmac.digest(identity, b"tauraft snapshots 1", "sha256")
         if options.is_on_mesh:
+            from tauraft.mesh.taubyte.server import Server as TaubyteServer
             from tauraft.mesh.transport import MeshTransport
 
+            self.taubyte = TaubyteServer()
             self.mesh = MeshTransport(
                 identity,
                 random=self.random,

@@ -447,6 +447,11 @@ class Namespace:
                         nursery.start_soon(_keep_learning, discoverer, transport)
                     nursery.start_soon(self._ask_to_be_let_in_again, replica, formation, detector, discoverers)
                     nursery.start_soon(detector.run)
+                    if node.mesh is not None and node.taubyte is not None:
+                        from tauraft.mesh.taubyte.gateway import Gateway  # needs the extra tauraft[libp2p]
+
+                        gateway = Gateway(node, options.namespace, service, administration, parts.authority)
+                        nursery.start_soon(gateway.run, node.mesh, node.taubyte)
                     self.replica, self.administration = replica, administration
                     self.service = service
                     self.notify_changed()

@@ -1,0 +1,103 @@
+"""Decrypts the bodies of requests and encrypts their answers. The key that opens a body determines its sender's rank.
+
+A sealed body is ``{"data": nonce + ciphertext}``: a random nonce of 12 bytes, and the body's CBOR encrypted with
+AES-256-GCM and no associated data. Taubyte uses the shared key as the AES key without deriving anything, so here the
+AES key is the secret of a member, operator or client key. tauraft's own connections encrypt only with keys that they
+derive from those secrets, so the two protocols never share a key and a nonce.
+
+The format binds a body to no sender, receiver, namespace, command or time. ``Sealing`` therefore remembers recent
+nonces and refuses a body that it has opened before. That memory belongs to one process: a cluster-wide one would
+refuse Taubyte's client, which sends the same sealed body to several members. docs/libp2p.md says what risk remains.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Sequence
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from tauraft.errors import Refused, WrongKey
+from tauraft.keys import Key, Rank
+from tauraft.mesh.taubyte.wire import Body, decode_map, encode_map
+from tauraft.records import dataclass
+
+NONCE_BYTES: Final = 12
+REMEMBERED_NONCES: Final = 65_536  # about 6 MB once that many requests have been served
+_TAG_BYTES: Final = 16
+_FIELD: Final = "data"
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Opened:
+    """The plain body of a request, with the rank that its sender has proven. ``cipher`` is None without keys."""
+
+    body: Body
+    rank: Rank
+    cipher: AESGCM | None
+
+    def seal(self, answer: Body) -> Body:
+        """Encrypt the answer to this request with the request's key and a new nonce."""
+        if self.cipher is None:
+            return answer
+        nonce = os.urandom(NONCE_BYTES)
+        return {_FIELD: nonce + self.cipher.encrypt(nonce, encode_map(answer), None)}
+
+
+class Sealing:
+    """Opens the requests to all namespaces of one node, because those share their keys."""
+
+    def __init__(self, remembered_nonces: int = REMEMBERED_NONCES) -> None:
+        self._keys: Sequence[Key] = ()
+        self._ciphers: list[tuple[Rank, AESGCM]] = []
+        self._remembered_nonces = remembered_nonces
+        self._nonces: set[bytes] = set()
+        self._oldest_first: deque[bytes] = deque()
+
+    def open(self, body: Body, keys: Sequence[Key]) -> Opened:
+        """Decrypt ``body`` with one of the node's current ``keys``, or with a key of a lower rank derived from one.
+
+        Without keys, the body must be plain and every peer has the rank of a member. Raises ``WrongKey``, ``Refused``
+        for a replayed body, or ``InvalidCommand`` if the decrypted body is malformed.
+        """
+        data = body.get(_FIELD)
+        if not keys:
+            if data is not None:
+                raise WrongKey("the body is sealed, but this cluster has no key; send it unencrypted")
+            return Opened(body, Rank.MEMBER, None)
+        if not isinstance(data, bytes) or len(data) < NONCE_BYTES + _TAG_BYTES:
+            raise WrongKey(
+                f'this cluster has a key, so the body must be {{"{_FIELD}": nonce + AES-256-GCM ciphertext}}; nothing '
+                "changed"
+            )
+        nonce, ciphertext = data[:NONCE_BYTES], data[NONCE_BYTES:]
+        for rank, cipher in self._ciphers_of(keys):
+            try:
+                plain = cipher.decrypt(nonce, ciphertext, None)
+            except InvalidTag:
+                continue
+            self._use_nonce(nonce)  # only now, so that a peer without a key cannot make the node forget nonces
+            return Opened(decode_map(plain), rank, cipher)
+        raise WrongKey("the body cannot be decrypted with any key of this cluster; nothing changed")
+
+    def _ciphers_of(self, keys: Sequence[Key]) -> list[tuple[Rank, AESGCM]]:
+        if keys != self._keys:
+            # A node that has only a join token cannot derive any of these, and so refuses every request.
+            ranks = Rank.CLIENT, Rank.OPERATOR, Rank.MEMBER
+            members = [key for key in keys if key.rank is Rank.MEMBER]
+            self._ciphers = [(rank, AESGCM(key.derive(rank).secret)) for key in members for rank in ranks]
+            self._keys = keys
+        return self._ciphers
+
+    def _use_nonce(self, nonce: bytes) -> None:
+        if nonce in self._nonces:
+            raise Refused(
+                "replayed", "this nonce was used before, so nothing changed; seal every request with a new random nonce"
+            )
+        if len(self._oldest_first) >= self._remembered_nonces:
+            self._nonces.remove(self._oldest_first.popleft())
+        self._nonces.add(nonce)
+        self._oldest_first.append(nonce)
