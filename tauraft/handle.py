@@ -214,10 +214,11 @@ class Tenure(Protocol):
         """Record that the hold was released. It is no longer renewed, and can no longer be lost."""
 
     def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
-        """Call ``applied`` if any caller of this cluster object submits ``command`` successfully before ``end``.
+        """Register a callback for when the application itself submits ``command`` while this hold is active.
 
-        This lets a handle learn that its user has ended the hold in a transaction. ``applied`` runs in that caller's
-        thread, and must neither block nor raise. A later call replaces an earlier one.
+        This lets a handle learn that the application has ended the hold in a transaction. ``applied`` runs in the
+        submitting thread after the command succeeds, and must neither block nor raise. A later call replaces the
+        callback.
         """
 
     def lose(self) -> None:
@@ -265,7 +266,7 @@ class Tenure(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RaftStanding:
-    """Says whether the connected replica is the Raft leader. The signal ``changed`` is set when that may have changed."""
+    """Whether the connected replica is the Raft leader. The signal ``changed`` is set when that may have changed."""
 
     leads: bool
     changed: bridge.SignalState
@@ -483,7 +484,7 @@ class AsyncWith:
 
         def __enter__(self):
             raise TypeError(
-                f"{type(self).__name__} is entered with `async with`, in a coroutine; for `with` there is tauraft.Cluster, and what it gives"
+                f"{type(self).__name__} needs `async with`; to use a plain `with`, get it from tauraft.Cluster instead"
             )
 
         def __exit__(self, *exc):
@@ -498,7 +499,7 @@ class With:
 
         async def __aenter__(self):
             raise TypeError(
-                f"{type(self).__name__} is entered with `with`; for `async with` there is tauraft.AsyncCluster, and what it gives"
+                f"{type(self).__name__} needs a plain `with`; to use `async with`, get it from tauraft.AsyncCluster instead"
             )
 
         async def __aexit__(self, *exc):
@@ -599,14 +600,16 @@ class _Watch(Generic[R]):
 
     def _enter(self) -> None:
         if self._is_entered:
-            raise errors.InvalidArgument("a watch is entered once; make a new one", option="watch")
+            raise errors.InvalidArgument("a watch can be entered only once; create a new one", option="watch")
         self._is_entered = True
 
     def _entered(self) -> Subscription:
         if self._subscription is None:
-            raise errors.InvalidArgument("use `with` (`async with`) to begin the watch first", option="watch")
+            raise errors.InvalidArgument(
+                "the watch is not started; enter it with `with` or `async with` first", option="watch"
+            )
         if self._caller.is_forked:
-            raise errors.ForkedProcess("this watch was begun before a fork; make a new one in the child")
+            raise errors.ForkedProcess("this watch was started before a fork; make a new one in the child")
         return self._subscription
 
     def _take(self, subscription: Subscription) -> Any:
@@ -629,8 +632,8 @@ class _Watch(Generic[R]):
 
     def _wait_timeout(self) -> errors.WaitTimeout:
         if self.is_cut_off:
-            return errors.WaitTimeout(f"nothing came in time, and {_CUT_OFF}; it keeps trying to reach a leader")
-        return errors.WaitTimeout("nothing came in time; the watch goes on")
+            return errors.WaitTimeout(f"no event arrived in time, and {_CUT_OFF}; it keeps trying to reach a leader")
+        return errors.WaitTimeout("no event arrived in time; the watch continues")
 
 
 class AsyncWatch(AsyncWith, _Watch[R]):

@@ -92,7 +92,7 @@ class Requests:
 
     @property
     def need_their_link(self) -> bool:
-        """Whether a call is in flight that must not be resent, and so can only be answered on the current link."""
+        """Whether a call is in flight that cannot be resent safely, so that its connection must stay open."""
         return any(map(_is_bound, self._unanswered.values()))
 
     def link_down(self) -> None:
@@ -102,7 +102,7 @@ class Requests:
             request.finish(
                 None,
                 errors.Unavailable(
-                    "the connection broke while the call was under way; look at the status before calling again",
+                    "the connection broke during the call; check the status before calling again",
                     outcome="unknown",
                 ),
             )

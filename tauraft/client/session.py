@@ -255,7 +255,7 @@ class Session:
         self._must_be_usable(now)
         if self._only_reads:
             raise errors.InvalidArgument(
-                "this client only reads (stale=True), and this is a command; nothing was sent", option="stale"
+                "a client with stale=True is read-only and cannot send commands; nothing was sent", option="stale"
             )
         if len(self._outstanding) + self._unsent_count >= self._max_unanswered and not (is_unwatched or is_upkeep):
             raise errors.Overloaded(
@@ -581,7 +581,10 @@ class Session:
         self._send(submission)
 
     def _run_out(self, submission: Submission, now: int) -> None:
-        """Handle a submission's timeout: drop it if it is unsent or cannot wait, and withdraw it otherwise."""
+        """Handle a command's timeout.
+
+        Cancel it in the cluster if it was sent and may be waiting, and otherwise drop it.
+        """
         match submission.step:
             case Step.UNSENT if (
                 submission.after and submission.waits is None and not submission.is_overdue and self._has_leader
@@ -701,9 +704,7 @@ class Session:
         self._done_with(submission)
         if submission.times_sent > 1:
             # This replica may have another policy or release. The one that got an earlier copy may have accepted it.
-            error = errors.Unavailable(
-                f"sent again, it was refused: {error}; it may still take effect", outcome="unknown"
-            )
+            error = errors.Unavailable(f"a retry was refused: {error}; it may still take effect", outcome="unknown")
         submission.finish(None, error)
 
     def _retry_later(self, submission: Submission) -> None:
@@ -913,7 +914,7 @@ class Session:
         self._renewals.deadline_ns = min(self.deadline_ns, self._clock())
         self._renewals.stop()
         self._on_lost()
-        self._end_all(errors.SessionLost, f"the session is lost, and all that it held: {why}")
+        self._end_all(errors.SessionLost, f"the session was lost, and with it its locks and other holds: {why}")
         done, self._close_done = self._close_done, None
         if done is not None:
             done()
@@ -926,7 +927,7 @@ class Session:
         self._outstanding, self._sent_bytes = {}, 0
 
     def _fail_callers(self, kind: type[errors.TauraftError], why: str) -> None:
-        """Give an error to every caller that still waits. Their commands stay outstanding, and so unacknowledged."""
+        """Raise an error in every caller that is still waiting. Their commands remain unacknowledged."""
         # Take the requests out first. Otherwise, failing the commands below would send the queries that wait for them.
         requests = self._requests.take_all()
         unsent, self._unsent, self._unsent_count = self._unsent, deque(), 0

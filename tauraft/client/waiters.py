@@ -72,7 +72,7 @@ def error_of(data: bytes) -> TauraftError:
 
 
 def timed_out() -> WaitTimeout:
-    return WaitTimeout("the wait ran out and was withdrawn; nothing is held")
+    return WaitTimeout("the wait timed out and was withdrawn; nothing is held")
 
 
 class Request:

@@ -150,7 +150,7 @@ async def acquire_hold(
                 await holder.submit(give_back)
                 is_granted = False
     except WouldWait:
-        raise errors.WaitTimeout(f"{what}: not free; nothing is held, nobody waits") from None
+        raise errors.WaitTimeout(f"{what}: not available; nothing is held, and no request is left waiting") from None
     except BaseException as error:
         if is_granted or not _is_certain(error):
             holder.submit_soon(give_back)
@@ -391,7 +391,7 @@ class AsyncHold:
     def _lost(self) -> errors.LockLost:
         """Make the error that reports the loss of this hold."""
         return errors.LockLost(
-            f"{self._what} {self.name!r} with token {self.token} is lost: another may hold it now; stop what it protects",
+            f"{self._what} {self.name!r} with token {self.token} is lost: another process may hold it now, so stop the work",
             token=self.token,
         )
 
@@ -419,7 +419,7 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
 
     def __init__(self, *, on_loss: Literal["cancel", "signal"] = "cancel") -> None:
         if on_loss not in ("cancel", "signal"):
-            raise errors.InvalidArgument(f"on_loss is {on_loss!r}; it is cancel or signal", option="on_loss")
+            raise errors.InvalidArgument(f"on_loss must be 'cancel' or 'signal', got {on_loss!r}", option="on_loss")
         self._on_loss = on_loss
         self._entered: dict[FrameType, list[Entered[H]]] = {}  # the running blocks of each frame, oldest first
 

@@ -250,7 +250,7 @@ class DelegationRunner(SessionRunner):
             return  # all its attempts were withdrawn, or the session is ending
         answer = stored.kind, stored.data
         if stored.kind is AnswerKind.WITHDRAWN:
-            timed_out = Refused(WAIT_TIMED_OUT, "the wait ran out and was withdrawn; nothing is held")
+            timed_out = Refused(WAIT_TIMED_OUT, "the wait timed out and was withdrawn; nothing is held")
             answer = AnswerKind.ERROR, errors.encode(timed_out)
         undo = sole_attempt = None
         if stored.undo is not None and len(wait.attempts) == 1:

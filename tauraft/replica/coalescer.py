@@ -106,7 +106,7 @@ class Coalescer:
         self._is_needed.set()
 
     def probe(self, peer_id: str, channel: Channel, now_ns: int) -> bool:
-        """Return whether the peer has recently answered coalesced heartbeats. If not, send it an empty batch as a test."""
+        """Return whether the peer recently answered coalesced heartbeats. If not, send an empty batch to test it."""
         if now_ns < self._listens_until_ns.get(peer_id, 0):
             return True
         if now_ns >= self._next_probe_ns.get(peer_id, 0):

@@ -477,7 +477,7 @@ class Replica:
         return self.upkeep.is_settled and not membership.learners and not membership.is_joint
 
     def _has_work(self) -> bool:
-        """Return whether the replica has periodic work besides Raft's timers, and so must keep its own timer running."""
+        """Return whether the replica has periodic work besides Raft's, and so must keep its own timer running."""
         applying = self.applying
         return bool(
             self.proposer.queue.count

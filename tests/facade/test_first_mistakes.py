@@ -16,7 +16,7 @@ def test_with_in_place_of_async_with_is_told() -> None:
         cluster: Any
         async with AsyncMemoryCluster() as cluster:
             for entered in (tauraft.AsyncCluster("/raft/x"), cluster.lock("l"), cluster.kv.watch("k")):
-                with pytest.raises(TypeError, match="entered with `async with`"), entered:
+                with pytest.raises(TypeError, match="needs `async with`"), entered:
                     pass
 
     asyncio.run(story())
@@ -29,7 +29,7 @@ def test_async_with_in_place_of_with_is_told() -> None:
 
     with MemoryCluster() as cluster:
         for entered in (tauraft.Cluster("/raft/x"), cluster.lock("l"), cluster.kv.watch("k")):
-            with pytest.raises(TypeError, match="is entered with `with`"):
+            with pytest.raises(TypeError, match="needs a plain `with`"):
                 asyncio.run(enter(entered))
         assert not cluster.lock("l").locked()
 

@@ -33,7 +33,7 @@ def test_a_client_that_only_reads_is_served_without_a_leader_and_leaves_no_sessi
             answer = Result()
             here.session.ask(encode_message(Count("hits")), consistency="linearizable", timeout_ns=S, done=answer.done)
             assert await answer.value() == 7
-            with pytest.raises(errors.InvalidArgument, match="only reads"):
+            with pytest.raises(errors.InvalidArgument, match="read-only"):
                 here.begin(Add("hits"))
             await trio.sleep(60)
             assert here.session.is_attached and not here.replica.sessions

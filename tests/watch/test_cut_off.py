@@ -36,7 +36,7 @@ def test_a_watch_is_cut_off_when_its_replica_stops_following(cluster: SimulatedC
     leader, follower = roles(cluster)
     with cluster.client(follower).kv.watch("k") as watch:
         cluster.advance(8)
-        with pytest.raises(errors.WaitTimeout, match="the watch goes on"):
+        with pytest.raises(errors.WaitTimeout, match="the watch continues"):
             watch.next(timeout=0)
         if fault == "partition":
             cluster.partition({follower})

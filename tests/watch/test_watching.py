@@ -115,7 +115,7 @@ def test_a_watch_yields_each_change_once_with_old_and_new_row(cluster: Primitive
             watch.next(0)
         with pytest.raises(errors.WaitTimeout):
             watch.next(0.01)
-        cluster.submit(Pin("c", "the watch goes on"))
+        cluster.submit(Pin("c", "the watch continues"))
         assert isinstance(watch.next(5), Frame)
 
 

@@ -182,9 +182,9 @@ class AsyncClaim:
         return self
 
     def _was_acked(self) -> None:
-        """End the claim, because the block has acknowledged the item with a command of its own.
+        """Mark the claim as ended, because its ``with`` block has acknowledged the item in a transaction.
 
-        The cluster may be unable to confirm that later: a new item with the same id replaces the record of this one.
+        Asking the cluster later would be unreliable, because a new item with the same id replaces this one's record.
         """
         self._is_over = True
         self._tenure.end()
