@@ -1,0 +1,164 @@
+"""A generated TypeScript client and a Python process share a lock and a queue while members are killed.
+
+This needs Node.js and npm's registry. Both programs append to one journal, whose order is thus the order in real time.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+import pytest
+
+import tauraft
+from tauraft.http.tokens import Bearer, make_token
+from tauraft.keys import Rank
+from tests.http.api.served import KEY
+from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes, free_address, get, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+KILLS = 50
+LANGUAGES = ("python", "typescript")
+ROOT = Path(__file__).parents[3]
+
+
+class Event(NamedTuple):
+    language: str
+    kind: str
+    detail: str
+
+
+class Members:
+    """Three members that keep their addresses when they are restarted."""
+
+    def __init__(self, nodes: Nodes, key_file: Path) -> None:
+        self.nodes, self.key_file = nodes, key_file
+        self.listen = {free_address(): free_address() for _ in range(3)}  # by the address of the HTTP server
+
+    def start(self, address: str) -> None:
+        options = [
+            "--listen",
+            self.listen[address],
+            "--http",
+            address,
+            "--key-file",
+            str(self.key_file),
+            "--expect",
+            "3",
+        ]
+        options += [word for peer in self.listen.values() for word in ("--peer", peer)]
+        command = self.nodes.command(address.rpartition(":")[2], *options)
+        self.nodes.running[address] = subprocess.Popen(
+            command, stdout=subprocess.DEVNULL, text=True, env=self.nodes.environment
+        )
+
+    def are_ready(self) -> bool:
+        try:
+            return all(get(address, "/readyz")[0] == 200 for address in self.listen)
+        except ConnectionError:
+            return False
+
+    def leaders(self) -> list[str]:
+        gauge = f'tauraft_is_leader{{namespace="{NAMESPACE}"}} 1'
+        return [address for address in self.listen if gauge in get(address, "/metrics")[1]]
+
+
+def build_client(directory: Path, address: str) -> Path:
+    """Generate the client from a member's OpenAPI description, compile the program strictly, and return its path."""
+    shutil.copytree(Path(__file__).parent / "typescript", directory)
+    (directory / "openapi.json").write_text(get(address, "/v1/openapi.json")[1])
+    for command in (
+        ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund"],
+        ["node_modules/.bin/openapi-typescript", "openapi.json", "-o", "api.d.ts"],
+        ["node_modules/.bin/tsc"],
+    ):
+        subprocess.run(command, cwd=directory, check=True)
+    return directory / "contender.js"
+
+
+class Journal:
+    """Reads what the programs have written, and fails if one of them has exited."""
+
+    def __init__(self, path: Path, programs: list[subprocess.Popen[bytes]]) -> None:
+        self._path, self._programs = path, programs
+
+    def events(self) -> list[Event]:
+        return [Event(*line.split()) for line in self._path.read_text().split("\n")[:-1]]
+
+    def details(self, kind: str) -> Counter[str]:
+        return Counter(event.detail for event in self.events() if event.kind == kind)
+
+    def wait_until(self, reason: str, condition: Callable[[], bool]) -> None:
+        def is_met() -> bool:
+            assert [program.poll() for program in self._programs] == [None, None], "a program has failed"
+            return condition()
+
+        wait_until(reason, is_met)
+
+    def wait_for(self, *kinds: str, after: int = 0) -> None:
+        """Wait until both programs have written each kind of event, not counting the first ``after`` events."""
+        wanted = {(language, kind) for language in LANGUAGES for kind in kinds}
+        self.wait_until(f"both programs write {kinds}", lambda: wanted <= {one[:2] for one in self.events()[after:]})
+
+
+def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed(nodes: Nodes, tmp_path: Path) -> None:
+    key_file = tmp_path / "members.key"
+    key_file.touch(0o600)
+    key_file.write_bytes(KEY.encode())
+    (tmp_path / "journal").touch()
+    members, random = Members(nodes, key_file), Random(0)
+    for address in members.listen:
+        members.start(address)
+    wait_until("the members are ready", members.are_ready)
+    script = build_client(tmp_path / "client", next(iter(members.listen)))
+
+    with ExitStack() as stack:
+        environment = nodes.environment | {"TOKEN": make_token(KEY, Bearer(Rank.CLIENT, "typescript"))}
+        commands: list[list[str | os.PathLike[str]]] = [
+            ["node", script, tmp_path, *members.listen],
+            [sys.executable, "-m", "tests.http.api.contender", tmp_path, key_file, *members.listen.values()],
+        ]
+        programs = []
+        for command in commands:
+            programs.append(stack.enter_context(subprocess.Popen(command, cwd=ROOT, env=environment)))
+            stack.callback(programs[-1].kill)
+        journal = Journal(tmp_path / "journal", programs)
+        journal.wait_for("leave", "put", "ack")
+
+        for kill in range(KILLS):
+            victim = random.choice((kill % 2 and members.leaders()) or list(members.listen))
+            nodes.kill(victim)
+            journal.wait_for("enter", "put", "ack", after=len(journal.events()))
+            members.start(victim)
+            journal.wait_until("the members are ready again", members.are_ready)
+
+        (tmp_path / "stop").touch()
+        journal.wait_for("stopped")
+        journal.wait_until("every item is acknowledged", lambda: journal.details("ack") >= journal.details("put"))
+        with tauraft.Client(NAMESPACE, list(members.listen.values()), key_file=key_file, timeout=PATIENCE_S) as client:
+            # The sessions are still open, so nothing that was left behind has been cleaned up by their end.
+            journal.wait_until("the lock is released", lambda: client.lock("shared").info().holder is None)
+            stats = client.queue("jobs").stats()
+        (tmp_path / "done").touch()
+        assert [program.wait(PATIENCE_S) for program in programs] == [0, 0]
+
+    events = journal.events()
+    holds = [event for event in events if event.kind in ("enter", "leave")]
+    entered = holds[::2]
+    assert holds == [one._replace(kind=kind) for one in entered for kind in ("enter", "leave")], "two holders"
+    tokens = [int(event.detail) for event in entered]
+    assert tokens == sorted(set(tokens))
+    assert journal.details("ack") == journal.details("put")
+    assert set(journal.details("ack").values()) == {1}
+    assert (stats.ready, stats.claimed, stats.dead) == (0, 0, 0)
+    assert len(journal.details("retry")) >= KILLS
+    print(sorted(Counter(event[:2] for event in events).items()))
