@@ -29,6 +29,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         "learners": len(membership.learners),
         "failures_tolerated": report.failures_tolerated(replica),
         "sessions": len(machine.sessions),
+        "request_ids": len(machine.requests.records),
         "is_suspended": not accepts,
         "entries_behind": newest - machine.applied_index,
         "warnings": len(report.warnings(replica)),

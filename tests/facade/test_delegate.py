@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from tauraft import errors
 from tauraft.client.watch import Frame
 from tauraft.facade.delegate import Delegate
 from tauraft.hookspecs import hookimpl
-from tauraft.keys import Rank
+from tauraft.keys import Key, Rank
 from tauraft.testing import MemoryCluster
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.kv.messages import KEYS, Get, Put
@@ -145,6 +146,51 @@ def test_bad_arguments_are_refused_before_anything_is_sent(delegate: Delegate) -
     for arguments in cases:
         with pytest.raises(errors.InvalidArgument):
             asyncio.run(delegate.open_session(**arguments))
+
+
+def test_the_metrics_count_request_ids_until_they_expire(cluster: MemoryCluster, delegate: Delegate) -> None:
+    def stored() -> float:
+        return next(sample.value for sample in cluster.metrics() if sample.name == "tauraft_request_ids")
+
+    for request_id in ("id", "id", None):
+        asyncio.run(delegate.submit(Add("n"), request_id=request_id))
+    assert stored() == 1
+    cluster.advance(121)
+    cluster.barrier()
+    assert stored() == 0
+
+
+@pytest.mark.middle
+@pytest.mark.parametrize("has_hook", [False, True])
+def test_a_client_without_a_members_key_cannot_act_for_others(policy: Policy, tmp_path: Path, has_hook: bool) -> None:
+    key = Key(Rank.MEMBER, b"k" * 32)
+    client_key = tmp_path / "client.key"
+    client_key.touch(0o600)
+    client_key.write_bytes(key.derive(Rank.CLIENT).encode())
+    plugins = [policy] if has_hook else []
+    with (
+        tauraft.Cluster(
+            "/raft/test",
+            data_dir=tmp_path / "node",
+            listen=["127.0.0.1:0"],
+            discovery=[],
+            force_bootstrap=True,
+            encryption_key=key.secret,
+            plugins=plugins,
+            timeout=60,
+        ) as cluster,
+        tauraft.Client("/raft/test", cluster.addresses, key_file=client_key, timeout=60) as client,
+    ):
+        delegate = Delegate(client, "web", Rank.OPERATOR)
+        requests = [
+            lambda: delegate.submit(Break("lock", "stuck")),
+            lambda: delegate.query(Get("k")),
+            lambda: first_frame(delegate),
+            delegate.open_session,
+        ]
+        for request in requests:
+            with pytest.raises(errors.Refused, match="needs a member's key"):
+                asyncio.run(request())
 
 
 def test_below_level_3_queries_work_and_commands_are_refused() -> None:
