@@ -11,6 +11,7 @@ for each field would take longer than the rest of the work.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any, Final
 
@@ -233,6 +234,7 @@ def _creator(schema: Record, restores: bool) -> Callable[..., Any]:
     return create_and_restore
 
 
+@lru_cache(maxsize=4_096)  # so that the many fields of one type share a set
 def unconverted_classes(schema: Schema) -> frozenset[type]:
     """Return the Python types, such as int, that a field of this schema stores without any conversion."""
     members = schema.parts if isinstance(schema, Union) and schema.tags is None else (schema,)

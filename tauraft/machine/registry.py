@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b, sha256
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing
 from tauraft.fsm import FSM, Command, Message, answer_schema, reserve_commands, why_not_both
 from tauraft.fsm.attributes import watch_assignments
-from tauraft.fsm.codec import CodecError, ValueCodec, limit_elements, message_codec, message_schema, unpack_bytes
+from tauraft.fsm.codec import CodecError, limit_elements, message_codec, message_schema, unpack_bytes
 from tauraft.fsm.compatibility import Incompatible
 from tauraft.fsm.flaws import flaws_of
 from tauraft.fsm.holds import IssuesTokens
@@ -28,6 +28,7 @@ from tauraft.names import SYSTEM
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol.system import Describe
 
+_BUNDLED: Final = ("tauraft.", "tauraft_primitives.", "tauraft_plugins.")
 FIELD_BYTES = 8  # the length of a field's digest
 DIGEST_FORM = 4  # the digests of every release begin with it
 
@@ -47,7 +48,7 @@ class Registry:
 
     def __init__(self, fsms: Iterable[type[FSM]] = ()) -> None:
         self._fsms: dict[tuple[str, int], type[FSM]] = {}
-        self._messages: dict[tuple[str, str], tuple[type[Message[Any]], ValueCodec]] = {}
+        self._messages: dict[tuple[str, str], type[Message[Any]]] = {}
         self._digests: dict[tuple[str, int], bytes] = {}
         self._schemas: dict[tuple[str, int], bytes] = {}
         self._views: dict[str, str] = {}  # tables by their lowercased SQL names, since SQL ignores case
@@ -99,9 +100,13 @@ class Registry:
         Handlers are looked up by class, so a message decoded as the wrong class would have no handler on this replica.
         """
         known = self._messages.get((kind.fsm, kind.tag))
-        if known is not None and known[0] is not kind:
-            raise InvalidOption(why_not_both(known[0], kind), option="plugins")
-        self._messages[kind.fsm, kind.tag] = (kind, message_codec(cast(Any, kind)))
+        if known is not None and known is not kind:
+            raise InvalidOption(why_not_both(known, kind), option="plugins")
+        # Building the codec checks the fields' defaults. The bundled codecs are built on first use instead, because
+        # most nodes need few of them and each takes several kilobytes.
+        if not kind.__module__.startswith(_BUNDLED):
+            message_codec(cast(Any, kind))
+        self._messages[kind.fsm, kind.tag] = kind
 
     # What this process can read.
 
@@ -111,7 +116,7 @@ class Registry:
         Newer releases add only optional fields, so this shows which of those additions this process can decode.
         """
         found = {}
-        for (fsm, tag), (kind, _) in self._messages.items():
+        for (fsm, tag), kind in self._messages.items():
             for field in [field.name for field in message_schema(kind).fields if field.has_default]:
                 found[blake2b(f"{fsm}/{tag}.{field}".encode(), digest_size=FIELD_BYTES).digest()] = (fsm, tag, field)
         return found
@@ -120,7 +125,7 @@ class Registry:
         """Return the cluster level of each (FSM, tag, field name) that declares one (docs/internals/releases.md)."""
         return {
             (fsm, tag, field.name): field.declared.metadata["tauraft_level"]
-            for (fsm, tag), (kind, _) in self._messages.items()
+            for (fsm, tag), kind in self._messages.items()
             for field in message_schema(kind).fields
             if "tauraft_level" in field.declared.metadata
         }
@@ -250,7 +255,7 @@ class Registry:
             if len(payload) > MAX_ELEMENTS:
                 limit_elements(payload)
             fsm, tag, fields = unpack_bytes(payload)
-            _, codec = self._messages[fsm, tag]
+            kind: Any = self._messages[fsm, tag]
         except KeyError:
             raise InvalidCommand(
                 worded(
@@ -262,6 +267,7 @@ class Registry:
             ) from None
         except (CodecError, ValueError, TypeError) as error:
             raise InvalidCommand(worded("cannot decode a command: {error}", error=error)) from error
+        codec = message_codec(kind)
         try:
             message: Message[Any] = codec.unpack(fields)
         except CodecError as error:
