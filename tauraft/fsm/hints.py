@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 import typing
 from collections.abc import Mapping
-from typing import Any
+from types import FunctionType
+from typing import Any, Final
+
+BUNDLED_MODULES: Final = ("tauraft.", "tauraft_primitives.", "tauraft_plugins.", "tauraft_integrations.")
+_HIDES_SIGNATURE: Final = frozenset({"__wrapped__", "__signature__", "_partialmethod", "__partialmethod__"})
+_WORD: Final = re.compile(r"\w+")
+# By the text of an annotation and the ids of the objects that it names: its value, and those objects, to keep them alive.
+_evaluated: Final[dict[tuple[Any, ...], tuple[Any, list[Any]]]] = {}
 
 if sys.version_info >= (3, 14):
     import annotationlib
@@ -19,12 +27,26 @@ else:
 
     def own_annotations(kind: type) -> Mapping[str, Any]:
         """Return the annotations of this class, without inherited ones. Unresolved forward references are allowed."""
-        return inspect.get_annotations(kind)
+        found = vars(kind).get("__annotations__")
+        return found if type(found) is dict else inspect.get_annotations(kind)
 
 
 def hint_of(kind: type, name: str) -> Any:
     """Return ``typing.get_type_hints(kind)[name]``, even if another annotation of the class cannot be resolved."""
     owner, hint = next((one, found[name]) for one in kind.__mro__ if name in (found := own_annotations(one)))
+    if type(hint) is not str or not owner.__module__.startswith(BUNDLED_MODULES):
+        return _evaluate(owner, name, hint)
+    # The bundled classes have over a thousand fields, but few different annotations. Other modules are not cached,
+    # because they may rebind the names inside an alias or behind a dot.
+    known, own = vars(sys.modules[owner.__module__]), vars(owner)
+    meanings = [known.get(word, own.get(word)) for word in _WORD.findall(hint)]
+    key = hint, *map(id, meanings)
+    if key not in _evaluated:
+        _evaluated[key] = _evaluate(owner, name, hint), meanings
+    return _evaluated[key][0]
+
+
+def _evaluate(owner: type, name: str, hint: Any) -> Any:
     known = vars(sys.modules[owner.__module__])
     if parameters := vars(owner).get("__type_params__"):  # of ``class Box[T]``, since Python 3.12
         known = known | {parameter.__name__: parameter for parameter in parameters}
@@ -34,6 +56,10 @@ def hint_of(kind: type, name: str) -> Any:
 
 def parameters_of(function: Any) -> tuple[str, ...]:
     """Return the names of a function's parameters."""
+    if type(function) is FunctionType and not _HIDES_SIGNATURE.intersection(vars(function)):
+        code = function.__code__  # reading it takes a twentieth of the time of ``inspect.signature``
+        if not code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS):
+            return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     if sys.version_info >= (3, 14):  # where a signature would otherwise evaluate the annotations
         return tuple(inspect.signature(function, annotation_format=annotationlib.Format.STRING).parameters)
     return tuple(inspect.signature(function).parameters)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b, sha256
-from typing import Any, Final, cast
+from typing import Any, cast
 
 from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing
 from tauraft.fsm import FSM, Command, Message, answer_schema, reserve_commands, why_not_both
@@ -16,6 +16,7 @@ from tauraft.fsm.attributes import watch_assignments
 from tauraft.fsm.codec import CodecError, limit_elements, message_codec, message_schema, unpack_bytes
 from tauraft.fsm.compatibility import Incompatible
 from tauraft.fsm.flaws import flaws_of
+from tauraft.fsm.hints import BUNDLED_MODULES
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import encode_message
 from tauraft.fsm.shapes import shape, view_name
@@ -28,7 +29,6 @@ from tauraft.names import SYSTEM
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol.system import Describe
 
-_BUNDLED: Final = ("tauraft.", "tauraft_primitives.", "tauraft_plugins.")
 FIELD_BYTES = 8  # the length of a field's digest
 DIGEST_FORM = 4  # the digests of every release begin with it
 
@@ -104,7 +104,7 @@ class Registry:
             raise InvalidOption(why_not_both(known, kind), option="plugins")
         # Building the codec checks the fields' defaults. The bundled codecs are built on first use instead, because
         # most nodes need few of them and each takes several kilobytes.
-        if not kind.__module__.startswith(_BUNDLED):
+        if not kind.__module__.startswith(BUNDLED_MODULES):
             message_codec(cast(Any, kind))
         self._messages[kind.fsm, kind.tag] = kind
 
