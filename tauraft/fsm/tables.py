@@ -37,7 +37,7 @@ from tauraft.fsm.packing import is_same
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import MAY_ALTER
 from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, extra_size, is_flat, row_size, rows_size
-from tauraft.fsm.uncollected import untrack, untrack_row
+from tauraft.fsm.uncollected import untrack, untracker
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tauraft.records import dataclass
 
@@ -92,6 +92,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         "_pack_key",
         "_pack_row",
         "_set",
+        "_untrack",
         "digest",
         "is_flat",
         "key_codec",
@@ -111,6 +112,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         self.row_codec: ValueCodec = codec_of(schema_of(row_hint), freezes=True)
         self._pack_key = self.key_codec.pack
         self._pack_row = self.row_codec.pack
+        self._untrack = untracker(self.row_codec.schema)
         self._may_alter = bool((self.key_codec.schema.traits | self.row_codec.schema.traits) & MAY_ALTER)
         self.is_flat = is_flat(self.key_codec.schema) and is_flat(self.row_codec.schema)
         self.rows: Any = SortedDict()  # read-only outside this class
@@ -179,7 +181,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         if row_bytes > MAX_ROW_BYTES:
             raise self._too_large("row", packed_row, MAX_ROW_BYTES)
         if is_tracked(row):
-            untrack_row(row)
+            self._untrack(row)
         tables = self._record(key, old)
         tables.size_bound += ROW_BYTES + (key_bytes + row_bytes) * (1 if self.is_flat else 1 + VALUE_BYTES)
         if old is not ABSENT:
@@ -347,8 +349,9 @@ class Table(MutableMapping[K, V], Generic[K, V]):
                 if new is not ABSENT:
                     new_keys.append(key)
                     new_rows.append(new)
-            self._add_to_totals(-1, old_keys, old_rows)
-            self._add_to_totals(1, new_keys, new_rows)
+            for sign, keys, changed in ((-1, old_keys, old_rows), (1, new_keys, new_rows)):
+                if keys:
+                    self._add_to_totals(sign, keys, changed)
         return count
 
     def _add_to_totals(self, sign: int, keys: Sequence[Any], rows: Sequence[Any]) -> None:

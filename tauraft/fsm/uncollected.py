@@ -8,7 +8,7 @@ frees an untracked object as usual.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from gc import get_referents, is_tracked
 from typing import Any, Final
 
@@ -27,9 +27,14 @@ def never_collect(value: Any) -> None:
 
 def never_collect_all(rows: Iterable[Any], schema: Schema) -> None:
     """Hide many rows of the type ``schema`` from the garbage collector, as ``never_collect`` does for one."""
-    hide = untrack if isinstance(schema, Record) and all(map(_is_scalar, schema.parts)) else untrack_row
+    hide = untracker(schema)
     for row in filter(is_tracked, rows):
         hide(row)
+
+
+def untracker(schema: Schema) -> Callable[[Any], None]:
+    """Return the fastest function that untracks a tracked row of this type, and everything in it."""
+    return untrack if isinstance(schema, Record) and all(map(_is_scalar, schema.parts)) else untrack_row
 
 
 def _is_scalar(schema: Schema) -> bool:
