@@ -11,6 +11,7 @@ import hmac
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 from tauraft.errors import Refused
@@ -19,6 +20,7 @@ from tauraft.keys import Key, Rank, hkdf
 RANKS: Final = (Rank.CLIENT, Rank.OPERATOR)  # HTTP offers nothing that needs the rank of a member
 NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 NEVER: Final = 0
+CACHED_TOKENS: Final = 256
 _TOKEN: Final = re.compile(rf"(tauraft\.(client|operator)\.({NAME.pattern})\.([0-9]{{1,12}}))\.([0-9a-f]{{64}})")
 _REMEDY: Final = "`tauraft key token` prints one"
 
@@ -48,9 +50,16 @@ class Verifier:
         for key in keys:
             for rank in filter(key.rank.includes, RANKS):
                 self._secrets[rank.word].append(_secret(key, rank))
+        self._bearer_of = lru_cache(CACHED_TOKENS)(self._check_signature)  # it remembers only valid tokens
 
     def verify(self, token: str, now_s: float) -> Bearer:
         """Return the token's bearer, or raise ``Refused``. No error quotes the token."""
+        bearer = self._bearer_of(token)
+        if NEVER != bearer.expires_s <= now_s:
+            raise unauthenticated("the token has expired")
+        return bearer
+
+    def _check_signature(self, token: str) -> Bearer:
         match = _TOKEN.fullmatch(token)
         if match is None:
             if token.startswith(f"{Rank.GUEST.word}:"):
@@ -59,8 +68,6 @@ class Verifier:
         terms, rank, name, expires_s, signature = match.groups()
         if not any(hmac.compare_digest(_signature(secret, terms), signature) for secret in self._secrets[rank]):
             raise unauthenticated("the token was not made from a key that this server has")
-        if NEVER != int(expires_s) <= now_s:
-            raise unauthenticated("the token has expired")
         return Bearer(Rank[rank.upper()], name, int(expires_s))
 
 
