@@ -8,6 +8,8 @@ Browsers reconnect automatically.
 from __future__ import annotations
 
 import asyncio
+import ssl
+from contextlib import suppress
 from typing import Any, Final
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
@@ -15,6 +17,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 # Processes are often limited to 1,024 open files, and a node that cannot open its own files stops.
 MOST_CONNECTIONS: Final = 256
 BACKLOG: Final = 64  # this many connections are accepted at once before any is evicted
+HANDSHAKE_TIMEOUT_S: Final = 10.0
 
 # The keys that the JSON API sets in a request's ASGI scope.
 IS_AUTHENTICATED: Final = "tauraft.is_authenticated"
@@ -56,3 +59,53 @@ class Connection(H11Protocol):
         """Return a sort key for evicting connections. Those with an authenticated request in progress go last."""
         is_caller = self._has(IS_AUTHENTICATED)
         return is_caller and not self.cycle.response_complete, is_caller == spares_callers, self.since
+
+
+class TlsConnection(Connection):
+    """A connection that starts TLS itself, so that it is counted and can be evicted during the handshake.
+
+    If asyncio did the handshake, it would report a connection only afterwards, and silent peers could use up all files.
+    """
+
+    tls: ssl.SSLContext
+    _early: list[bytes] | None  # what was decrypted before ``start_tls`` returned; None from then on
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        self._early = []
+        transport.pause_reading()
+        super().connection_made(transport)
+        self._handshake = self.loop.create_task(self._start_tls(transport))
+
+    def data_received(self, data: bytes) -> None:
+        if self._early is None:
+            super().data_received(data)
+        else:
+            self._early.append(data)
+
+    def shutdown(self) -> None:
+        """Do not wait for a peer to finish the handshake, or for an idle one to confirm the end of TLS."""
+        if self.cycle is None or self.cycle.response_complete:
+            self.transport.abort()
+        else:
+            super().shutdown()
+
+    async def _start_tls(self, plain: asyncio.Transport) -> None:
+        secure = None
+        if not plain.is_closing():
+            with suppress(OSError):
+                secure = await self.loop.start_tls(
+                    plain, self, self.tls, server_side=True, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+                )
+        if secure is None or plain.is_closing():
+            self.connections.discard(self)
+            plain.abort()
+            return
+        H11Protocol.connection_made(self, secure)
+        early, self._early = self._early, None
+        if early:
+            self.data_received(b"".join(early))
+
+
+def connection_class(most: int, tls: ssl.SSLContext | None) -> type[Connection]:
+    """Return a class with these settings, because uvicorn creates the connections and passes them no arguments."""
+    return type("Connection", (Connection if tls is None else TlsConnection,), {"most": most, "tls": tls})

@@ -34,7 +34,7 @@ from tauraft.console.page import Reach
 from tauraft.errors import InvalidOption, Refused, TauraftError
 from tauraft.http.answers import exposition, why_not_ready
 from tauraft.http.api import ROOT as API_ROOT, Api
-from tauraft.http.connections import BACKLOG, MOST_CONNECTIONS, Connection
+from tauraft.http.connections import BACKLOG, MOST_CONNECTIONS, connection_class
 from tauraft_primitives.console.messages import Serve
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class Server:
         config = uvicorn.Config(
             _with_api(api, _application(cluster, announced, self._console, numbers)),
             loop="asyncio",
-            http=type("Connection", (Connection,), {"most": most}),
+            http=connection_class(most, tls),
             timeout_keep_alive=IDLE_TIMEOUT_S,
             backlog=BACKLOG,
             ws="none",
@@ -98,8 +98,6 @@ class Server:
             server_header=False,
             timeout_graceful_shutdown=CLOSE_TIMEOUT_S,
         )
-        config.load()
-        config.ssl = tls
         self._server = uvicorn.Server(config)
         self._thread = threading.Thread(
             target=self._server.run, kwargs={"sockets": [self._socket]}, name="tauraft-http", daemon=True

@@ -5,9 +5,10 @@ from __future__ import annotations
 import http.client
 import json
 import re
+import socket
 import ssl
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,7 @@ from tauraft_plugins.console.cli import addresses_from
 from tauraft_primitives.console.messages import AdmitOperator, WhereServed, hash_of
 from tests.cluster.harness import eventually
 from tests.http.api.served import CLIENT, KEY, OPERATOR, Served, finish, new_cluster, serving
-from tests.http.nodes import get
+from tests.http.nodes import PATIENCE_S, get
 
 OTHER_KEY = Key(Rank.MEMBER, b"o" * 32)
 JOIN_TOKEN = KEY.invite(Invitation("1", b"cluster", 1, 1 << 40).encode()).encode().decode()
@@ -203,13 +204,24 @@ class TestBeyondLoopback:
     def test_it_is_on_with_tls_and_the_console_is_announced_with_it(self, tmp_path: Path) -> None:
         pem = certificate_with_key(tmp_path / "server.pem")
         with new_cluster() as cluster, serving(cluster, "0.0.0.0:0", cert_file=pem) as api:
-            trusting = ssl.create_default_context(cafile=pem)
-            trusting.check_hostname, trusting.verify_flags = False, ssl.VERIFY_DEFAULT
-            connection = http.client.HTTPSConnection(api.address, context=trusting)
-            connection.request("PUT", "/v1/kv/k", json.dumps({"value": ""}), {"Authorization": f"Bearer {CLIENT}"})
-            assert finish(connection).status == 200
+            assert finish(put_over_tls(api.address, pem)).status == 200
             served = eventually(lambda: cluster.query(WhereServed()), "the console is announced")
             assert addresses_from(served, cluster.whoami()) == [f"https://{api.address}"]
+
+    def test_peers_that_never_finish_the_handshake_count_against_the_limit(
+        self, api: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("tauraft.http.connections.HANDSHAKE_TIMEOUT_S", 10 * PATIENCE_S)
+        pem = certificate_with_key(tmp_path / "server.pem")
+        with serving(api.cluster, cert_file=pem, max_connections=16) as small, ExitStack() as stack:
+            host, _, port = small.address.partition(":")
+            silent = [stack.enter_context(socket.create_connection((host, int(port)), PATIENCE_S)) for _ in range(40)]
+            with pytest.raises((ConnectionError, http.client.HTTPException)):
+                small.send("GET", "/kv")  # without TLS
+            assert finish(put_over_tls(small.address, pem)).status == 200
+            for one in silent[:20]:
+                with suppress(ConnectionResetError):
+                    assert one.recv(1) == b""
 
 
 @pytest.mark.parametrize(
@@ -229,3 +241,11 @@ def certificate_with_key(path: Path) -> Path:
     private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     path.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(pem) + private)
     return path
+
+
+def put_over_tls(address: str, certificate: Path) -> http.client.HTTPSConnection:
+    trusting = ssl.create_default_context(cafile=certificate)
+    trusting.check_hostname, trusting.verify_flags = False, ssl.VERIFY_DEFAULT
+    connection = http.client.HTTPSConnection(address, timeout=PATIENCE_S, context=trusting)
+    connection.request("PUT", "/v1/kv/k", json.dumps({"value": "x" * 500_000}), {"Authorization": f"Bearer {CLIENT}"})
+    return connection
