@@ -40,6 +40,8 @@ def before_call(context, case, kwargs):
         query.pop("namespace", None)
     if isinstance(query.get("wait"), (int, float)) and 0 < query["wait"] <= 300:
         query["wait"] = 0.01
+    if case.path.startswith("/v1/watch/"):  # schemathesis reads a response to its end
+        case.query = {**query, "wait": 0.02}
     session = headers.get("Tauraft-Session")
     if session is not None and case.path != "/v1/session" and zlib.crc32(ascii(session).encode()) % 8:
         headers["Tauraft-Session"] = os.environ["FUZZED_SESSION"]
@@ -67,8 +69,6 @@ def main(options: list[str]) -> int:
             command = [
                 *(program, "run", f"{server.url}/v1/openapi.json", f"--checks={CHECKS}"),
                 f"--header=Authorization: {authorization}",
-                # A watch never ends, so schemathesis would wait for its response forever. The tests cover watches.
-                "--exclude-path-regex=^/v1/watch/",
                 *options,
             ]
             return subprocess.run(command, cwd=directory, env=os.environ | environment | {"no_proxy": "*"}).returncode

@@ -125,14 +125,13 @@ class Api:
         )
         with self._requests:
             arguments |= endpoint.parse_body(await _read_body(headers, receive))
-            if route.streams:
-                with self._waits, _until_disconnect(scope, receive):
-                    await self._stream(endpoint, route.function(call, **arguments), keyring, token, scope, send)
-                return None
-            if not route.waits:
-                return _json_response(encode(endpoint.answer.write(await route.function(call, **arguments))))
-            with self._waits if call.wait else nullcontext(), _until_disconnect(scope, receive):
-                return _json_response(encode(endpoint.answer.write(await route.function(call, **arguments))))
+            with (
+                self._waits if route.streams or call.wait else nullcontext(),
+                _until_disconnect(scope, receive) if route.streams or route.waits else nullcontext(),
+            ):
+                if not route.streams:
+                    return _json_response(encode(endpoint.answer.write(await route.function(call, **arguments))))
+                await self._stream(endpoint, call, arguments, keyring, scope, send)
         return None
 
     def _match(self, method: str, path: str) -> tuple[Endpoint, dict[str, str]]:
@@ -150,22 +149,18 @@ class Api:
         )
 
     async def _stream(
-        self, endpoint: Endpoint, events: Any, keyring: Keyring, token: str, scope: Scope, send: Send
+        self, endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any], keyring: Keyring, scope: Scope, send: Send
     ) -> None:
         """Send server-sent events. An error before the first one is raised, and a later one is the last event."""
+        events = endpoint.route.function(call, **arguments)
 
         async def write(text: str) -> None:
             await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
 
-        async def write_events(first: Event[Any]) -> None:
-            await write(_event_text(endpoint, first))
-            async for event in events:
-                await write(_event_text(endpoint, event))
-
         async def write_heartbeats() -> None:
             while True:
                 await anyio.sleep(HEARTBEAT_S)
-                await keyring.verify(token)  # a stream must not outlive its token
+                await keyring.verify(call.token)  # a stream must not outlive its token
                 await write(":\n\n")
 
         async with aclosing(events):
@@ -174,7 +169,10 @@ class Api:
             try:
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(write_heartbeats)
-                    await write_events(first)
+                    await write(_event_text(endpoint, first))
+                    with anyio.move_on_after(call.wait or None):
+                        async for event in events:
+                            await write(_event_text(endpoint, event))
                     tasks.cancel_scope.cancel()
             except ExceptionGroup as group:
                 error = self._reported(group.exceptions[0], scope)

@@ -33,7 +33,7 @@ class Endpoint:
         self.route = route
         self.in_path = [one for one in route.parameters if one.name in route.in_path]
         others = [one for one in route.parameters if one not in self.in_path]
-        self.options = [NAMESPACE, *[WAIT] * route.waits]
+        self.options = [NAMESPACE, *[WAIT] * (route.waits or route.streams)]
         self.in_query = [] if route.has_body else others
         self.body = object_form(others if route.has_body else ())
         self.answer = _answer_form(route)
@@ -74,6 +74,8 @@ class Endpoint:
             raise invalid("Tauraft-Session", "is required: pass `session` from POST /v1/sessions in this header")
         if request_id is not None and not REQUEST_ID.fullmatch(request_id):
             raise invalid("Idempotency-Key", "must be 1 to 100 ASCII characters without spaces, such as a UUID")
+        if self.route.method == "GET":
+            request_id = None  # a read must be fresh, even if it is implemented with a command
         if event_id and not EVENT_ID.fullmatch(event_id):
             raise invalid("Last-Event-ID", "must be the id of an event")
         return {"session": session, "request_id": request_id, "last_event_id": int(event_id) if event_id else None}

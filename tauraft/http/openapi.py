@@ -66,6 +66,8 @@ def _operation(endpoint: Endpoint, schemas: dict[str, Any]) -> dict[str, Any]:
     parameters = [_parameter(one, "path") for one in endpoint.in_path]
     parameters += [_parameter(one, "query") for one in endpoint.in_query]
     parameters += [_parameter(one, "query") | {"description": _OPTIONS[one.name]} for one in endpoint.options]
+    if route.streams:
+        parameters[-1]["description"] = "End the stream after this many seconds. By default it does not end."
     parameters += [_LAST_EVENT_ID] * route.streams + [_REQUEST_ID] * (route.method != "GET")
     if route.needs_session or route.method != "GET":
         parameters.append(_SESSION | {"required": route.needs_session})

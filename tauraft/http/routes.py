@@ -212,7 +212,7 @@ def _message_route(kind: type[Message[Any]]) -> Route:
 
     # Without a docstring, ``dataclass`` uses the signature, which says nothing that the schema does not.
     described = inspect.cleandoc(kind.__doc__ or "")
-    return Route(
+    made = Route(
         "POST",
         f"/{kind.fsm}/{kind.tag}",
         re.sub(r"\W", "_", f"{kind.fsm}_{kind.tag}"),
@@ -223,3 +223,5 @@ def _message_route(kind: type[Message[Any]]) -> Route:
         "operator" if kind.by_operator else "client",
         waits=is_command,
     )
+    _check(made)
+    return made

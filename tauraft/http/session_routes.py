@@ -9,6 +9,10 @@ from tauraft.facade.delegate import SessionGrant
 from tauraft.http.calls import HttpCall
 from tauraft.http.routes import route
 
+# A shorter request id is probably a counter, which other programs with the same token use too. They must not share a
+# session, whereas a retry that opens a second one does no harm: the first holds nothing, and expires.
+MIN_RANDOM_ID: Final = 20
+
 
 @dataclass(frozen=True, slots=True)
 class Session:
@@ -32,7 +36,8 @@ async def open_session(call: HttpCall, ttl: float = 15.0, label: str | None = No
     header `Tauraft-Session`, at any member.
     """
     label = call.caller if label is None else label
-    return _shown(await call.delegate.open_session(ttl=ttl, label=label, secret=call.secret(b"session")))
+    secret = call.secret(b"session") if len(call.request_id or "") >= MIN_RANDOM_ID else None
+    return _shown(await call.delegate.open_session(ttl=ttl, label=label, secret=secret))
 
 
 @route("POST", "/session/keepalive", needs_session=True)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from contextlib import closing
 
+import anyio
 import pytest
 
 import tauraft
 from tauraft.machine import change_log
 from tests.cluster.harness import eventually
-from tests.http.api.served import OPERATOR, Served, finish, new_cluster, serving
+from tests.http.api.served import KEY, OPERATOR, Served, finish, new_cluster, serving
 
 
 class TestKeys:
@@ -77,6 +78,10 @@ class TestWatches:
             api.cluster.kv.delete("seen/b")
             api.cluster.kv.delete("seen/a")
             assert next(events)["data"]["changes"] == [{"type": "delete", "key": "seen/a", "entry": None}]
+
+    def test_a_watch_with_a_wait_ends_by_itself(self, api: Served) -> None:
+        with api.watch("/watch/kv?key=quiet&wait=0.01") as events:
+            assert [list(event) for event in events] == [["id"]]
 
     def test_a_watch_says_when_it_has_missed_changes(self, api: Served) -> None:
         since = api.cluster.kv.put("gap", b"")
@@ -154,8 +159,11 @@ class TestSessions:
         assert api.ok("DELETE", "/session", **session) == {"was_open": False}
 
     def test_a_retried_open_returns_the_same_session(self, api: Served) -> None:
-        first, retry, other = (api.ok("POST", "/sessions", idempotency_key=key)["session"] for key in "aab")
+        first, retry, other = (api.ok("POST", "/sessions", idempotency_key=key * 20)["session"] for key in "aab")
         assert first == retry != other
+
+    def test_programs_that_number_their_requests_do_not_share_a_session(self, api: Served) -> None:
+        assert len({api.ok("POST", "/sessions", idempotency_key="request-1")["id"] for _ in range(2)}) == 2
 
 
 def test_an_election_is_shared_with_python_and_can_be_watched(api: Served) -> None:
@@ -230,3 +238,20 @@ def test_a_cron_job_is_triggered(api: Served) -> None:
     run = api.ok("POST", "/cron/nightly/trigger")
     assert run["scheduled_at"] in [one["scheduled_at"] for one in api.ok("GET", "/cron/nightly/runs")["runs"]]
     assert api.ok("GET", "/cron/nightly")["spec"] == "0 3 1 1 *"
+
+
+def test_a_read_is_fresh_even_if_it_repeats_a_request_id(api: Served) -> None:
+    for ready in (0, 1):
+        assert api.ok("GET", "/queues/fresh", idempotency_key="same")["ready"] == ready
+        api.cluster.queue("fresh").put(b"")
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_an_async_cluster_is_served_too(backend: str) -> None:
+    async def story() -> None:
+        async with tauraft.AsyncCluster("/raft/api", storage="memory", encryption_key=KEY.secret) as cluster:
+            with serving(cluster) as api:
+                await anyio.to_thread.run_sync(api.ok, "POST", "/counters/n/add")
+            assert await cluster.counter("n").get() == 1
+
+    anyio.run(story, backend=backend)
