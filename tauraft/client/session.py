@@ -520,7 +520,7 @@ class Session:
             self._send_unsent()
 
     def _order_after(self, withdrawn: Submission) -> None:
-        """Hold back the commands and queries that come from now on until this withdrawal is confirmed."""
+        """Hold back all later commands and queries until the cluster has confirmed this cancellation."""
         if withdrawn.sequence not in self._withdrawals:
             self._withdrawals[withdrawn.sequence] = self._requests.wait_for_command()
 

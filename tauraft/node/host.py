@@ -414,9 +414,9 @@ class NodeHost:
             await trio.sleep(TRY_LOCK_S / 10)  # the minimum pause between two attempts
 
     def _may_take_over(self, is_waiting: bool) -> bool:
-        """Return whether this process has the plugins that the node needs.
+        """Return whether this standby has the plugins that it needs to take over the node.
 
-        This is checked only if ``is_waiting``, which means that another process has run the node since this one
+        The check is made only if ``is_waiting``, which means that another process has run the node since this one
         started.
         """
         lacking = needed.lacking(self.data_dir, self.registry) if is_waiting else []
@@ -519,7 +519,7 @@ class NodeHost:
         return None
 
     async def _open_for_another(self, stream: LocalStream, namespace: str, wants: Mapping[str, Any]) -> None:
-        """Serve a standby that uses a namespace which this process does not. The namespace stays open afterwards."""
+        """Open a namespace that a standby process uses but this process does not. It stays open afterwards."""
         found = self._namespaces.get(namespace)
         if found is None:
             if self.is_closing:

@@ -90,7 +90,7 @@ class Quiescence:
         return self._raft.is_quiet and not leadership.is_comparing_states and not self._has_work()
 
     def _is_still_idle(self, now_ns: int) -> bool:
-        """Return whether there is nothing to do. The full check is much of a beat's cost, so its result is reused."""
+        """Return whether the replica still has no work. The full check is expensive, so its result is cached."""
         if now_ns < self.recheck_ns and not self._health.is_due:
             return True
         is_idle = self._raft.is_quiet and not self._has_work()

@@ -110,7 +110,10 @@ class Commands:
                 return {"keys": keys}
 
     async def _exchange_peers(self, body: Body) -> Body:
-        """List the members as known since the start. The sender's own list is ignored, because none of it can join."""
+        """Answer Taubyte's ``exchangePeers`` command with the list of members.
+
+        The peers that the sender lists are ignored, because Taubyte nodes cannot join this cluster.
+        """
         status = await self._caller.status()
         peer_ids = [status["peer_id"], *(member["peer_id"] for member in status["members"])]
         return {"start": self._started_ms, "seenAt": dict.fromkeys(peer_ids, 0)}

@@ -109,9 +109,9 @@ class Gateway:
         return status
 
     async def send(self, begin: Callable[[Session, Done], object]) -> bytes:
-        """Call ``begin(session, done)``, and wait for the answer that the session passes to ``done``.
+        """Send a request by calling ``begin(session, done)``, and wait for the answer that is passed to ``done``.
 
-        The session ends every request by its timeout. A cancelled one is left to it, because none waits or holds.
+        If this call is cancelled, the request is simply left to finish or time out, because it can acquire nothing.
         """
         self._is_used.set()
         sending, receiving = trio.open_memory_channel[tuple[bytes | None, BaseException | None]](1)
@@ -140,7 +140,7 @@ class Gateway:
 
 @dataclass(frozen=True, slots=True)
 class _Caller:
-    """The ``commands.Caller`` of one peer."""
+    """Sends one peer's commands to the cluster with that peer's identity. It implements ``commands.Caller``."""
 
     gateway: Gateway
     peer_id: str

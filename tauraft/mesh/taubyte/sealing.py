@@ -33,7 +33,7 @@ _FIELD: Final = "data"
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Opened:
-    """The plain body of a request, with the rank that its sender has proven. ``cipher`` is None without keys."""
+    """The decrypted body of a request, with the rank of its sender's key. ``cipher`` is None if no key is in use."""
 
     body: Body
     rank: Rank
@@ -48,7 +48,7 @@ class Opened:
 
 
 class Sealing:
-    """Opens the requests to all namespaces of one node, because those share their keys."""
+    """Decrypts requests and rejects replays, for all namespaces of one node, which share the same keys."""
 
     def __init__(self, remembered_nonces: int = REMEMBERED_NONCES) -> None:
         self._keys: Sequence[Key] = ()
