@@ -170,7 +170,7 @@ class Worker:
         return decode_answer(command, await self.site.request(message))
 
 
-@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 41))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 41))])
 def test_retries_take_effect_once_and_a_lock_never_has_two_holders(seed: int) -> None:
     async def story(world: World) -> None:
         world.snapshot_commands = 50
