@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-pytest.importorskip("cbor2", reason="needs the extra tauraft[libp2p]")
+pytest.importorskip("libp2p", reason="needs the extra tauraft[libp2p]")
 
 from tauraft.keys import Key, Rank
 from tauraft.limits import MAX_UNAUTHENTICATED, MAX_VALUE_BYTES
