@@ -34,8 +34,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, Proto
 from tauraft import errors
 from tauraft.client.watch import Frame, RowChange, State, Subscription, WatchRequest, decode_arrived
 from tauraft.engine import bridge
-from tauraft.engine.background import AsyncCalls, AsyncTasks, Calls, Tasks, check_callback, in_words, must_have_run
+from tauraft.engine.background import AsyncCalls, AsyncTasks, Calls, Tasks, check_callback, must_have_run
 from tauraft.engine.bridge import Work
+from tauraft.engine.failures import in_words
 from tauraft.engine.ownership import Acquisitions
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_name

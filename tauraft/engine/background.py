@@ -24,6 +24,7 @@ from functools import partial
 from itertools import chain, islice, starmap
 from typing import TYPE_CHECKING, Any, Final
 
+from tauraft.engine.failures import AsException
 from tauraft.logs import get_logger
 from tauraft.types import as_seconds
 
@@ -65,6 +66,16 @@ class AsyncTasks:
     def count(self) -> int:
         """The number of running tasks."""
         return len(self._tasks) + len(self._scopes)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether no task is going to continue, because ``stop`` was called or all of them were cancelled."""
+        # Only ``stop`` and the end of the loop cancel trio's system tasks, so the calling one stands for them all.
+        if self._scopes and not self.is_closed:
+            import trio
+
+            return trio.current_effective_deadline() == float("-inf")
+        return self.is_closed or all(task.cancelling() for task in self._tasks)
 
     def start(self, work: Work, *arguments: Any) -> None:
         """Run ``work`` in a background task. Do nothing if ``stop`` has been called."""
@@ -150,7 +161,8 @@ class AsyncTasks:
 
     async def _logged(self, work: Work, arguments: tuple[Any, ...]) -> None:
         try:
-            await work(*arguments)
+            with AsException():
+                await work(*arguments)
         except Exception:
             _log.exception("%s failed", _name_of(work))
         except BaseException:
@@ -190,13 +202,18 @@ class Tasks:
         return self._closing.is_set()
 
     @property
+    def is_stopping(self) -> bool:
+        return self._closing.is_set()
+
+    @property
     def count(self) -> int:
         return len(self._threads)
 
     def start(self, work: Callable[..., object], *arguments: Any) -> None:
         def run() -> None:
             try:
-                work(*arguments)
+                with AsException(in_worker_thread=True):
+                    work(*arguments)
             except Exception:
                 _log.exception("%s failed", _name_of(work))
             finally:
@@ -258,10 +275,12 @@ class AsyncCalls:
     async def in_background(function: Callable[..., Any], *arguments: Any) -> None:
         """Call ``function`` and discard its result.
 
-        A plain function runs on a worker thread, and keeps running there if this task is cancelled.
+        A plain function runs on a worker thread, and keeps running there if this task is cancelled. A ``BaseException``
+        of the function's own, such as ``SystemExit``, is raised as a ``RuntimeError``.
         """
         if _is(function, inspect.iscoroutinefunction):
-            await _result_of(function(*arguments))
+            with AsException():
+                await _result_of(function(*arguments))
             return
         import anyio.to_thread
 
@@ -270,14 +289,16 @@ class AsyncCalls:
         # Use a separate limiter, so that the application's own use of worker threads cannot delay this call.
         limiter = anyio.CapacityLimiter(1)
 
-        def call() -> Any:
+        def call() -> tuple[Any]:
             try:
-                return _without_exit(lambda: _evaluated(function(*arguments)))
+                with AsException(in_worker_thread=True):
+                    return (_evaluated(function(*arguments)),)  # trio refuses a bare coroutine as a thread's result
             finally:
                 close_connections()
 
-        result = await run_in_thread(call, abandon_on_cancel=True, limiter=limiter, library=anyio)
-        await _result_of(result)
+        (result,) = await run_in_thread(call, abandon_on_cancel=True, limiter=limiter, library=anyio)
+        with AsException():
+            await _result_of(result)
 
 
 async def _result_of(returned: Any) -> Any:
@@ -314,29 +335,8 @@ class Calls:
 
     @staticmethod
     def in_background(function: Callable[..., Any], *arguments: Any) -> None:
-        _without_exit(lambda: Calls.of(function, *arguments))
-
-
-def _without_exit(call: Callable[[], Any]) -> Any:
-    try:
-        return call()
-    except Exception:
-        raise
-    except BaseException as error:  # sys.exit() would end only this thread, silently
-        raise RuntimeError(f"the function tried to exit by raising {in_words(error)}") from error
-
-
-def in_words(error: BaseException, most_bytes: int = 4_096) -> str:
-    """Describe an exception from a user's function in at most ``most_bytes`` of text that can be stored.
-
-    This tolerates a ``__str__`` method that itself raises, since that is application code too.
-    """
-    kind = type(error).__name__
-    try:
-        text = str(error)
-    except Exception as worse:
-        text = f"str() of the exception raised {type(worse).__name__}"
-    return (f"{kind}: {text}" if text else kind).encode(errors="replace")[:most_bytes].decode(errors="ignore")
+        with AsException(in_worker_thread=True):
+            Calls.of(function, *arguments)
 
 
 def must_have_run(result: Any) -> Any:

@@ -733,7 +733,7 @@ class WorkInHand:
 
     def is_here(self) -> bool:
         """Return whether the current task or thread has unfinished work."""
-        return bool(self._scopes) and scope_here() in list(self._scopes.values())
+        return bool(self._scopes) and scope_here() in self._scopes.values()
 
     def rests(self, completions: Completions) -> SignalState:
         """Return a signal that is set once all other tasks and threads have finished their work.
@@ -819,7 +819,7 @@ def run_apart(call: Callable[[], object]) -> None:
             must_have_run(call())
         except SystemExit:
             logger.exception("a callback raised SystemExit, which ends only its own thread; the process keeps running")
-        except Exception:
+        except BaseException:
             logger.exception("a callback failed")
         finally:
             close_connections()

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final, Literal, TypeVar
 
 from tauraft import errors
+from tauraft.engine.failures import AsException
 from tauraft.handle import AsyncBackgroundWork, AsyncHolder, AsyncTasks
 from tauraft.logs import get_logger
 
@@ -79,7 +80,8 @@ class AsyncBackground:
         """Wait up to ``timeout`` seconds for each piece of stopped work to end."""
         for work in self._started():
             try:
-                await work.wait_stopped(timeout)
+                with AsException():
+                    await work.wait_stopped(timeout)
             except Exception:
                 logger.exception("%s.wait_stopped failed", type(work).__qualname__)
 
@@ -109,7 +111,8 @@ class AsyncBackground:
 def _call_logged(hook: Callable[[], None]) -> None:
     """Call a hook. Its failure must not keep the cluster object, or other work, from closing."""
     try:
-        hook()
+        with AsException():
+            hook()
     except errors.Shutdown:
         pass  # the cluster object has stopped by itself, or this is its copy in a forked child
     except Exception:

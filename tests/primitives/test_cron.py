@@ -823,6 +823,31 @@ def test_registering_anew_moves_a_waiting_runner() -> None:
     assert not (fsm.runners or fsm.crews or fsm.crew_of or fsm.crews_of or fsm.members or fsm.idle or fsm.waiting)
 
 
+def test_runners_that_add_jobs_one_by_one_share_a_few_crews_and_leave_nothing() -> None:
+    replica = Harness(Cron)
+    fsm, jobs = replica.fsm(Cron), [f"job{number}" for number in range(23)]
+    runners = [Runner(replica, jobs[0]) for _ in range(2)]
+    for job in jobs:
+        declare(replica, job=job, run_on="all")
+        for runner in runners:
+            done(runner.session.run(Register((job, jobs[0]), adds=True)))
+    assert sorted(len(crew) for _, crew in fsm.crews.items()) == [1, 2, 4, 16]
+    replica.advance(10)
+    for runner in runners:
+        assert sorted(runner.run().job for _ in jobs) == sorted(jobs)
+        assert not runner.has_one
+        runner.register()
+    assert not (fsm.runners or fsm.crews or fsm.crew_of or fsm.crews_of or fsm.members or fsm.idle or fsm.waiting)
+
+
+def test_jobs_are_added_only_to_a_list_that_exists_and_has_capacity() -> None:
+    replica = Harness(Cron)
+    full = Runner(replica, *(f"job{number}" for number in range(cron_fsm.MAX_JOBS)))
+    for session in (replica.open(), full.session):
+        with pytest.raises(errors.InvalidCommand):
+            done(session.run(Register(("another",), adds=True)))
+
+
 # ---- operators ----
 
 

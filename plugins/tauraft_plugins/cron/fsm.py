@@ -8,7 +8,7 @@ it is due and RUNNING once its runner has sent ``Start``. It ends as OK, FAILED,
     live               the ticks that are running or waiting for a retry, which ``overlap`` checks
     runs, by_session   the current runs, by token and by session
     owed               the ``run_on="all"`` ticks that each process still has to run
-    runners, idle      the registered processes, and those waiting for a tick; a *crew* has the same set of jobs
+    runners, idle      the registered processes, and those waiting for a tick; a *crew* shares one set of jobs
     ledger, ended      the finished ticks, oldest first, overall and per job; both are bounded
 
 No tick is fired twice. Each job has a mark up to which all its ticks are decided, and the mark normally only advances.
@@ -22,7 +22,7 @@ for missed ticks.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 from itertools import islice
@@ -41,6 +41,7 @@ from tauraft_primitives.cron.messages import (
     FIRST_MOMENT,
     LAST_MOMENT,
     LAST_MOMENT_US,
+    MAX_JOBS,
     SECOND_US,
     Again,
     Assigned,
@@ -196,9 +197,12 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         session = _session(context)
         jobs = tuple(sorted(set(command.jobs)))
         before = self.runners.get(session)
+        if command.adds:
+            self._add_jobs(session, jobs, command.who, context)
+            return
         if before is None and not jobs:
             return
-        had = () if before is None else self.crews[before.crew]
+        had = () if before is None else self._jobs_of(before)
         ticket = None if before is None else self._unregister(session, before)
         if not jobs:
             self._drop_owed(session, context)
@@ -214,10 +218,44 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
                 )
             return
         owner = replace(command.who, session=session)
+        place, is_own = ("", False) if before is None else (before.replica, before.is_own)
+        self._enlist(session, Runner(owner, self._crew_for(jobs, owner, context), place, is_own))
+        if ticket is not None:
+            self._be_idle(session, ticket)
+        # A run_on="all" tick may be waiting for any process to register, even one that is not idle.
+        self._settle_stuck(tuple(sorted({*had, *jobs})), context)
+
+    def _add_jobs(self, session: int, jobs: tuple[str, ...], who: Owner, context: Context) -> None:
+        """Register further jobs for a runner, by putting it into one more crew.
+
+        The new crew absorbs those of the runner's crews that are no larger. So with n jobs, each is rewritten O(log n)
+        times, the runner is in O(log n) crews, and processes that add the same jobs still share their crews.
+        """
+        runner = self.runners.get(session)
+        if runner is None:
+            raise InvalidCommand("cannot add cron jobs, because this session has not registered any; register them all")
+        new = tuple(job for job in jobs if not self._runs_job(runner, job))
+        if not new:
+            return
+        kept, merged = list(runner.crews), list(new)
+        if len(new) + sum(len(self.crews[crew]) for crew in kept) > MAX_JOBS:
+            raise InvalidCommand(f"a session can register at most {MAX_JOBS:,} cron jobs; nothing changed")
+        while kept and len(self.crews[kept[-1]]) <= len(merged):
+            merged += self.crews[kept.pop()]
+        ticket = self._unregister(session, runner, kept)
+        owner = replace(who, session=session)
+        crew = self._crew_for(tuple(sorted(merged)), owner, context)
+        self._enlist(session, replace(runner, owner=owner, crew=crew, earlier=tuple(kept)))
+        if ticket is not None:
+            self._be_idle(session, ticket)
+        self._settle_stuck(new, context)
+
+    def _crew_for(self, jobs: tuple[str, ...], owner: Owner, context: Context) -> int:
+        """Return the crew that ``owner`` joins for these jobs, and create it if it does not exist."""
         if context.level >= _KNOWS_WHO_DECLARED:
             for job in jobs:
                 row = self.jobs.get(job)
-                if row is not None and row.who.session == session and row.who != owner:
+                if row is not None and row.who.session == owner.session and row.who != owner:
                     # A process declares its jobs before it registers, so its details are only known now.
                     self.jobs[job] = replace(row, who=owner)
         crew = self.crew_of.get(jobs)
@@ -226,12 +264,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self.crews[crew] = jobs
             for job in jobs:
                 self.crews_of[job, crew] = None
-        place, is_own = ("", False) if before is None else (before.replica, before.is_own)
-        self._enlist(session, Runner(owner, crew, place, is_own))
-        if ticket is not None:
-            self._be_idle(session, ticket)
-        # A run_on="all" tick may be waiting for any process to register, even one that is not idle.
-        self._settle_stuck(tuple(sorted({*had, *jobs})), context)
+        return crew
 
     @applies(Serve, uses_reserve=True)
     def serve(self, command: Serve, context: Context) -> Ticket[Assigned]:
@@ -253,7 +286,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         if session not in self.waiting:
             return ticket
         if context.level >= _RUNS_WAITING_TICKS:
-            self._settle_one(session, runner.crew, context)
+            self._settle_one(session, runner, context)
         else:
             self._settle_stuck(self.crews[runner.crew], context)
         return ticket
@@ -273,7 +306,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     @session_ended
     def lose_runner(self, session: int, context: Context) -> None:
         runner = self.runners.get(session)
-        jobs = () if runner is None else self.crews[runner.crew]
+        jobs = () if runner is None else self._jobs_of(runner)
         if runner is not None:
             self._unregister(session, runner)
         for token in self._tokens_of(session):
@@ -540,19 +573,19 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         for job in [job for job in jobs if job in self.stuck] if self.stuck else ():
             self._settle(job, context)
 
-    def _settle_one(self, session: int, crew: int, context: Context) -> None:
+    def _settle_one(self, session: int, runner: Runner, context: Context) -> None:
         """Find a waiting tick for a process that has just become idle.
 
         The search starts at a different job each time, so that no job starves.
         """
-        jobs = self.crews[crew]
+        jobs = self._jobs_of(runner)
         first = jobs[context.revision % len(jobs)]
         for low, high in ((first, None), (None, first)):
             while session in self.waiting:
                 job = next((job for job, _ in self.stuck.range(low, high)), None)
                 if job is None:
                     break
-                if (job, crew) in self.crews_of:
+                if self._runs_job(runner, job):
                     self._settle(job, context)
                 low = job + "\0"
 
@@ -774,36 +807,46 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
     def _enlist(self, session: int, runner: Runner) -> None:
         self.runners[session] = runner
-        for place, _ in _places(runner):
-            self.members[runner.crew, place, session] = None
+        for crew, place, _ in _places(runner):
+            self.members[crew, place, session] = None
 
     def _leave_places(self, session: int, runner: Runner) -> None:
-        for place, _ in _places(runner):
-            del self.members[runner.crew, place, session]
+        for crew, place, _ in _places(runner):
+            del self.members[crew, place, session]
 
-    def _unregister(self, session: int, runner: Runner) -> Ticket[Assigned] | None:
-        """Remove a runner. Return the ticket of its ``Serve`` command if it was waiting for a tick."""
+    def _unregister(self, session: int, runner: Runner, kept: Collection[int] = ()) -> Ticket[Assigned] | None:
+        """Remove a runner, and its crews that are then empty and not in ``kept``.
+
+        Return the ticket of its ``Serve`` command if it was waiting for a tick.
+        """
         ticket = self._no_longer_idle(session) if session in self.waiting else None
         self._leave_places(session, runner)
         del self.runners[session]
-        if not self._any_member(runner.crew, ANYWHERE):
-            jobs = self.crews.pop(runner.crew)
-            del self.crew_of[jobs]
-            for job in jobs:
-                del self.crews_of[job, runner.crew]
+        for crew in runner.crews:
+            if crew not in kept and not self._any_member(crew, ANYWHERE):
+                jobs = self.crews.pop(crew)
+                del self.crew_of[jobs]
+                for job in jobs:
+                    del self.crews_of[job, crew]
         return ticket
+
+    def _jobs_of(self, runner: Runner) -> tuple[str, ...]:
+        return sum((self.crews[crew] for crew in runner.earlier), self.crews[runner.crew])
+
+    def _runs_job(self, runner: Runner, job: str) -> bool:
+        return any((job, crew) in self.crews_of for crew in runner.crews)
 
     def _be_idle(self, session: int, ticket: Ticket[Assigned]) -> None:
         runner = self.runners[session]
         self.waiting[session] = ticket
-        for place, rank in _places(runner):
-            self.idle[runner.crew, place, rank, ticket.revision] = session
+        for crew, place, rank in _places(runner):
+            self.idle[crew, place, rank, ticket.revision] = session
 
     def _no_longer_idle(self, session: int) -> Ticket[Assigned]:
         runner = self.runners[session]
         ticket = self.waiting.pop(session)
-        for place, rank in _places(runner):
-            del self.idle[runner.crew, place, rank, ticket.revision]
+        for crew, place, rank in _places(runner):
+            del self.idle[crew, place, rank, ticket.revision]
         return ticket
 
     def _tokens_of(self, session: int) -> list[int]:
@@ -844,16 +887,17 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         return JobInfo(job, row.schedule.text, row.schedule.timezone, stand.is_paused, next_at, row.version)
 
 
-def _places(runner: Runner) -> Iterator[tuple[str, int]]:
-    """Yield the index keys under which ``run_on`` can select this runner, each with a rank.
+def _places(runner: Runner) -> Iterator[tuple[int, str, int]]:
+    """Yield the crews and index keys under which ``run_on`` can select this runner, each with a rank.
 
     Among the runners under one key, the lowest rank is chosen first.
     """
-    yield ANYWHERE, 0
-    if runner.replica:
-        yield f"peer/{runner.replica}", 0 if runner.is_own else 1
-    if runner.owner.label:
-        yield f"group/{runner.owner.label}", 0
+    for crew in runner.crews:
+        yield crew, ANYWHERE, 0
+        if runner.replica:
+            yield crew, f"peer/{runner.replica}", 0 if runner.is_own else 1
+        if runner.owner.label:
+            yield crew, f"group/{runner.owner.label}", 0
 
 
 def _without_zone(schedule: Schedule) -> Schedule:

@@ -45,13 +45,19 @@ class Stand:
 class Runner:
     """A process that has registered to run jobs.
 
-    ``replica`` is the node that it uses, and ``is_own`` says whether it runs that node itself.
+    ``replica`` is the node that it uses, and ``is_own`` says whether it runs that node itself. A process that has
+    added jobs one by one is also in some ``earlier`` crews, largest first. No two of its crews share a job.
     """
 
     owner: Owner
     crew: int
     replica: str = ""
     is_own: bool = False
+    earlier: tuple[int, ...] = ()
+
+    @property
+    def crews(self) -> tuple[int, ...]:
+        return (*self.earlier, self.crew)
 
 
 @dataclass(frozen=True, slots=True)

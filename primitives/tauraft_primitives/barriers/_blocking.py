@@ -246,7 +246,7 @@ class DoubleBarrier:
         The entry is looked up by stack frame, because a generator may finish in a different task or thread from the one
         it started in.
         """
-        return self._blocks.get(sys._getframe(2), self._mine())
+        return self._blocks.get(sys._getframe(2)) or self._mine()
 
     def _depart(self, place: int | None) -> None:
         """Leave the barrier without waiting for the other parties."""

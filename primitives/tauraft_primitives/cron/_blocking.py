@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Final, TypeVar
 
@@ -78,6 +79,8 @@ R = TypeVar("R")
 
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 MAX_AT_ONCE: Final = 100  # ticks that this process runs at the same time
+# Up to this many jobs are cheap to register again with each new one, and to look up one by one.
+FEW_JOBS: Final = 16
 RETRY_S: Final = 0.5
 PAUSE_S: Final = 0.05  # the polling interval while ``MAX_AT_ONCE`` ticks are running
 
@@ -241,7 +244,8 @@ class Cron(BackgroundWork):
         super().__init__(holder)
         self._functions: dict[str, Callable[..., Any]] = {}
         self._declares: dict[str, Declare | None] = {}
-        self._undeclared: dict[str, Declare | None] = {}
+        self._undeclared: dict[str, None] = {}
+        self._unregistered: dict[str, None] = {}
         self._live: dict[Tenure, int] = {}  # each active run, and the task or thread that runs it
         self._runs = Tasks()
         self._is_closing = False
@@ -274,7 +278,8 @@ class Cron(BackgroundWork):
                     option="name",
                 )
             self._functions[name] = function
-            self._declares[name] = self._undeclared[name] = declare
+            self._declares[name] = declare
+            self._unregistered[name] = self._undeclared[name] = None
             if self._has_begun:
                 try:
                     self.tasks.soon(self._join)
@@ -290,7 +295,7 @@ class Cron(BackgroundWork):
         self._has_begun = True
         if self._is_closing:  # the cluster object is restarting after a close
             self._runs, self._is_closing, self._serves = Tasks(), False, False
-            self._undeclared = dict(self._declares)
+            self._undeclared, self._unregistered = dict.fromkeys(self._declares), dict.fromkeys(self._declares)
         if self._functions:
             self._join()
 
@@ -320,25 +325,46 @@ class Cron(BackgroundWork):
         """Declare any new jobs, and register this process as a runner for all of its jobs."""
         if only_reloads():
             return  # only the reloader's child process has the current code, so it runs the jobs
+        self._declare([one for name in _take_all(self._undeclared) if (one := self._declares.get(name))])
+        names = [name for name in _take_all(self._unregistered) if name in self._functions]
+        if not names:
+            return  # a concurrent call has taken them
+        try:
+            self._register(names)
+        except BaseException:
+            self._unregistered.update(dict.fromkeys(names))
+            raise
+        if not self._serves:
+            self._serves = True
+            self.tasks.start(self._serve)
+
+    def _declare(self, declares: Sequence[Declare]) -> None:
+        """Declare the jobs, and warn about each one whose declaration this changes."""
         holder = self.holder
-        undeclared, self._undeclared = self._undeclared, {}
-        declares = [declare for declare in undeclared.values() if declare is not None]
-        before = {job.name: job for job in _all_jobs(holder)} if declares else {}
+        listed = {job.name: job for job in _all_jobs(holder)} if len(declares) > FEW_JOBS else None
         for declare in declares:
-            job, old = holder.submit(declare), before.get(declare.job)
+            old = holder.query(GetJob(declare.job)) if listed is None else listed.get(declare.job)
+            job = holder.submit(declare)
             if old is not None and job.version != old.version:
                 logger.warning(
                     "this process changed the declaration of job %r from %s (%s) to %s (%s), version %d. Processes "
                     "that run different versions of the code overwrite each other's declaration when they start",
                     job.name, old.spec, old.timezone, job.spec, job.timezone, job.version,
                 )  # fmt: skip
+
+    def _register(self, names: Sequence[str]) -> None:
+        """Register this process as a runner for these jobs as well."""
+        if self._serves and len(self._functions) > FEW_JOBS:
+            with suppress(errors.InvalidCommand):  # the cluster is below level 3, or this is a new session
+                self.holder.submit(Register(tuple(names), self.holder.whoami(), adds=True))
+                return
+        self._register_all()
+
+    def _register_all(self) -> None:
         jobs: tuple[str, ...] = ()
         while jobs != tuple(sorted(self._functions)):  # a job may have been added during the call
             jobs = tuple(sorted(self._functions))
-            holder.submit(Register(jobs, holder.whoami()))
-        if not self._serves:
-            self._serves = True
-            self.tasks.start(self._serve)
+            self.holder.submit(Register(jobs, self.holder.whoami()))
 
     def _serve(self) -> None:
         has_joined = True
@@ -348,7 +374,7 @@ class Cron(BackgroundWork):
                 continue
             try:
                 if not has_joined:  # this session may have followed a lost one
-                    self.holder.submit(Register(tuple(sorted(self._functions)), self.holder.whoami()))
+                    self._register_all()
                     has_joined = True
                 replica, is_own = self.holder.place()
                 assigned = self.holder.submit(Serve(replica, is_own))
@@ -401,6 +427,13 @@ class Cron(BackgroundWork):
         self._live[tenure] = Here.scope()
         try:
             failure = self._call(assigned, Tick(assigned, tenure), tenure)
+        except BaseException as error:
+            # This task was cancelled or interrupted. If the whole process is stopping, the end of its session decides
+            # whether the tick runs again. Otherwise the run must end now, or it would block the job's later ticks.
+            if not self.tasks.is_stopping:
+                logger.error("job %r was interrupted", assigned.job, exc_info=error)
+                holder.submit_soon(Finish(token, in_words(error, MAX_ERROR_BYTES)))
+            raise
         finally:
             del self._live[tenure]
             tenure.end()
@@ -437,6 +470,11 @@ class Cron(BackgroundWork):
             pass
         except errors.TauraftError:
             self.holder.submit_soon(finish)
+
+
+def _take_all(names: dict[str, None]) -> list[str]:
+    """Remove and return the keys of ``names``. If threads race, each key goes to only one of them."""
+    return [name for name in list(names) if names.pop(name, False) is None]
 
 
 def _all_jobs(holder: Holder) -> list[JobInfo]:

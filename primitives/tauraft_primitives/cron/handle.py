@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Final, TypeVar
 
@@ -77,6 +78,8 @@ R = TypeVar("R")
 
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 MAX_AT_ONCE: Final = 100  # ticks that this process runs at the same time
+# Up to this many jobs are cheap to register again with each new one, and to look up one by one.
+FEW_JOBS: Final = 16
 RETRY_S: Final = 0.5
 PAUSE_S: Final = 0.05  # the polling interval while ``MAX_AT_ONCE`` ticks are running
 
@@ -240,7 +243,8 @@ class AsyncCron(AsyncBackgroundWork):
         super().__init__(holder)
         self._functions: dict[str, Callable[..., Any]] = {}
         self._declares: dict[str, Declare | None] = {}
-        self._undeclared: dict[str, Declare | None] = {}
+        self._undeclared: dict[str, None] = {}
+        self._unregistered: dict[str, None] = {}
         self._live: dict[Tenure, int] = {}  # each active run, and the task or thread that runs it
         self._runs = AsyncTasks()
         self._is_closing = False
@@ -273,7 +277,8 @@ class AsyncCron(AsyncBackgroundWork):
                     option="name",
                 )
             self._functions[name] = function
-            self._declares[name] = self._undeclared[name] = declare
+            self._declares[name] = declare
+            self._unregistered[name] = self._undeclared[name] = None
             if self._has_begun:
                 try:
                     self.tasks.soon(self._join)
@@ -289,7 +294,7 @@ class AsyncCron(AsyncBackgroundWork):
         self._has_begun = True
         if self._is_closing:  # the cluster object is restarting after a close
             self._runs, self._is_closing, self._serves = AsyncTasks(), False, False
-            self._undeclared = dict(self._declares)
+            self._undeclared, self._unregistered = dict.fromkeys(self._declares), dict.fromkeys(self._declares)
         if self._functions:
             await self._join()
 
@@ -319,25 +324,46 @@ class AsyncCron(AsyncBackgroundWork):
         """Declare any new jobs, and register this process as a runner for all of its jobs."""
         if only_reloads():
             return  # only the reloader's child process has the current code, so it runs the jobs
+        await self._declare([one for name in _take_all(self._undeclared) if (one := self._declares.get(name))])
+        names = [name for name in _take_all(self._unregistered) if name in self._functions]
+        if not names:
+            return  # a concurrent call has taken them
+        try:
+            await self._register(names)
+        except BaseException:
+            self._unregistered.update(dict.fromkeys(names))
+            raise
+        if not self._serves:
+            self._serves = True
+            self.tasks.start(self._serve)
+
+    async def _declare(self, declares: Sequence[Declare]) -> None:
+        """Declare the jobs, and warn about each one whose declaration this changes."""
         holder = self.holder
-        undeclared, self._undeclared = self._undeclared, {}
-        declares = [declare for declare in undeclared.values() if declare is not None]
-        before = {job.name: job for job in await _all_jobs(holder)} if declares else {}
+        listed = {job.name: job for job in await _all_jobs(holder)} if len(declares) > FEW_JOBS else None
         for declare in declares:
-            job, old = await holder.submit(declare), before.get(declare.job)
+            old = await holder.query(GetJob(declare.job)) if listed is None else listed.get(declare.job)
+            job = await holder.submit(declare)
             if old is not None and job.version != old.version:
                 logger.warning(
                     "this process changed the declaration of job %r from %s (%s) to %s (%s), version %d. Processes "
                     "that run different versions of the code overwrite each other's declaration when they start",
                     job.name, old.spec, old.timezone, job.spec, job.timezone, job.version,
                 )  # fmt: skip
+
+    async def _register(self, names: Sequence[str]) -> None:
+        """Register this process as a runner for these jobs as well."""
+        if self._serves and len(self._functions) > FEW_JOBS:
+            with suppress(errors.InvalidCommand):  # the cluster is below level 3, or this is a new session
+                await self.holder.submit(Register(tuple(names), self.holder.whoami(), adds=True))
+                return
+        await self._register_all()
+
+    async def _register_all(self) -> None:
         jobs: tuple[str, ...] = ()
         while jobs != tuple(sorted(self._functions)):  # a job may have been added during the call
             jobs = tuple(sorted(self._functions))
-            await holder.submit(Register(jobs, holder.whoami()))
-        if not self._serves:
-            self._serves = True
-            self.tasks.start(self._serve)
+            await self.holder.submit(Register(jobs, self.holder.whoami()))
 
     async def _serve(self) -> None:
         has_joined = True
@@ -347,7 +373,7 @@ class AsyncCron(AsyncBackgroundWork):
                 continue
             try:
                 if not has_joined:  # this session may have followed a lost one
-                    await self.holder.submit(Register(tuple(sorted(self._functions)), self.holder.whoami()))
+                    await self._register_all()
                     has_joined = True
                 replica, is_own = self.holder.place()
                 assigned = await self.holder.submit(Serve(replica, is_own))
@@ -400,6 +426,13 @@ class AsyncCron(AsyncBackgroundWork):
         self._live[tenure] = AsyncHere.scope()
         try:
             failure = await self._call(assigned, AsyncTick(assigned, tenure), tenure)
+        except BaseException as error:
+            # This task was cancelled or interrupted. If the whole process is stopping, the end of its session decides
+            # whether the tick runs again. Otherwise the run must end now, or it would block the job's later ticks.
+            if not self.tasks.is_stopping:
+                logger.error("job %r was interrupted", assigned.job, exc_info=error)
+                holder.submit_soon(Finish(token, in_words(error, MAX_ERROR_BYTES)))
+            raise
         finally:
             del self._live[tenure]
             tenure.end()
@@ -436,6 +469,11 @@ class AsyncCron(AsyncBackgroundWork):
             pass
         except errors.TauraftError:
             self.holder.submit_soon(finish)
+
+
+def _take_all(names: dict[str, None]) -> list[str]:
+    """Remove and return the keys of ``names``. If threads race, each key goes to only one of them."""
+    return [name for name in list(names) if names.pop(name, False) is None]
 
 
 async def _all_jobs(holder: AsyncHolder) -> list[JobInfo]:

@@ -276,10 +276,15 @@ class Declare(Checked, Command[JobInfo], fsm=CRON, declares=True):
 
 @dataclass(frozen=True, slots=True)
 class Register(Command[None], fsm=CRON, declares=True):
-    """Set the list of jobs that this session's process can run, replacing any earlier list."""
+    """Set the list of jobs that this session's process can run, replacing any earlier list.
+
+    With ``adds``, extend the list instead. That raises ``InvalidCommand`` if the session has no list, or if the cluster
+    is below level 3.
+    """
 
     jobs: tuple[str, ...]
     who: Owner = NOBODY
+    adds: bool = field(default=False, metadata={"tauraft_level": 3})
 
     def __post_init__(self) -> None:
         check_count(len(self.jobs), "jobs", MAX_JOBS, 0)

@@ -147,8 +147,13 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         attempt = next_attempt()
         command = replace(self._command, who=self._holder.whoami(), patience=wait_timeout, party=here, attempt=attempt)
 
+        def ended(hold: AsyncHold) -> None:
+            self._held.discard(hold)
+            if self._reentrant is not None and self._shared_hold(here) is hold:
+                _reentrant[self._holder].pop(self._key(here), None)
+
         def build(grant: Grant, started: float) -> AsyncHold:
-            hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, self._forget)
+            hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, ended)
             self._held.add(hold, here)
             if self._reentrant is not None:
                 _reentrant.setdefault(self._holder, {})[self._key(here)] = hold
@@ -183,12 +188,6 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
             return None
         hold = self._shared_hold(here)
         return hold if hold is not None and hold.reenter() else None
-
-    def _forget(self, hold: AsyncHold) -> None:
-        self._held.discard(hold)
-        known = _reentrant.get(self._holder, {})
-        for key in [key for key, other in known.items() if other is hold]:
-            del known[key]
 
 
 class AsyncLockAll(AsyncHoldBlock[Mapping[str, AsyncHold]]):

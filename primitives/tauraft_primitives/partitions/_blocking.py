@@ -144,7 +144,7 @@ class Partitioner:
         # Holds the id of the worker that the next join replaces. Several threads may rejoin at the same time, and only
         # the one that pops this item keeps its new worker.
         self._place: list[int] = []
-        self._held: list[Partition] = []
+        self._held: dict[Partition, None] = {}
         self._work: Work | None = None
 
     def __enter__(self) -> Partitioner:
@@ -248,7 +248,7 @@ class Partitioner:
             )
             partition.partition = taken.partition
             partition._tenure.lose_when(AwaitCall(name, taken.partition, taken.token))
-            self._held.append(partition)
+            self._held[partition] = None
             return partition
 
         command = TakePartition(name, worker, wait_timeout, attempt)
@@ -271,5 +271,4 @@ class Partitioner:
             self._worker = 0
 
     def _ended(self, partition: Any) -> None:
-        if partition in self._held:
-            self._held.remove(partition)
+        self._held.pop(partition, None)

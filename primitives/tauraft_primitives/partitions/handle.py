@@ -143,7 +143,7 @@ class AsyncPartitioner:
         # Holds the id of the worker that the next join replaces. Several threads may rejoin at the same time, and only
         # the one that pops this item keeps its new worker.
         self._place: list[int] = []
-        self._held: list[AsyncPartition] = []
+        self._held: dict[AsyncPartition, None] = {}
         self._work: Work | None = None
 
     async def __aenter__(self) -> AsyncPartitioner:
@@ -247,7 +247,7 @@ class AsyncPartitioner:
             )
             partition.partition = taken.partition
             partition._tenure.lose_when(AwaitCall(name, taken.partition, taken.token))
-            self._held.append(partition)
+            self._held[partition] = None
             return partition
 
         command = TakePartition(name, worker, wait_timeout, attempt)
@@ -270,5 +270,4 @@ class AsyncPartitioner:
             self._worker = 0
 
     def _ended(self, partition: Any) -> None:
-        if partition in self._held:
-            self._held.remove(partition)
+        self._held.pop(partition, None)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final, Literal, TypeVar
 
 from tauraft import errors
+from tauraft.engine.failures import AsException
 from tauraft.handle import BackgroundWork, Holder, Tasks
 from tauraft.logs import get_logger
 
@@ -80,7 +81,8 @@ class Background:
         """Wait up to ``timeout`` seconds for each piece of stopped work to end."""
         for work in self._started():
             try:
-                work.wait_stopped(timeout)
+                with AsException():
+                    work.wait_stopped(timeout)
             except Exception:
                 logger.exception("%s.wait_stopped failed", type(work).__qualname__)
 
@@ -110,7 +112,8 @@ class Background:
 def _call_logged(hook: Callable[[], None]) -> None:
     """Call a hook. Its failure must not keep the cluster object, or other work, from closing."""
     try:
-        hook()
+        with AsException():
+            hook()
     except errors.Shutdown:
         pass  # the cluster object has stopped by itself, or this is its copy in a forked child
     except Exception:

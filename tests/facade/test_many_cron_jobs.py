@@ -1,0 +1,62 @@
+"""Cron functions that are added to a running cluster object one by one."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from typing import Any
+
+import pytest
+
+from tauraft.testing import AsyncMemoryCluster, MemoryCluster
+from tauraft_primitives.cron.handle import FEW_JOBS
+from tests.counting import Counter
+from tests.facade.test_facade import wait_until
+
+JOBS = [f"job/{number}" for number in range(FEW_JOBS + 7)]
+
+
+@pytest.mark.parametrize("level", [2, 3])
+def test_every_added_function_runs(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TAURAFT_MAX_LEVEL", str(level))
+    ran: list[str] = []
+    with MemoryCluster() as cluster:
+        for job in JOBS:
+            cluster.cron("@every 1h", name=job)(lambda tick: ran.append(tick.job))
+        cluster.advance(3_600)
+        wait_until("all have run", lambda: sorted(ran) == sorted(JOBS), within=30)
+
+
+def test_functions_that_are_added_while_others_are_being_declared_run_too() -> None:
+    async def story() -> None:
+        ran: asyncio.Queue[str] = asyncio.Queue()
+
+        async def function(tick: Any) -> None:
+            ran.put_nowait(tick.job)
+
+        async with AsyncMemoryCluster() as cluster:
+            for number, job in enumerate(JOBS):
+                cluster.cron("@every 1h", name=job)(function)
+                if number % 3 == 0:
+                    await cluster.barrier()
+            for job in JOBS:
+                await cluster.schedules.trigger(job)
+                assert await asyncio.wait_for(ran.get(), 30) == job
+
+    asyncio.run(story())
+
+
+def test_adding_a_function_does_not_cost_more_with_each_job() -> None:
+    counter, costs = Counter(), []
+    threading.setprofile(counter)
+    sys.setprofile(counter)
+    try:
+        with MemoryCluster() as cluster:
+            for number in range(8 * 16):
+                costs.append(counter.calls)
+                cluster.cron("@daily", name=f"job/{number}")(lambda tick: None)
+    finally:
+        sys.setprofile(None)
+        threading.setprofile(None)
+    assert costs[8 * 16 - 1] - costs[7 * 16] < 1.5 * (costs[2 * 16 - 1] - costs[16])
