@@ -11,6 +11,7 @@ for each field would take longer than the rest of the work.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import MISSING
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any, Final
@@ -66,6 +67,8 @@ def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool)
     name, count = schema.cls.__name__, len(codecs)
     defaults = list(map(packed_default, schema.fields, codecs))
     makers = list(map(_default_maker, schema.fields, codecs, defaults))
+    shared = [default for _, default in makers]
+    last_made = max((place for place, (make, _) in enumerate(makers, 1) if make is not None), default=0)
     least = max((place for place, field in enumerate(schema.fields, 1) if not field.has_default), default=0)
     always = max((place for place, default in enumerate(defaults, 1) if default is REQUIRED), default=0)
     trailing = [(default, _comparer(default)) for default in reversed(defaults[always:])]
@@ -88,10 +91,13 @@ def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool)
         if type(packed) is not list or not least <= len(packed) <= count:
             raise CodecError(f"expected the fields of {name}")
         values = packed.copy()
-        for item, (place, unconverted, unpack_field) in zip(packed, unpackers, strict=False):
+        for place, unconverted, unpack_field in unpackers[: len(packed)]:
+            item = packed[place]
             cls = type(item)
             if cls not in unconverted or (cls is int and item > INT_MAX):
                 values[place] = unpack_field(item)
+        if len(packed) >= last_made:
+            return create(*values, *shared[len(packed) :])
         for make, default in makers[len(packed) :]:
             values.append(default if make is None else make())
         return create(*values)
@@ -111,24 +117,47 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
     """Return the codec that stores the dataclass as a map by field name."""
     name = schema.cls.__name__
     defaults = list(map(packed_default, schema.fields, codecs))
-    pack_all, create = _packer(schema, codecs, ()), _creator(schema, restores=False)
-    places = list(enumerate(zip(schema.fields, defaults, strict=True)))
-    required = [(place, field.name) for place, (field, default) in places if default is REQUIRED]
-    optional = [
-        (at, field.name, default, _comparer(default)) for at, (field, default) in places if default is not REQUIRED
+    kind, read, create = schema.cls, _reader(schema), _creator(schema, restores=False)
+    # The required fields are stored first. Most others are the very object that is their default, and need no check.
+    declared = [
+        REQUIRED if default is REQUIRED or field.declared.default is MISSING else field.declared.default
+        for field, default in zip(schema.fields, defaults, strict=True)
+    ]
+    packers = [
+        (place, field.name, declared[place], unconverted_classes(codec.schema), codec.pack, default, _comparer(default))
+        for is_required in (True, False)
+        for place, (field, codec, default) in enumerate(zip(schema.fields, codecs, defaults, strict=True))
+        if (default is REQUIRED) == is_required
     ]
     unpackers = [
         (field.name, unconverted_classes(codec.schema), codec.unpack, *_default_maker(field, codec, default))
         for field, codec, default in zip(schema.fields, codecs, defaults, strict=True)
     ]
 
+    shared = [default for *_, default in unpackers]
+    last_unshared = max(
+        (place for place, (*_, make, default) in enumerate(unpackers, 1) if make or default is REQUIRED), default=0
+    )
+
     def pack(value: Any) -> dict[str, Any]:
-        items, packed = pack_all(value), {}
-        for place, field in required:
-            packed[field] = items[place]
-        for place, field, default, equals in optional:
+        if type(value) is not kind:
+            raise wrong_type(name, value)
+        items, packed = read(value), {}
+        for place, field, declared_default, unconverted, pack_field, default, equals in packers:
             item = items[place]
-            if not (item is default or (equals(item) if equals else type(item) is type(default) and item == default)):
+            if item is declared_default:
+                continue
+            cls = type(item)
+            if (
+                cls not in unconverted
+                or (cls is int and not INT_MIN <= item <= INT_MAX)
+                or (cls is str and not item.isascii())
+            ):
+                try:
+                    item = pack_field(item)
+                except TypeError as error:
+                    raise TypeError(f"{name}.{field}: {error}") from None
+            if default is REQUIRED or not (equals(item) if equals else type(item) is type(default) and item == default):
                 packed[field] = item
         return packed
 
@@ -142,6 +171,8 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
                 unread -= 1
                 cls = type(item)
                 values.append(unpack_field(item) if cls not in unconverted or (cls is int and item > INT_MAX) else item)
+                if not unread and len(values) >= last_unshared:
+                    return create(*values, *shared[len(values) :])
             elif default is REQUIRED:
                 raise CodecError(f"{name} lacks its field {field!r}")
             else:
@@ -247,7 +278,7 @@ def _comparer(default: Any) -> Function | None:
     Return None if comparing the type and the value is enough. It is not enough for floats and containers, where equal
     values can have different encodings (0.0 == -0.0, [1] == [True]).
     """
-    if type(default) in _COMPARED_DIRECTLY:
+    if default is REQUIRED or type(default) in _COMPARED_DIRECTLY:
         return None
     if default == []:
         return ([], ()).__contains__
