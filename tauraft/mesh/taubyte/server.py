@@ -81,7 +81,7 @@ class Server:
                         await tunnel.write(frame[start : start + WRITE_BYTES])
 
     async def _answer(self, member: Member, tunnel: Tunnel, held: AsyncExitStack) -> wire.Body:
-        """Read and run the request. The capacity that it uses is added to ``held``."""
+        """Read and run the request. The concurrency slots that it acquires are added to ``held``."""
         peer_id = tunnel.peer_id
         if not tunnel.is_secured:
             raise errors.Refused(
