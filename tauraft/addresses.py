@@ -100,7 +100,7 @@ def split_address(address: str) -> tuple[str, str | None]:
     For example, ``/ip4/10.0.0.1/tcp/4001/p2p/12D3...`` becomes (``/ip4/10.0.0.1/tcp/4001``, ``12D3...``).
     """
     place, found, peer_id = address.rpartition("/p2p/")
-    if not found:
+    if not found or "/" in peer_id:  # a peer id in the middle is that of a relay
         return address, None
     return place, peer_id
 

@@ -102,6 +102,8 @@ def up(
         if not is_set_outside("label"):
             said.setdefault("label", "tauraft up")
         made = tauraft.Cluster(namespace_argument or target.required_namespace(), **said)
+        if made.options.libp2p:
+            hide_libp2p_log()
         # A node that lacks a plugin, perhaps after a downgrade, still votes: the others may need its vote.
         with served(made, http, **http_options) as server, closing(made.start(waits_for_plugins=True)) as cluster:
             ready = {
@@ -161,6 +163,13 @@ def say_what_is_logged(as_json: bool) -> None:
         _JsonLines() if as_json else logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     )
     logging.getLogger("tauraft").addHandler(handler)
+
+
+def hide_libp2p_log() -> None:
+    """Keep py-libp2p from printing an error for each peer that fails a handshake. Its ``LIBP2P_DEBUG`` still works."""
+    # It also calls ``logging.debug``, which would give the root logger a handler that repeats tauraft's warnings.
+    for name in ("libp2p", ""):
+        logging.getLogger(name).addHandler(logging.NullHandler())
 
 
 class _JsonLines(logging.Formatter):

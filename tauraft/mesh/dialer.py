@@ -24,9 +24,10 @@ DIAL_TIMEOUT_S: Final = 5.0
 # closed, because it belongs to the application.
 UNRESPONSIVE_S: Final = 10.0
 
-
-class NotServed(PeerUnreachable):
-    """Raised when a peer is connected, but has no handler for the protocol."""
+# All nodes and clients on a host share these. Otherwise each would dial a peer that has restarted, and the host, which
+# keeps three connections to a peer, would close the surplus ones.
+_dials: WeakKeyDictionary[Any, dict[tuple[str, str], trio.Event]] = WeakKeyDictionary()
+_asked_s: WeakKeyDictionary[Any, WeakKeyDictionary[Any, float]] = WeakKeyDictionary()
 
 
 class Dialer:
@@ -34,8 +35,8 @@ class Dialer:
 
     def __init__(self, host: Any) -> None:
         self._host, self._network = host, host.get_network()
-        self._dials: dict[tuple[str, str], trio.Event] = {}  # the dials in progress, by peer id and address
-        self._asked_s: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # since when a connection owes an answer
+        self._dials = _dials.setdefault(host, {})  # the dials in progress, by peer id and address
+        self._asked_s = _asked_s.setdefault(host, WeakKeyDictionary())  # since when each connection owes an answer
 
     async def open(self, peer_id: str, place: str, protocol: str) -> Any:
         """Open a stream for ``protocol``, dialling ``place`` unless the host has a working connection to the peer.
@@ -56,7 +57,7 @@ class Dialer:
             raise PeerUnreachable(f"the libp2p host could not reach {place or peer_id} ({_cause(error)})") from error
 
     async def open_on(self, connection: Any, protocol: str) -> Any:
-        """Open a stream for ``protocol`` on ``connection``. Raises ``NotServed``, or an error of py-libp2p.
+        """Open a stream for ``protocol`` on ``connection``. Raises ``PeerUnreachable``, or an error of py-libp2p.
 
         This waits until the peer answers or the connection ends, because a timeout could interrupt a write.
         """
@@ -66,7 +67,7 @@ class Dialer:
             stream = await connection.new_stream()
             await propose(stream, protocol)
             if not await is_accepted(stream, protocol):
-                raise NotServed(f"the libp2p peer {connection.muxed_conn.peer_id} does not serve {protocol}")
+                raise PeerUnreachable(f"the libp2p peer {connection.muxed_conn.peer_id} does not serve {protocol}")
         except Exception:
             if stream is not None:
                 await reset(stream)

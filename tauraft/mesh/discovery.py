@@ -29,6 +29,7 @@ from tauraft.records import dataclass
 log = get_logger("tauraft.mesh")
 
 TICK_S: Final = 0.25
+IDLE_TICK_S: Final = 1.0
 PROBES_PER_TICK: Final = 32  # each costs the host's loop about 3 ms
 FIRST_PAUSE_S: Final = 0.5
 LONGEST_PROBE_PAUSE_S: Final = 300.0
@@ -150,7 +151,7 @@ class MeshSearch:
             for connection, probe in sorted(due, key=lambda one: one[1].asked_s)[:PROBES_PER_TICK]:
                 probe.is_running, probe.asked_s, probe.pause_s = True, now_s, min(probe.pause_s * 2, longest_s)
                 self._loop.start_task(self._ask, connection, probe)
-            await self._pause(TICK_S)
+            await self._pause(TICK_S if due or is_eager else IDLE_TICK_S)
 
     async def _ask(self, connection: Any, probe: _Probe) -> None:
         try:

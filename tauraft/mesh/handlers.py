@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from tauraft.errors import InvalidOption
 from tauraft.mesh.host_loop import HostLoop, contained
-from tauraft.mesh.tunnel import Tunnel, TunnelEnd, pump, reset, socket_pair, tunnel_ends
+from tauraft.mesh.tunnel import Tunnel, TunnelEnd, pump, socket_pair, tunnel_ends
 from tauraft.transport.sockets import is_among_the_last
 from tauraft.transport.transport import PeerUnreachable
 
@@ -52,11 +52,7 @@ class Handlers:
 
     async def _handle(self, protocol: str, stream: Any) -> None:
         """Handle a stream in the host's loop, until it ends."""
-        try:
-            end, sock = tunnel_ends(stream)
-        except OSError:  # the process has no free file descriptors
-            await reset(stream)
-            raise
+        end, sock = await tunnel_ends(stream)
         if is_among_the_last(sock) or not self._loop.call_engine(self._deliver, protocol, end):
             end.close()
         await pump(stream, sock)

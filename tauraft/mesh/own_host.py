@@ -3,7 +3,7 @@
 It is a stock host that answers identify and ping, with no bootstrap peers, mDNS or UPnP. It differs from a default
 ``new_host()`` only where that one is unsafe on an open port:
 
-- It does not offer the plaintext protocol, with which a peer can claim any id.
+- It does not offer the plaintext protocol, with which a peer can claim any id, nor mplex (see ``tunnel``).
 - tauraft accepts its TCP connections (``guarded_tcp``), so handshakes are rate-limited, the port is not shared with
   another process, and a peer that stops reading cannot block a writer. py-libp2p's own listener would also refuse all
   connections after the 250th of its lifetime.
@@ -28,6 +28,7 @@ from libp2p.network.config import ConnectionConfig, RetryConfig
 from libp2p.network.connection.raw_connection import RawConnection
 from libp2p.security.noise import transport as noise
 from libp2p.security.tls import transport as tls
+from libp2p.stream_muxer.yamux import yamux
 from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
@@ -55,6 +56,7 @@ class OwnHost:
                 noise.PROTOCOL_ID: noise.Transport(keys, noise_privkey=x25519.create_new_key_pair().private_key),
                 tls.PROTOCOL_ID: tls.TLSTransport(keys),
             },
+            muxer_opt={yamux.PROTOCOL_ID: yamux.Yamux},
             transports=[self._tcp],
             # With these watermarks, the host does not close connections by itself.
             connection_config=ConnectionConfig(

@@ -25,7 +25,7 @@ from tauraft.mesh.dialer import Dialer
 from tauraft.mesh.handlers import Handlers
 from tauraft.mesh.host_loop import HostLoop
 from tauraft.mesh.own_host import OwnHost
-from tauraft.mesh.tunnel import Tunnel, TunnelEnd, pump, reset, tunnel_ends
+from tauraft.mesh.tunnel import Tunnel, TunnelEnd, pump, tunnel_ends
 from tauraft.transport.libp2p.carrier import Carrier
 from tauraft.transport.libp2p.guarded_tcp import Gate, GuardedListener, GuardedStream, dial
 from tauraft.transport.libp2p.handshake import NOISE, Noise
@@ -156,11 +156,7 @@ class TunnelHost(PeerHost):
 
     async def _open_in_host_loop(self, peer_id: str, place: str, protocol: str) -> TunnelEnd:
         stream = await self.dialer.open(peer_id, place, protocol)
-        try:
-            end, sock = tunnel_ends(stream)
-        except OSError:  # the process has no free file descriptors
-            await reset(stream)
-            raise
+        end, sock = await tunnel_ends(stream)
         self.loop.start_task(pump, stream, sock)
         return end
 

@@ -11,21 +11,26 @@ import socket
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any, Final
+from weakref import WeakSet
 
 import trio
 from libp2p.network.stream.exceptions import StreamEOF
 from libp2p.peer.id import ID
 from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID
+from libp2p.stream_muxer.mplex.mplex import Mplex
 
 from tauraft.forks import keep_from_children
-from tauraft.mesh.host_loop import HostLoop
+from tauraft.mesh.host_loop import HostLoop, log
 from tauraft.records import dataclass
 from tauraft.transport.libp2p.guarded_tcp import GuardedStream
+from tauraft.transport.transport import PeerUnreachable
 
 # With its header, a write of this size fits into one Noise message. Larger writes would delay the host's other streams.
 CHUNK_BYTES: Final = 65_000
 # How long a stream waits for the peer to close its side, and after a reset for a read that is still in progress.
 LINGER_S: Final = 5.0
+
+_reported: WeakSet[Any] = WeakSet()  # the connections that have been logged as unusable
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,12 +84,31 @@ def socket_pair() -> tuple[socket.socket, socket.socket]:
     return first, second
 
 
-def tunnel_ends(stream: Any) -> tuple[TunnelEnd, socket.socket]:
-    """Create the socket pair for ``stream``, and return the engine's end and the end for ``pump``."""
-    peer_id, address = str(stream.muxed_conn.peer_id), stream.get_remote_address()
-    is_secured = getattr(stream.muxed_conn, "negotiated_security_protocol", None) != PLAINTEXT_PROTOCOL_ID
-    engines, pumps = socket_pair()
-    return TunnelEnd(engines, peer_id, _ip_and_port(address), is_secured), pumps
+async def tunnel_ends(stream: Any) -> tuple[TunnelEnd, socket.socket]:
+    """Create the socket pair for ``stream``, and return the engine's end and the end for ``pump``.
+
+    On failure this resets the stream, and raises ``PeerUnreachable`` or ``OSError``.
+    """
+    connection = stream.muxed_conn
+    try:
+        _refuse_mplex(connection)
+        address = _ip_and_port(stream.get_remote_address())
+        engines, pumps = socket_pair()
+    except Exception:
+        await reset(stream)
+        raise
+    is_secured = getattr(connection, "negotiated_security_protocol", None) != PLAINTEXT_PROTOCOL_ID
+    return TunnelEnd(engines, str(connection.peer_id), address, is_secured), pumps
+
+
+def _refuse_mplex(connection: Any) -> None:
+    """Raise ``PeerUnreachable`` for py-libp2p's mplex, whose streams cannot write while a read is waiting."""
+    if isinstance(connection, Mplex):
+        text = f"the libp2p connection with {connection.peer_id} uses mplex; tauraft needs both hosts to prefer yamux"
+        if connection not in _reported:
+            _reported.add(connection)
+            log.warning("%s", text)
+        raise PeerUnreachable(text)
 
 
 def _ip_and_port(address: Any) -> tuple[str, int] | None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 import tauraft
-from tauraft.addresses import end_point, is_loopback
+from tauraft.addresses import end_point, is_address, is_loopback
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import SECOND_NS
 from tauraft.replica import Clock
@@ -55,7 +55,7 @@ class NodeFacts:
             "out_of_reach": out_of_reach,
         }
         async with trio.open_nursery() as nursery:
-            for address in others:
+            for address in filter(is_address, others):  # only TCP can be probed, and a libp2p host may have more
                 nursery.start_soon(_try_out, address, out_of_reach)
             if not node.is_in_memory:
                 facts |= await probe_disk(node.data_dir, node.clock, self._disk_probes)

@@ -26,14 +26,18 @@ SESSION_TTL_S: Final = 3.0  # so short that many faults end the session: the cli
 
 
 class UnderFaults:
-    def __init__(self, name: str, addresses: Sequence[str], note: Callable[[Operation], object]) -> None:
-        self._name, self._addresses, self._note = name, addresses, note
+    def __init__(
+        self, name: str, addresses: Sequence[str], note: Callable[[Operation], object], **options: Any
+    ) -> None:
+        self._name, self._addresses, self._note, self._options = name, addresses, note, options
         self._random = random.Random(name)
         self._count = 0
 
     def run(self, is_over: threading.Event) -> None:
         while not is_over.is_set():
-            client = tauraft.Client(NAMESPACE, self._addresses, timeout=PATIENCE_S, session_ttl=SESSION_TTL_S)
+            client = tauraft.Client(
+                NAMESPACE, self._addresses, timeout=PATIENCE_S, session_ttl=SESSION_TTL_S, **self._options
+            )
             try:
                 client.start(timeout=PATIENCE_S)
                 while not is_over.wait(PAUSE_S):

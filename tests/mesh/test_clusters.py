@@ -198,7 +198,7 @@ async def test_keys_ranks_and_the_authorize_hook_apply_to_the_hosts_peer_id(tmp_
         assert (str(b.get_id()), "client") in asked
 
 
-@pytest.mark.parametrize("kind", ["rendezvous", "dht"])
+@pytest.mark.parametrize("kind", [pytest.param(kind, marks=pytest.mark.slow) for kind in ("rendezvous", "dht")])
 async def test_members_and_clients_find_each_other_through_the_meshs_discovery(tmp_path: Path, kind: str) -> None:
     from libp2p.discovery.rendezvous import RendezvousDiscovery, RendezvousService
     from libp2p.kad_dht.kad_dht import DHTMode, KadDHT
@@ -300,3 +300,45 @@ async def test_a_host_that_other_machines_can_reach_needs_credentials(tmp_path: 
         monkeypatch.setattr(host, "get_transport_addrs", lambda: ["/ip4/192.0.2.1/udp/4001/quic-v1"])
         with pytest.raises(InvalidOption, match="anyone there could join"):
             await founder(host, tmp_path).start()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["websocket", "quic", "tls", "no listener"])
+async def test_a_cluster_runs_on_whatever_connections_its_hosts_have(tmp_path: Path, kind: str) -> None:
+    from libp2p.crypto.ed25519 import create_new_key_pair
+    from libp2p.security.tls.transport import PROTOCOL_ID, TLSTransport
+
+    def host(name: str) -> Any:
+        keys = create_new_key_pair()
+        options = {
+            "websocket": {"listen": "/ip4/127.0.0.1/tcp/0/ws", "enable_websocket": True},
+            "quic": {"listen": "/ip4/127.0.0.1/udp/0/quic-v1", "enable_quic": True},
+            "tls": {"sec_opt": {PROTOCOL_ID: TLSTransport(keys)}},
+            "no listener": {"listen": ""} if name == "b" else {},
+        }
+        return stock_host(name, key_pair=keys, **options[kind])
+
+    async with host("a") as a, host("b") as b:
+        await connect(b, a)
+        async with started(*(member(one, tmp_path, expect=2, timeout=TIMEOUT_S) for one in (a, b))) as (one, two):
+            await one.kv.put("large", bytes(500_000))
+            assert await two.get("large") == bytes(500_000)
+            assert not [finding for finding in (await one.examine()).findings if "connect" in str(finding)]
+
+
+async def test_a_connection_that_uses_mplex_is_reported(tmp_path: Path, caplog) -> None:
+    async with stock_host("a") as a, stock_host("b", muxer_preference="MPLEX") as b, founder(a, tmp_path):
+        await connect(b, a)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(member(b, tmp_path, expect=2).start)
+            await wait_until(lambda: "uses mplex" in caplog.text, "the reason is logged")
+            nursery.cancel_scope.cancel()
+
+
+def test_objects_of_other_types_are_refused() -> None:
+    from libp2p import new_host
+
+    with pytest.raises(TypeError, match="host must be a py-libp2p host"):
+        tauraft.Cluster(NAMESPACE, host="localhost")
+    with pytest.raises(TypeError, match="host_discovery must have"):
+        tauraft.Client(NAMESPACE, host=new_host(), host_discovery="dht")

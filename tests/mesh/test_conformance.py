@@ -7,10 +7,8 @@ from contextlib import asynccontextmanager
 from random import Random
 
 import pytest
-import trio
 
 from tauraft.testing import check_transport
-from tauraft.testing.transport_suite import TRANSPORT_CHECKS, Check
 from tauraft.transport.transport import Transport
 from tests.mesh.hosts import LOOPBACK, stock_host
 from tests.transport.harnesses import private_key
@@ -41,13 +39,9 @@ class OnOwnHosts:
 
 
 @pytest.mark.middle
-@pytest.mark.parametrize("check", TRANSPORT_CHECKS, ids=lambda check: check.__name__)
-def test_on_stock_hosts(check: Check) -> None:
-    trio.run(check, OnStockHosts())
-
-
-@pytest.mark.middle
 @pytest.mark.slow
-@pytest.mark.parametrize("harness", [lambda: OnStockHosts(keys=()), OnOwnHosts], ids=["without-a-key", "own-hosts"])
-def test_the_other_configurations(harness) -> None:
+@pytest.mark.parametrize(
+    "harness", [OnStockHosts, lambda: OnStockHosts(keys=()), OnOwnHosts], ids=["stock", "stock-no-key", "own"]
+)
+def test_the_transport_meets_its_contract(harness) -> None:
     check_transport(harness)

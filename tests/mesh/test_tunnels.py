@@ -1,0 +1,181 @@
+"""Tunnels limit what strangers can use, and do no harm to the application's host."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from random import Random
+from typing import Any
+
+import pytest
+import trio
+
+from tauraft.limits import MAX_UNAUTHENTICATED, UNAUTHENTICATED_BYTES
+from tauraft.testing.transport_suite import NAMESPACE, echo, receive_count, wait_until
+from tauraft.transport.libp2p.negotiation import read_exactly
+from tauraft.transport.transport import PeerUnreachable
+from tests.mesh.hosts import LOOPBACK, connect, stock_host
+from tests.transport.harnesses import private_key
+
+pytestmark = [pytest.mark.middle, pytest.mark.anyio]
+
+PROTOCOL = "/test/1"
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "trio"
+
+
+def transport_on(host: Any, name: str, **options: Any) -> Any:
+    from tauraft.mesh.transport import MeshTransport
+
+    return MeshTransport(private_key(name), random=Random(name), host=host, encryption_keys=[bytes(32)], **options)
+
+
+@asynccontextmanager
+async def offered(serve: Any, **options: Any) -> AsyncIterator[tuple[Any, Any]]:
+    """Offer ``serve`` on one host, and yield that host and another that is connected to it."""
+    async with (
+        stock_host("a") as a,
+        stock_host("b", **options) as b,
+        transport_on(a, "a") as transport,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(transport.offer, PROTOCOL, serve)
+        await connect(b, a)
+        yield a, b
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_stranger_is_cut_off_after_its_allowance_and_still_gets_the_last_answer() -> None:
+    received = []
+
+    async def read_all(tunnel: Any) -> None:
+        await tunnel.write(b"hello")
+        while True:
+            received.append(len(await tunnel.read(1_000)))
+
+    async with offered(read_all) as (a, b):
+        stream = await b.new_stream(a.get_id(), [PROTOCOL])
+        await stream.write(bytes(4 * UNAUTHENTICATED_BYTES))
+        assert await read_exactly(stream, 5) == b"hello"
+        assert UNAUTHENTICATED_BYTES - 1_000 <= sum(received) <= UNAUTHENTICATED_BYTES
+
+
+async def test_strangers_share_a_limited_number_of_streams() -> None:
+    tunnels = []
+
+    async def hold(tunnel: Any) -> None:
+        tunnels.append(tunnel)
+        await trio.sleep_forever()
+
+    async with offered(hold) as (a, b):
+        for _ in range(MAX_UNAUTHENTICATED + 3):
+            await b.new_stream(a.get_id(), [PROTOCOL])
+        await wait_until(lambda: len(tunnels) == MAX_UNAUTHENTICATED + 3, "all streams arrive")
+        assert all(tunnel.closed.is_set() for tunnel in tunnels[:3])
+        assert not tunnels[-1].closed.is_set()
+
+
+async def test_a_peer_id_from_a_plaintext_connection_is_marked_and_a_failing_handler_spares_the_host() -> None:
+    from libp2p.crypto.ed25519 import create_new_key_pair
+    from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID, InsecureTransport
+
+    async def answer_and_fail(tunnel: Any) -> None:
+        await tunnel.write(bytes([tunnel.is_secured]))
+        raise RuntimeError("a bug in a handler")
+
+    plaintext = {PLAINTEXT_PROTOCOL_ID: InsecureTransport(create_new_key_pair(private_key("b")))}
+    async with offered(answer_and_fail, sec_opt=plaintext) as (a, b), stock_host("c") as c:
+        await connect(c, a)
+        for host, is_secured in (b, False), (c, True):
+            assert await (await host.new_stream(a.get_id(), [PROTOCOL])).read(1) == bytes([is_secured])
+
+
+async def test_transports_that_close_under_traffic_leave_the_applications_streams_intact() -> None:
+    async def application(stream: Any) -> None:
+        while True:
+            await stream.write(await stream.read(100))
+
+    async def traffic(stream: Any) -> None:
+        while True:
+            stream.send(bytes(200_000))
+            await stream.receive()
+
+    random = Random(1)
+    async with stock_host("a") as a, stock_host("b") as b, transport_on(a, "a") as server:
+        from tauraft.mesh.host_loop import contained
+
+        a.set_stream_handler(PROTOCOL, lambda stream: contained(application, stream))
+        server.serve(NAMESPACE, echo)
+        await connect(b, a)
+        own = await b.new_stream(a.get_id(), [PROTOCOL])
+        for _ in range(25):
+            with trio.move_on_after(random.uniform(0, 0.06)):
+                async with transport_on(b, "b") as client:
+                    await traffic(await client.connect(NAMESPACE, peer_id=server.peer_id))
+            await own.write(b"!")
+            assert await own.read(1) == b"!"
+
+
+@pytest.mark.slow
+async def test_a_peer_is_dialled_again_if_its_old_connection_is_silent(monkeypatch) -> None:
+    monkeypatch.setattr("tauraft.mesh.dialer.UNRESPONSIVE_S", 0.5)
+    async with stock_host("a") as a, stock_host("b") as lost, transport_on(a, "a") as transport:
+        await connect(a, lost)
+        lost.get_network().set_stream_handler(lambda stream: trio.sleep_forever())
+        async with stock_host("b") as b, transport_on(b, "b") as returned:
+            returned.serve(NAMESPACE, echo)
+            with pytest.raises(PeerUnreachable):
+                await transport.connect(NAMESPACE, addresses=returned.addresses)
+            stream = await transport.connect(NAMESPACE, addresses=returned.addresses)
+            stream.send(b"hello")
+            assert await receive_count(stream, 1) == [b"hello"]
+
+
+async def test_an_address_that_the_host_denies_is_not_dialled() -> None:
+    from libp2p.network.config import ConnectionConfig
+
+    async with (
+        stock_host("a", connection_config=ConnectionConfig(deny_list=["127.0.0.1"])) as a,
+        stock_host("b") as b,
+        transport_on(a, "a") as transport,
+    ):
+        with pytest.raises(PeerUnreachable, match="deny list"):
+            await transport.connect(NAMESPACE, addresses=[str(b.get_addrs()[0])])
+
+
+@pytest.mark.slow
+async def test_strangers_on_a_nodes_own_host_cannot_displace_a_member(monkeypatch) -> None:
+    from libp2p.peer.id import ID
+    from multiaddr import Multiaddr
+
+    monkeypatch.setattr("tauraft.mesh.own_host.MAX_STRANGERS", 2)
+    async with (
+        transport_on(None, "a", listen=[LOOPBACK]) as node,
+        stock_host("b") as b,
+        transport_on(b, "b") as member,
+        stock_host("c") as c,
+        stock_host("d") as d,
+        stock_host("e") as e,
+    ):
+        node.serve(NAMESPACE, echo)
+        stream = await member.connect(NAMESPACE, addresses=node.addresses)
+        for stranger in c, d, e:
+            await stranger.get_network().dial_addr(Multiaddr(node.addresses[0]), ID.from_base58(node.peer_id))
+        await wait_until(lambda: not c.get_connected_peers(), "the oldest stranger is disconnected")
+        stream.send(b"hello")
+        assert await receive_count(stream, 1) == [b"hello"]
+
+
+@pytest.mark.slow
+async def test_a_nodes_own_host_does_not_count_connections_that_have_closed(monkeypatch) -> None:
+    from libp2p.peer.id import ID
+    from multiaddr import Multiaddr
+
+    monkeypatch.setattr("tauraft.mesh.own_host.MAX_HOST_CONNECTIONS", 4)
+    async with transport_on(None, "a", listen=[LOOPBACK]) as node, stock_host("b") as b:
+        for _ in range(8):
+            connection = await b.get_network().dial_addr(Multiaddr(node.addresses[0]), ID.from_base58(node.peer_id))
+            await connection.close()
