@@ -22,7 +22,7 @@ from tauraft.limits import MAX_TOLD_ADDRESSES
 from tauraft.logs import get_logger
 from tauraft.mesh.dialer import Dialer
 from tauraft.mesh.host_loop import HostLoop
-from tauraft.mesh.peer_host import MEMBER_PROTOCOL
+from tauraft.mesh.peer_host import PROTOCOL
 from tauraft.mesh.tunnel import reset
 from tauraft.records import dataclass
 
@@ -126,7 +126,7 @@ class MeshSearch:
         }
         peers |= self._listed
         peers.pop(self._loop.peer_id, None)
-        if self._is_client and MEMBER_PROTOCOL + self._namespace in self._loop.host.get_mux().get_protocols():
+        if self._is_client and PROTOCOL + self._namespace in self._loop.host.get_mux().get_protocols():
             peers[self._loop.peer_id] = ()
         found = tuple(Found(peer_id, places) for peer_id, places in peers.items())
         if found != self._published:
@@ -155,7 +155,7 @@ class MeshSearch:
 
     async def _ask(self, connection: Any, probe: _Probe) -> None:
         try:
-            await reset(await self._dialer.open_on(connection, MEMBER_PROTOCOL + self._namespace))
+            await reset(await self._dialer.open_on(connection, PROTOCOL + self._namespace))
         except Exception:  # the peer does not serve the protocol, or the connection has ended
             probe.is_member = False
         else:

@@ -62,4 +62,4 @@ class Handlers:
         if take is None:
             end.close()
         else:
-            take(Tunnel(self._loop, end, protocol, is_inbound=True))
+            take(Tunnel(self._loop, end, protocol))

@@ -1,8 +1,9 @@
 """A ``PeerHost`` whose connections are tunnels through a py-libp2p host. It runs in the engine's loop.
 
-Each namespace has its own protocols and tunnels, because the namespaces on one host may belong to different nodes, with
-different keys. Members dial ``/tauraft/member/1<namespace>``, and clients ``/tauraft/client/1<namespace>``. The two are
-distinct because a client may have the same peer id as a member, and a stream for that member must not go to the client.
+The namespaces on one host may belong to different nodes, with different keys, so each has its own protocol,
+``/tauraft/1<namespace>``. Clients on that host have the same peer id too. A peer id thus does not say where a tunnel
+leads. Before a node uses a tunnel for another namespace than the one that it dialled, it asks the other end whether it
+runs that namespace. Two nodes then share one tunnel for all the namespaces that they have in common.
 
 Inside a tunnel run the same knock, handshake and key agreement as on a TCP connection.
 """
@@ -15,10 +16,11 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+
+import trio
 
 from tauraft.addresses import end_point
-from tauraft.engine.beat import next_beat
 from tauraft.errors import WrongKey
 from tauraft.limits import UNAUTHENTICATED_BYTES
 from tauraft.mesh.dialer import Dialer
@@ -27,16 +29,21 @@ from tauraft.mesh.host_loop import HostLoop
 from tauraft.mesh.own_host import OwnHost
 from tauraft.mesh.tunnel import Tunnel, TunnelEnd, pump, tunnel_ends
 from tauraft.transport.libp2p.carrier import Carrier
+from tauraft.transport.libp2p.carrier_stream import CarrierStream
 from tauraft.transport.libp2p.guarded_tcp import Gate, GuardedListener, GuardedStream, dial
-from tauraft.transport.libp2p.handshake import NOISE, Noise
+from tauraft.transport.libp2p.handshake import NOISE, Connection, Noise
 from tauraft.transport.libp2p.host import PeerHost
 from tauraft.transport.libp2p.knock import KNOCK, answer_knock, has_key
-from tauraft.transport.libp2p.negotiation import is_accepted, propose
+from tauraft.transport.libp2p.negotiation import NoAgreement, is_accepted, propose
 from tauraft.transport.secure_frames import KeyRing
-from tauraft.transport.transport import PING_INTERVAL_S, OwnAddress, PeerUnreachable
+from tauraft.transport.transport import CONNECT_TIMEOUT_S, OwnAddress, PeerUnreachable, TransportError
 
-MEMBER_PROTOCOL: Final = "/tauraft/member/1"
-CLIENT_PROTOCOL: Final = "/tauraft/client/1"
+PROTOCOL: Final = "/tauraft/1"  # followed by the namespace
+
+# All nodes of this process share this limit for each peer. If dozens of them dialled a restarted peer at once, no
+# handshake would finish in time.
+DIALS_AT_ONCE: Final = 4
+_dial_slots: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
 
 
 class TunnelHost(PeerHost):
@@ -62,6 +69,7 @@ class TunnelHost(PeerHost):
         self._host = host if self._own_host is None else self._own_host.host
         self._gate = Gate(lambda tunnel: has_key(tunnel, self._ring), self._serve)
         self._served: set[str] = set()  # routes
+        self._routes: WeakKeyDictionary[Carrier, set[str]] = WeakKeyDictionary()  # those that the peer has confirmed
         self._owners: dict[str, str] = {}  # the peer ids that were found at addresses which name none
         self._has_knocked: WeakSet[GuardedStream] = WeakSet()
         self._opened = AsyncExitStack()
@@ -79,7 +87,6 @@ class TunnelHost(PeerHost):
             await self.loop.open()
             assert self._nursery is not None
             self._nursery.start_soon(self.loop.raise_when_stopped)
-            self._nursery.start_soon(self._close_unused)
             self._opened = stack.pop_all()
 
     async def stop(self) -> None:
@@ -97,27 +104,18 @@ class TunnelHost(PeerHost):
         """Start or stop accepting tunnels for ``route``. Raises ``InvalidOption`` if another node accepts them."""
         if is_served == (route in self._served):
             return
-        for protocol in (MEMBER_PROTOCOL + route, CLIENT_PROTOCOL + route):
-            if is_served:
-                self.handlers.add(protocol, self._take_tunnel)
-            else:
-                self.handlers.remove(protocol)
-        self._served ^= {route}
+        if is_served:
+            self.handlers.add(PROTOCOL + route, self._take_tunnel)
+            self.accept(PROTOCOL + route, _confirm_route)
+            self._served.add(route)
+        else:
+            self.handlers.remove(PROTOCOL + route)
+            self.stop_accepting(PROTOCOL + route)
+            self._served.remove(route)
 
     def _take_tunnel(self, tunnel: Tunnel) -> None:
         assert self._nursery is not None
         self._nursery.start_soon(self._gate.keep, tunnel)
-
-    async def _close_unused(self) -> None:
-        """Close the tunnels of namespaces that have ended here, because another node on this host may open them next."""
-        while True:
-            await next_beat(PING_INTERVAL_S)
-            for carrier in self.muxer.carriers():
-                tunnel = carrier.raw
-                if not isinstance(tunnel, Tunnel) or carrier.has_streams or _route_of(tunnel) in self._served:
-                    continue
-                if tunnel.is_inbound or _is_of_members(tunnel):
-                    carrier.end("this node no longer runs the namespace")
 
     # The port of a host of its own. It also accepts tauraft's default connections, which begin with a knock, so that
     # clients and the command line need no py-libp2p.
@@ -138,10 +136,34 @@ class TunnelHost(PeerHost):
     # Outgoing tunnels.
 
     def _carriers(self, peer_id: str, route: str) -> list[Carrier]:
-        return [carrier for carrier in self.muxer.to(peer_id) if _leads_to_member(carrier, route)]
+        return [
+            carrier
+            for carrier in self.muxer.to(peer_id)
+            if route in self._routes.get(carrier, ()) or not isinstance(carrier.raw, Tunnel)
+        ]
+
+    def forget_route(self, peer_id: str, route: str) -> None:
+        """Have the next dial find out anew which of the peer's nodes runs ``route``."""
+        for carrier in self.muxer.to(peer_id):
+            self._routes.get(carrier, set()).discard(route)
+
+    async def dial(self, peer_id: str | None, place: str, route: str = "") -> str:
+        known = peer_id or self._owners.get(place)
+        async with _dial_slots.setdefault(known or place, trio.Semaphore(DIALS_AT_ONCE)):
+            for carrier in self.muxer.to(known or ""):
+                if carrier.end_reason is None and await _runs(carrier, route):
+                    self._routes.setdefault(carrier, set()).add(route)
+                    return carrier.peer_id
+            return await super().dial(peer_id, place, route)
+
+    async def secure_outbound(self, way: Connection, peer_id: str | None, place: str) -> Carrier:
+        assert isinstance(way, Tunnel)
+        carrier = await super().secure_outbound(way, peer_id, place)
+        self._routes[carrier] = {way.protocol.removeprefix(PROTOCOL)}
+        return carrier
 
     async def _connect(self, peer_id: str | None, place: str, route: str) -> GuardedStream:
-        protocol = (MEMBER_PROTOCOL if route in self._served else CLIENT_PROTOCOL) + route
+        protocol = PROTOCOL + route
         # Forget the owner until it has answered again, because another peer may have taken over the address.
         peer = peer_id or self._owners.pop(place, None) or await _identify(place)
         if peer == self.peer_id:
@@ -152,7 +174,7 @@ class TunnelHost(PeerHost):
             end = await self.loop.run(partial(self._open_in_host_loop, peer, place, protocol), TunnelEnd.close)
         if peer_id is None:
             self._owners[place] = peer
-        return Tunnel(self.loop, end, protocol, is_inbound=False)
+        return Tunnel(self.loop, end, protocol)
 
     async def _open_in_host_loop(self, peer_id: str, place: str, protocol: str) -> TunnelEnd:
         stream = await self.dialer.open(peer_id, place, protocol)
@@ -161,19 +183,21 @@ class TunnelHost(PeerHost):
         return end
 
 
-def _route_of(tunnel: Tunnel) -> str:
-    return tunnel.protocol.removeprefix(MEMBER_PROTOCOL if _is_of_members(tunnel) else CLIENT_PROTOCOL)
+async def _confirm_route(stream: CarrierStream) -> None:
+    """Do nothing, because accepting the stream's protocol has already answered ``_runs``."""
 
 
-def _is_of_members(tunnel: Tunnel) -> bool:
-    return tunnel.protocol.startswith(MEMBER_PROTOCOL)
-
-
-def _leads_to_member(carrier: Carrier, route: str) -> bool:
-    tunnel = carrier.raw
-    if not isinstance(tunnel, Tunnel):
-        return True  # a default connection carries all namespaces
-    return _route_of(tunnel) == route and (_is_of_members(tunnel) or not tunnel.is_inbound)
+async def _runs(carrier: Carrier, route: str) -> bool:
+    """Ask the node behind ``carrier`` whether it runs the namespace ``route``. Raises ``PeerUnreachable``."""
+    stream = carrier.open_stream()
+    try:
+        with trio.fail_after(CONNECT_TIMEOUT_S):
+            await propose(stream, PROTOCOL + route)
+            return await is_accepted(stream, PROTOCOL + route)
+    except (trio.TooSlowError, TransportError, NoAgreement) as error:
+        raise PeerUnreachable(f"{carrier.peer_id} did not say whether it runs {route} ({error!r})") from error
+    finally:
+        stream.end_now()
 
 
 async def _identify(place: str) -> str:

@@ -20,11 +20,13 @@ from tauraft.limits import MAX_TOLD_ADDRESSES
 from tauraft.mesh.discovery import MeshSearch
 from tauraft.mesh.peer_host import TunnelHost
 from tauraft.mesh.tunnel import Tunnel
+from tauraft.transport.libp2p.carrier_stream import CarrierStream
 from tauraft.transport.libp2p.channel import Libp2pChannel
 from tauraft.transport.libp2p.guarded_tcp import Gate
+from tauraft.transport.libp2p.streams import Purpose
 from tauraft.transport.libp2p.transport import Libp2pTransport
 from tauraft.transport.secure_frames import KeyRing
-from tauraft.transport.transport import Admission, FrameSink, StreamHandler
+from tauraft.transport.transport import Admission, FrameSink, PeerUnreachable, StreamHandler
 
 
 class MeshTransport(Libp2pTransport):
@@ -115,6 +117,14 @@ class MeshTransport(Libp2pTransport):
         self._host.set_served(route, is_served=bool(names))
 
     # Outgoing connections.
+
+    async def _open(self, protocol: str, namespace: str, peer_id: str, purpose: Purpose) -> CarrierStream:
+        try:
+            return await super()._open(protocol, namespace, peer_id, purpose)
+        except PeerUnreachable:
+            # The namespace may have moved to another node on the peer's host.
+            self._host.forget_route(peer_id, self._host.route(namespace))
+            raise
 
     async def _resolved(self, addresses: Sequence[str]) -> list[str]:
         """Resolve the names in TCP addresses, and leave all other kinds of address to the host."""

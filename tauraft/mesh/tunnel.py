@@ -54,10 +54,10 @@ class Tunnel(GuardedStream):
     connection when it trims its connections.
     """
 
-    def __init__(self, loop: HostLoop, end: TunnelEnd, protocol: str, *, is_inbound: bool) -> None:
+    def __init__(self, loop: HostLoop, end: TunnelEnd, protocol: str) -> None:
         super().__init__(end.socket)
         self.peer_id, self.remote_address, self.is_secured = end.peer_id, end.remote_address, end.is_secured
-        self.protocol, self.is_inbound = protocol, is_inbound
+        self.protocol = protocol
         self._loop = loop
         self._tag: str | None = None
 

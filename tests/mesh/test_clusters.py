@@ -137,6 +137,19 @@ async def test_a_node_runs_several_namespaces_on_a_host_and_hands_one_to_another
                 assert await client.get("name") is None
 
 
+async def test_the_namespaces_of_two_nodes_share_a_tunnel(tmp_path: Path) -> None:
+    names = [f"/raft/n{number}" for number in range(5)]
+    async with (
+        hosts("ab") as (a, b),
+        tauraft.AsyncNode(data_dir=tmp_path / "a", host=a, preset="local") as one,
+        tauraft.AsyncNode(data_dir=tmp_path / "b", host=b, preset="local") as two,
+    ):
+        await connect(a, b)
+        async with started(*(node.cluster(name, expect=2) for name in names for node in (one, two))):
+            (connection,) = a.get_network().get_connections()
+            await wait_until(lambda: len(connection.get_streams()) <= 2, "each node has dialled at most one tunnel")
+
+
 async def test_a_client_may_share_the_host_of_a_member(tmp_path: Path) -> None:
     async with hosts("ab") as (a, b):
         await connect(a, b)
