@@ -30,6 +30,10 @@ _dials: WeakKeyDictionary[Any, dict[tuple[str, str], trio.Event]] = WeakKeyDicti
 _asked_s: WeakKeyDictionary[Any, WeakKeyDictionary[Any, float]] = WeakKeyDictionary()
 
 
+class NotServed(PeerUnreachable):
+    """Raised when a peer is connected, but has no handler for the protocol."""
+
+
 class Dialer:
     """Opens streams on ``host``."""
 
@@ -57,7 +61,7 @@ class Dialer:
             raise PeerUnreachable(f"the libp2p host could not reach {place or peer_id} ({_cause(error)})") from error
 
     async def open_on(self, connection: Any, protocol: str) -> Any:
-        """Open a stream for ``protocol`` on ``connection``. Raises ``PeerUnreachable``, or an error of py-libp2p.
+        """Open a stream for ``protocol`` on ``connection``. Raises ``NotServed``, or an error of py-libp2p.
 
         This waits until the peer answers or the connection ends, because a timeout could interrupt a write.
         """
@@ -67,7 +71,7 @@ class Dialer:
             stream = await connection.new_stream()
             await propose(stream, protocol)
             if not await is_accepted(stream, protocol):
-                raise PeerUnreachable(f"the libp2p peer {connection.muxed_conn.peer_id} does not serve {protocol}")
+                raise NotServed(f"the libp2p peer {connection.muxed_conn.peer_id} does not serve {protocol}")
         except Exception:
             if stream is not None:
                 await reset(stream)

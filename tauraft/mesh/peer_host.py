@@ -23,7 +23,7 @@ import trio
 from tauraft.addresses import end_point
 from tauraft.errors import WrongKey
 from tauraft.limits import UNAUTHENTICATED_BYTES
-from tauraft.mesh.dialer import Dialer
+from tauraft.mesh.dialer import Dialer, NotServed
 from tauraft.mesh.handlers import Handlers
 from tauraft.mesh.host_loop import HostLoop
 from tauraft.mesh.own_host import OwnHost
@@ -164,16 +164,19 @@ class TunnelHost(PeerHost):
 
     async def _connect(self, peer_id: str | None, place: str, route: str) -> GuardedStream:
         protocol = PROTOCOL + route
-        # Forget the owner until it has answered again, because another peer may have taken over the address.
-        peer = peer_id or self._owners.pop(place, None) or await _identify(place)
-        if peer == self.peer_id:
-            raise OwnAddress(f"the address {place} leads to this node itself")
-        if peer == self.loop.peer_id:
-            end = self.handlers.connect_here(protocol)
-        else:
-            end = await self.loop.run(partial(self._open_in_host_loop, peer, place, protocol), TunnelEnd.close)
         if peer_id is None:
-            self._owners[place] = peer
+            peer_id = self._owners[place] = self._owners.get(place) or await _identify(place)
+        if peer_id == self.peer_id:
+            raise OwnAddress(f"the address {place} leads to this node itself")
+        if peer_id == self.loop.peer_id:
+            return Tunnel(self.loop, self.handlers.connect_here(protocol), protocol)
+        try:
+            end = await self.loop.run(partial(self._open_in_host_loop, peer_id, place, protocol), TunnelEnd.close)
+        except NotServed:
+            raise
+        except BaseException:
+            self._owners.pop(place, None)  # another peer may have taken over the address
+            raise
         return Tunnel(self.loop, end, protocol)
 
     async def _open_in_host_loop(self, peer_id: str, place: str, protocol: str) -> TunnelEnd:
