@@ -222,6 +222,7 @@ class Session:
         """
         self.seen_index, self._seen_now_ns, self._cluster = lost.seen_index, lost._seen_now_ns, lost._cluster
         self._here, self.leader = lost._here, lost.leader  # The next link may have been welcomed already.
+        self._why_leaderless = lost._why_leaderless  # A replica sends its reason only once on each link.
         self._declared = lost._declared
         self._requests.number_on_from(lost._requests)
         self._watches.take_over(lost._watches)
@@ -464,7 +465,7 @@ class Session:
     def on_time(self) -> None:
         now = self._clock()
         if self.state in (State.OPEN, State.CLOSING) and now >= self.deadline_ns:
-            self._lose("it could not be renewed in time")
+            self._expire()
         if now >= self._renewals.due_ns:
             self._renew(now)
         if now >= self._watches.contact.due_ns:
@@ -494,10 +495,11 @@ class Session:
         # Check the deadline at every submission, because a process that was suspended must notice the loss before it
         # sends anything (SAFETY 17).
         if self.state is State.OPEN and now >= self.deadline_ns:
-            self._lose("it could not be renewed in time")
+            self._expire()
         if self.state is State.LOST:
             raise errors.SessionLost(
-                "the session is lost and its holds are released; nothing was sent", outcome="not-applied"
+                f"the session is lost and its holds are released{self._cause()}; nothing was sent",
+                outcome="not-applied",
             )
         if self.state in (State.CLOSING, State.CLOSED):
             raise errors.AlreadyClosed("the cluster was closed; nothing was sent")
@@ -619,10 +621,14 @@ class Session:
     def _has_leader(self) -> bool:
         return self._attached and self.leader is not None and bool(self.leader.peer_id)
 
+    def _cause(self) -> str:
+        """Return the reason why the cluster does not answer, in parentheses, or an empty string if none is known."""
+        reason = self._unavailable_reason() or self._why_leaderless
+        return f" ({reason})" if reason else ""
+
     def _unavailable(self, outcome: str) -> errors.TauraftError:
         tail = "nothing was applied" if outcome == "not-applied" else "it may have taken effect, once"
-        unavailable_reason = self._unavailable_reason() or self._why_leaderless
-        why = f" ({unavailable_reason})" if unavailable_reason else ""
+        why = self._cause()
         if self._link is None or (self.leader is not None and not self.leader.peer_id):
             return errors.NoLeader(f"no leader could be reached in time{why}; {tail}", outcome=outcome)
         return errors.Unavailable(f"there was no answer in time{why}; {tail}", outcome=outcome)
@@ -700,12 +706,25 @@ class Session:
         if is_of_this_copy and (is_repeated or (submission.is_unwatched and isinstance(error, errors.Overloaded))):
             # Retry, because another copy may still take effect, or because no caller would resend it.
             self._retry_later(submission)
+            if isinstance(error, errors.Suspended) and submission.sequence in self._withdrawals:
+                self._refuse_held_back(failed.error)
             return
         self._done_with(submission)
         if submission.times_sent > 1:
             # This replica may have another policy or release. The one that got an earlier copy may have accepted it.
             error = errors.Unavailable(f"a retry was refused: {error}; it may still take effect", outcome="unknown")
         submission.finish(None, error)
+
+    def _refuse_held_back(self, refusal: bytes) -> None:
+        """Fail the commands that wait for a withdrawal which a suspended replica has refused.
+
+        The replica would refuse them too, so their callers need not wait for a timeout to learn the reason.
+        """
+        for submission in list(self._unsent):
+            if submission.step is Step.UNSENT and submission.after and not submission.is_unwatched:
+                self._unsent_count -= 1
+                submission.finish(None, error_of(refusal))
+        self._unsent = deque(one for one in self._unsent if one.step is Step.UNSENT)
 
     def _retry_later(self, submission: Submission) -> None:
         self._acknowledged.may_be_lost()
@@ -839,7 +858,7 @@ class Session:
             return
         now = self._clock()
         if now >= self.deadline_ns:
-            self._lose("it could not be renewed in time")
+            self._expire()
             return
         self.seen_index = max(self.seen_index, attached.index)
         self._attached = True
@@ -888,7 +907,7 @@ class Session:
             return
         if self._clock() >= self.deadline_ns:
             # Holders may already consider their holds lost, so an expired session is never revived.
-            self._lose("it could not be renewed in time")
+            self._expire()
             return
         self._renewals.answered(alive.serial)
         self._reschedule()
@@ -908,6 +927,9 @@ class Session:
         done, self._close_done = self._close_done, None
         if done is not None:
             done()
+
+    def _expire(self) -> None:
+        self._lose(f"it could not be renewed in time{self._cause()}")
 
     def _lose(self, why: str) -> None:
         self.state = State.LOST

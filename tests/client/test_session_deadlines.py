@@ -62,6 +62,35 @@ def test_a_lost_session_asks_for_no_more_wake_ups() -> None:
     assert session.next_deadline() == NEVER
 
 
+def test_a_session_that_expires_during_an_outage_names_its_cause() -> None:
+    now, raised = [S], []
+    session = opened_session(now)
+    session.received(Failed(0, 0, 0, errors.encode(errors.NoLeader("the disk is full"))))
+    session.submit(b"", waits=True, timeout_ns=None, plain_timeout_ns=S, done=lambda _, error: raised.append(error))
+    now[0] = session.deadline_ns
+    session.on_time()
+    [error] = raised
+    assert isinstance(error, errors.SessionLost) and "renewed in time (the disk is full)" in str(error)
+    with pytest.raises(errors.SessionLost, match="the disk is full"):
+        session.submit(b"", waits=False, timeout_ns=None, plain_timeout_ns=S, done=lambda *_: None)
+    successor = Session(ttl_ns=10 * S, clock=lambda: now[0], random_bytes=bytes)
+    successor.follow(session)
+    assert successor.why_not_served == ("", "the disk is full")
+
+
+def test_a_command_behind_a_withdrawal_that_a_full_disk_refuses_fails_at_once() -> None:
+    now, raised = [S], []
+    session = opened_session(now)
+    first = session.submit(b"", waits=None, timeout_ns=None, plain_timeout_ns=S, done=lambda *_: None)
+    session.abandon(first)
+    session.submit(b"", waits=None, timeout_ns=None, plain_timeout_ns=S, done=lambda _, error: raised.append(error))
+    session.received(Failed(0, 7, first.sequence, errors.encode(errors.Overloaded("too many commands"))))
+    assert not raised
+    session.received(Failed(0, 7, first.sequence, errors.encode(errors.Suspended("the disk is full"))))
+    [error] = raised
+    assert isinstance(error, errors.Suspended) and error.outcome == "not-applied"
+
+
 def test_a_closed_session_asks_for_no_more_wake_ups() -> None:
     now = [S]
     session = opened_session(now)
