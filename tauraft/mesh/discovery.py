@@ -52,7 +52,7 @@ def check_discovery(discovery: Any) -> None:
 
 @dataclass(slots=True)
 class _Probe:
-    """What is known about one connection."""
+    """The state of probing one connected peer to find out whether it runs this namespace."""
 
     asked_s: float = float("-inf")
     pause_s: float = FIRST_PAUSE_S / 2
@@ -110,7 +110,7 @@ class MeshSearch:
             await changed.wait()
 
     def addresses(self) -> list[str]:
-        """Return multiaddrs of the members found so far. That of a connected peer consists only of its peer id."""
+        """Return the multiaddrs of the members found so far. For a connected peer, this is just ``/p2p/<peer id>``."""
         return [f"{place}/p2p/{one.peer_id}" for one in self._found for place in one.addresses or ("",)]
 
     def _set_found(self, found: tuple[Found, ...]) -> None:
