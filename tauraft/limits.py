@@ -147,13 +147,15 @@ RAISED_BY: Final = 1 << 40
 # s, that is 3,300 renewals a second.
 MAX_SESSIONS: Final = 10_000
 # How long the cluster stores the answer to a request with an id (docs/internals/detached-sessions.md). That covers a
-# failover and several retries. Changing this or the next five limits needs a new cluster level.
+# failover and several retries. Changing this or the next six limits needs a new cluster level.
 REQUEST_ID_NS: Final = 120 * SECOND_NS
 # Stored request ids. One session or rank can use half of them, which allows it 546 such requests a second.
 MAX_REQUEST_IDS: Final = 131_072
 # Answers up to this size, such as any lock's token, are always stored. Larger ones share ``MAX_KEPT_ANSWER_BYTES``.
 SMALL_ANSWER_BYTES: Final = 256
 MAX_KEPT_ANSWER_BYTES: Final = 32 * MIB
+# With a smaller quota on the state, the limits on ids and kept answers shrink in proportion, down to an eighth.
+FULL_LEDGER_QUOTA_BYTES: Final = 128 * MIB
 # Waiting commands of one detached session, and the attempts that may wait for one of them at once.
 MAX_DETACHED_WAITS: Final = 256
 MAX_ATTEMPTS: Final = 8

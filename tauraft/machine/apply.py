@@ -720,7 +720,7 @@ class Machine(DelegationRunner):
         self.adopt(read_image(self, meta, extra, rows))
 
     def discard_rows(self) -> list[Any]:
-        """Drop the plugins, their rows and the timers, to make room for a snapshot that ``adopt`` installs later.
+        """Drop the plugins, their rows, the timers and the request ids, to make room for a snapshot for ``adopt``.
 
         Until then, no entry may be applied, and queries are refused. The small system tables stay, because they say
         where the other members are. Return the old rows, which the caller should free in a worker thread.
@@ -730,6 +730,7 @@ class Machine(DelegationRunner):
         self.tables.consist_of(self.system.tables())
         self._fsms = {}
         self._handlers.clear()
+        self.requests = RequestLedger()
         self.is_discarded = True
         self.generation += 1
         self.checkpoints.restart(self.now_ns)

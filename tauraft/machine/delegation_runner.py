@@ -20,7 +20,6 @@ from tauraft.keys import Rank
 from tauraft.limits import (
     MAX_ATTEMPTS,
     MAX_DETACHED_WAITS,
-    MAX_REQUEST_IDS,
     MAX_SESSION_BYTES,
     MAX_SESSIONS,
     REQUEST_ID_NS,
@@ -28,7 +27,7 @@ from tauraft.limits import (
 )
 from tauraft.machine.context import SessionlessContext, needs_session
 from tauraft.machine.registry import Registry
-from tauraft.machine.request_ledger import Request, RequestLedger
+from tauraft.machine.request_ledger import Request, RequestLedger, most_ids
 from tauraft.machine.runner import Result
 from tauraft.machine.session_runner import SessionRunner
 from tauraft.machine.sessions import OpenTicket, Outcome, Session, SharedWait, StoredAnswer
@@ -158,10 +157,11 @@ class DelegationRunner(SessionRunner):
                 self._join(session, waiting, gateway, sequence, hash_)
                 self._limit_wait(session.id, waiting, wait_ns)
                 return None
-            if not self.requests.has_capacity(request):
+            if not self.requests.has_capacity(request, self._quota_bytes):
                 raise Overloaded(
-                    f"too many request ids: the cluster stores {MAX_REQUEST_IDS} for {REQUEST_ID_NS // SECOND_NS} s, "
-                    "and one session or rank may have only as many as remain free; nothing changed",
+                    f"too many request ids: with its quota, the cluster stores {most_ids(self._quota_bytes)} for "
+                    f"{REQUEST_ID_NS // SECOND_NS} s, and one session or rank may have only as many as remain free; "
+                    "nothing changed",
                     retry_after=1.0,
                 )
         if (inactive := self._why_inactive(payload)) is not None:
@@ -215,7 +215,7 @@ class DelegationRunner(SessionRunner):
         assert kind is not None
         self.checkpoints.answered(message.fsm, errors.without_details(data) if kind is AnswerKind.ERROR else data)
         if request is not None:
-            self.requests.add(request, self.now_ns, kind, data, None)
+            self.requests.add(request, self.now_ns, kind, data, None, self._quota_bytes)
         return kind, data
 
     def _run_without_holding(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
@@ -258,7 +258,7 @@ class DelegationRunner(SessionRunner):
             undo = self.registry.encode(Attempt(session.id, sequence, stored.undo, stored.revision, key))
             [sole_attempt] = wait.attempts
         if wait.request is not None:
-            self.requests.add(wait.request, self.now_ns, *answer, sole_attempt)
+            self.requests.add(wait.request, self.now_ns, *answer, sole_attempt, self._quota_bytes)
         for attempt in wait.attempts:
             self._answer_attempt(attempt, answer, undo)
 

@@ -15,6 +15,7 @@ import msgpack
 
 from tauraft.keys import Rank
 from tauraft.limits import (
+    FULL_LEDGER_QUOTA_BYTES,
     MAX_KEPT_ANSWER_BYTES,
     MAX_REQUEST_IDS,
     REQUEST_ID_NS,
@@ -80,15 +81,23 @@ class RequestLedger:
         record = self.records.get(key)
         return record if record is not None and record.expires_ns > now_ns else None
 
-    def has_capacity(self, request: Request) -> bool:
+    def has_capacity(self, request: Request, quota_bytes: int) -> bool:
         """Return whether this request's session or rank may store another id without exceeding its fair share."""
-        return self._counts[request.share] < MAX_REQUEST_IDS - len(self.records)
+        return self._counts[request.share] < most_ids(quota_bytes) - len(self.records)
 
     def add(
-        self, request: Request, now_ns: int, kind: AnswerKind, data: bytes, sole_attempt: tuple[int, int] | None
+        self,
+        request: Request,
+        now_ns: int,
+        kind: AnswerKind,
+        data: bytes,
+        sole_attempt: tuple[int, int] | None,
+        quota_bytes: int,
     ) -> None:
         self.remove(request.key)  # an expired record may still be here
-        fits = self._large_bytes + _large_bytes(data) <= MAX_KEPT_ANSWER_BYTES
+        size = _large_bytes(data)
+        # A small answer is kept even if the large ones exceed their limit, as they may after the quota was lowered.
+        fits = not size or self._large_bytes + size <= _scaled(MAX_KEPT_ANSWER_BYTES, quota_bytes)
         self._insert(Record(*request, now_ns + REQUEST_ID_NS, kind, data if fits else None, sole_attempt))
 
     def make_final(self, record: Record) -> None:
@@ -117,6 +126,11 @@ class RequestLedger:
         self._large_bytes += _large_bytes(record.data)
 
 
+def most_ids(quota_bytes: int) -> int:
+    """Return how many request ids a cluster with this quota on its state may store."""
+    return _scaled(MAX_REQUEST_IDS, quota_bytes)
+
+
 def in_batches(records: Iterable[Record], max_rows: int) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yield batches of (key, encoded record) for a snapshot, limited by count and by size."""
     rows, size = list[tuple[bytes, bytes]](), 0
@@ -128,6 +142,11 @@ def in_batches(records: Iterable[Record], max_rows: int) -> Iterator[list[tuple[
             rows, size = [], 0
     if rows:
         yield rows
+
+
+def _scaled(limit: int, quota_bytes: int) -> int:
+    """Reduce a limit in proportion to a small quota, which shows that some member has little memory."""
+    return max(limit // 8, min(limit, limit * quota_bytes // FULL_LEDGER_QUOTA_BYTES))
 
 
 def _large_bytes(data: bytes | None) -> int:

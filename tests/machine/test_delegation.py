@@ -281,6 +281,28 @@ def test_a_full_ledger_refuses_new_ids_and_forgets_none(
     assert Caller().run(a, Add("n"), "more").value == 6
 
 
+@pytest.mark.parametrize(("quota_mib", "kept"), [(0, 32), (1, 4), (32, 8), (128, 32), (1024, 32)])
+def test_the_ledger_shrinks_with_the_quota(
+    replica: Harness, a: SessionOf, monkeypatch: pytest.MonkeyPatch, quota_mib: int, kept: int
+) -> None:
+    monkeypatch.setattr(request_ledger, "MAX_REQUEST_IDS", 64)
+    monkeypatch.setattr(request_ledger, "MAX_KEPT_ANSWER_BYTES", 16 * 1050)
+    swap = PutIf("k", b"v" * 1000)  # the answer holds the previous value
+    a.run(swap)
+    replica.system(SetQuota(quota_mib << 20, is_automatic=False))
+    replica.restore()
+    for number in range(64):
+        Caller().run(a, swap, str(number))
+    records = replica.machine.requests.records.values()
+    assert (len(records), sum(record.data is not None for record in records)) == (kept, kept // 2)
+
+
+def test_the_ledger_is_dropped_with_the_rows_to_make_room_for_a_snapshot(replica: Harness, a: SessionOf) -> None:
+    Caller().run(a, Add("n"), "id")
+    replica.machine.discard_rows()
+    assert not replica.machine.requests.records
+
+
 def test_a_request_whose_answer_did_not_fit_does_not_run_again(
     replica: Harness, a: SessionOf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
