@@ -84,6 +84,7 @@ class WatchRequest:
     with_state: bool
     requires_leader: bool = False
     watcher: str = ""  # Names the caller for which a gateway watches (``protocol.delegation.watcher_suffix``).
+    keeps_state_rows: bool = True  # If False, the rows of a ``State`` are dropped as they arrive.
 
     @property
     def start(self) -> WatchStart:
@@ -215,7 +216,8 @@ class Subscription:
                 # The replica has restarted the state at a newer revision, so the earlier parts are obsolete.
                 self._drop_parts()
                 self._parts_are = (is_state, revision)
-            self._parts += rows
+            if not is_state or self.request.keeps_state_rows:
+                self._parts += rows
             if is_last:
                 whole, self._parts, self._parts_are = self._parts, [], None
                 # The first frame that a message completes is charged with the size of the whole message.

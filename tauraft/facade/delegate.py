@@ -153,12 +153,16 @@ class Delegate:
         high: K | None = None,
         since_revision: int | None = None,
         with_state: bool = False,
+        keeps_state_rows: bool = True,
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
-        """Watch the rows of ``table``. The arguments are those of the cluster object's ``watch``."""
+        """Watch the rows of ``table``. The arguments are those of the cluster object's ``watch``.
+
+        If ``keeps_state_rows`` is False, a ``State`` has no rows, so that a gap does not copy them into this process.
+        """
         request = watch_request(
             table, key=key, low=low, high=high, since_revision=since_revision, with_state=with_state
         )
-        request = replace(request, watcher=watcher_suffix(self.peer, self.rank))
+        request = replace(request, watcher=watcher_suffix(self.peer, self.rank), keeps_state_rows=keeps_state_rows)
         return AsyncWatch(_WatchOpener(self._caller), request, lambda frame: (frame,))
 
     async def open_session(

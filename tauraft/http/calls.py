@@ -76,3 +76,6 @@ class HttpCall:
     def watch(self, table: TableName[Any, Any], **options: Any) -> AsyncWatch[Any]:
         """Start a watch that ends if this member loses its leader, so that the client reconnects to another one."""
         return self.delegate.watch(table, **options).require_leader()
+
+    def watch_changes(self, table: TableName[Any, Any], **options: Any) -> AsyncWatch[Any]:
+        return self.watch(table, keeps_state_rows=False, **options)

@@ -24,7 +24,7 @@ from typing import (
     get_type_hints,
 )
 
-from tauraft.fsm import FSM, Command, Message, Query, answer_schema
+from tauraft.fsm import FSM, Command, Message, Query, TableName, answer_schema
 from tauraft.fsm.codec import message_schema
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import NONE, Schema
@@ -32,10 +32,13 @@ from tauraft.handle import AsyncSubmitter
 from tauraft.http.json_forms import Member, construct, is_int32, members_of
 
 if TYPE_CHECKING:
+    from tauraft.handle import AsyncWatch, Frame, State
     from tauraft.types import Owner
 
 T = TypeVar("T")
 R = TypeVar("R")
+K = TypeVar("K")
+V = TypeVar("V")
 Method: TypeAlias = Literal["GET", "PUT", "POST", "DELETE"]
 RESERVED: Final = ("namespace", "wait")  # the query parameters that the server reads itself
 PLACEHOLDER: Final = re.compile(r"\{(\w+)(:path)?\}")
@@ -70,6 +73,20 @@ class Call(AsyncSubmitter, Protocol):
 
     async def wait_for(self, command: Command[R]) -> R:
         """Submit a command that may wait. It is withdrawn when ``wait`` has passed, which raises ``WaitTimeout``."""
+
+    def watch_changes(
+        self,
+        table: TableName[K, V],
+        *,
+        key: K | None = None,
+        low: K | None = None,
+        high: K | None = None,
+        since_revision: int | None = None,
+    ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
+        """Watch ``table`` as ``watch`` does, but report a gap with a ``State`` that has no rows.
+
+        Use this for a range that may be large. With ``watch``, each gap copies all its rows into the server's memory.
+        """
 
 
 @dataclass(frozen=True, slots=True)

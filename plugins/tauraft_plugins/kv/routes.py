@@ -127,9 +127,9 @@ async def watch_keys(
     if since is None:
         since = (await call.query(Keys(key or prefix or "", 1))).revision
     if key is not None:
-        watch = call.watch(KEYS, key=check_name(key, "key"), since_revision=since)
+        watch = call.watch_changes(KEYS, key=check_name(key, "key"), since_revision=since)
     else:
-        watch = call.watch(KEYS, low=prefix or None, high=after_prefix(prefix or ""), since_revision=since)
+        watch = call.watch_changes(KEYS, low=prefix or None, high=after_prefix(prefix or ""), since_revision=since)
     async with watch:
         yield Event(since)
         async for found in watch:
