@@ -40,6 +40,10 @@ _log: Final = logging.getLogger(__name__)  # noqa: TID251 - never used on the en
 ROOT: Final = "/v1"
 BODY_TIMEOUT_S: Final = 10.0
 HEARTBEAT_S: Final = 15.0  # proxies close a stream that is silent for a minute
+# A waiting command counts against ``MAX_UNANSWERED_BYTES`` of this process's session. If waits used all of that, no
+# other command of this process would be sent until one of them ended, not even a keepalive or a release.
+MAX_WAITING_BYTES: Final = 3 << 20
+SMALL_BODY_BYTES: Final = 512
 _HEADERS: Final = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")]
 _STREAM_HEADERS: Final = [(b"content-type", b"text/event-stream"), (b"x-accel-buffering", b"no"), *_HEADERS]
 
@@ -61,6 +65,7 @@ class Api:
         self._served = {one.namespace: (one, Keyring(partial(served_keys, one), clock)) for one in clusters}
         self._requests = _Limit(max_connections * 7 // 8, "requests in progress")
         self._waits = _Limit(max_connections * 3 // 4, "waits and watches")
+        self._waiting_bytes = 0
         # Plugins are loaded now, as the node does, because other packages may be installed while this process runs.
         plugins = [plugin for one in clusters for plugin in getattr(getattr(one, "options", None), "plugins", ())]
         self.endpoints = [] if why_off else endpoints_of(plugins, self._log_plugin_error)
@@ -124,15 +129,33 @@ class Api:
             **endpoint.parse_headers(headers),
         )
         with self._requests:
-            arguments |= endpoint.parse_body(await _read_body(headers, receive))
+            body = await _read_body(headers, receive)
+            arguments |= endpoint.parse_body(body)
             with (
                 self._waits if route.streams or call.wait else nullcontext(),
+                self._waiting_with(len(body)) if call.wait else nullcontext(),
                 _until_disconnect(scope, receive) if route.streams or route.waits else nullcontext(),
             ):
                 if not route.streams:
                     return _json_response(encode(endpoint.answer.write(await route.function(call, **arguments))))
                 await self._stream(endpoint, call, arguments, keyring, scope, send)
         return None
+
+    @contextmanager
+    def _waiting_with(self, size: int) -> Iterator[None]:
+        """Count a waiting request's body, or raise ``Overloaded``. Small bodies are limited by their number alone."""
+        size = size if size > SMALL_BODY_BYTES else 0
+        if self._waiting_bytes + size > MAX_WAITING_BYTES:
+            raise Overloaded(
+                f"the bodies of the requests that wait at this server may have {MAX_WAITING_BYTES >> 20} MiB in all; "
+                "nothing was sent. Use another member, or send a smaller value",
+                retry_after=1.0,
+            )
+        self._waiting_bytes += size
+        try:
+            yield
+        finally:
+            self._waiting_bytes -= size
 
     def _match(self, method: str, path: str) -> tuple[Endpoint, dict[str, str]]:
         allowed = ["GET"] if path == f"{ROOT}/openapi.json" else []
