@@ -25,6 +25,7 @@ from tauraft.handle import AsyncWatch, check_timeout
 from tauraft.keys import Rank
 from tauraft.limits import MAX_NAME_BYTES, MAX_REQUEST_ID_BYTES, MAX_SESSION_TTL_S, MIN_SESSION_TTL_S, SECOND_NS
 from tauraft.protocol.delegation import (
+    SECRET_PREFIX_BYTES,
     SESSION_GONE,
     WAIT_TIMED_OUT,
     AskFor,
@@ -166,12 +167,13 @@ class Delegate:
         return AsyncWatch(_WatchOpener(self._caller), request, lambda frame: (frame,))
 
     async def open_session(
-        self, ttl: float = 15.0, label: str | None = None, *, secret: bytes | None = None
+        self, ttl: float = 15.0, label: str | None = None, *, retry_key: bytes | None = None
     ) -> SessionGrant:
         """Open a detached session that ends ``ttl`` seconds after its last keepalive.
 
-        ``secret`` is random by default, so a retry opens another session. A call with the same 32 unguessable bytes
-        returns the same session for as long as that lives.
+        Calls with the same unguessable ``retry_key`` open one session, but each returns a credential of its own. Only
+        the first of those that is used stays valid, so two callers never share a session by accident. From then on, the
+        key is refused until the session ends. Without a key, a retry opens another session.
         """
         ttl = check_seconds(ttl, "ttl", MIN_SESSION_TTL_S)
         if ttl > MAX_SESSION_TTL_S:
@@ -181,13 +183,16 @@ class Delegate:
             )
         if label is not None:
             check_text(label, "label", most=MAX_NAME_BYTES)
-        if secret is None:
-            secret = self._caller.engine.entropy(SECRET_BYTES)
-        elif len(secret) != SECRET_BYTES:
-            raise errors.InvalidArgument(
-                f"secret must have {SECRET_BYTES} bytes, got {len(secret)}; nothing was sent", option="secret"
-            )
-        command = OpenFor(self.peer, self.rank, sha256(secret).digest(), round(ttl * SECOND_NS), label)
+        secret = hashed = self._caller.engine.entropy(SECRET_BYTES)
+        if retry_key is not None:
+            if len(retry_key) < SECRET_PREFIX_BYTES:
+                raise errors.InvalidArgument(
+                    f"retry_key must have at least {SECRET_PREFIX_BYTES} bytes, got {len(retry_key)}; nothing was sent",
+                    option="retry_key",
+                )
+            hashed = sha256(retry_key).digest()[:SECRET_PREFIX_BYTES]
+            secret = hashed + secret[SECRET_PREFIX_BYTES:]
+        command = OpenFor(self.peer, self.rank, sha256(hashed).digest(), round(ttl * SECOND_NS), label)
         session_id = decode_answer(command, await self._send(command))
         return SessionGrant(session_id, f"{session_id}.{urlsafe_b64encode(secret).decode().rstrip('=')}", ttl)
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import hmac
 from dataclasses import dataclass
+from hashlib import blake2b
 from secrets import randbits
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -36,17 +36,11 @@ class HttpCall:
 
     @property
     def number(self) -> int:
-        secret = self.secret(b"number")
-        return randbits(62) if secret is None else int.from_bytes(secret[:8]) >> 2
-
-    def secret(self, purpose: bytes) -> bytes | None:
-        """Derive secret bytes from this request's id, so that a retry gets the same bytes at any member.
-
-        Return None if the request has no id.
-        """
         if self.request_id is None:
-            return None
-        return hmac.digest(self.token.encode(), b"%b %b" % (purpose, self.request_id.encode()), "sha256")
+            return randbits(62)
+        # It must not depend on the token, because the caller may have another one by the time of a retry.
+        scoped_id = f"{self.session or self.caller} {self.request_id}"
+        return int.from_bytes(blake2b(scoped_id.encode(), digest_size=8).digest()) >> 2
 
     def _next_id(self) -> str | None:
         """Return a distinct request id for the route's next command.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 from dataclasses import dataclass
 from typing import Final
 
@@ -9,8 +10,8 @@ from tauraft.facade.delegate import SessionGrant
 from tauraft.http.calls import HttpCall
 from tauraft.http.routes import route
 
-# A shorter request id is probably a counter, which other programs with the same token use too. They must not share a
-# session, whereas a retry that opens a second one does no harm: the first holds nothing, and expires.
+# A shorter request id is probably a counter, which other programs with the same token use too. All but one of them
+# would be refused, whereas a retry that opens a second session does no harm: the first holds nothing, and expires.
 MIN_RANDOM_ID: Final = 20
 
 
@@ -36,8 +37,10 @@ async def open_session(call: HttpCall, ttl: float = 15.0, label: str | None = No
     header `Tauraft-Session`, at any member.
     """
     label = call.caller if label is None else label
-    secret = call.secret(b"session") if len(call.request_id or "") >= MIN_RANDOM_ID else None
-    return _shown(await call.delegate.open_session(ttl=ttl, label=label, secret=secret))
+    request_id, retry_key = call.request_id or "", None
+    if len(request_id) >= MIN_RANDOM_ID:
+        retry_key = hmac.digest(call.token.encode(), request_id.encode(), "sha256")
+    return _shown(await call.delegate.open_session(ttl=ttl, label=label, retry_key=retry_key))
 
 
 @route("POST", "/session/keepalive", needs_session=True)

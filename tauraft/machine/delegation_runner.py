@@ -34,6 +34,7 @@ from tauraft.machine.sessions import OpenTicket, Outcome, Session, SharedWait, S
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.delegation import (
+    SECRET_PREFIX_BYTES,
     SESSION_GONE,
     WAIT_TIMED_OUT,
     Attempt,
@@ -103,6 +104,11 @@ class DelegationRunner(SessionRunner):
                 )
             opened.shared_waits = {}
             return opened.id
+        if known.secret_hash != command.secret_hash:
+            raise Refused(
+                "request-id-reused",
+                "this request id has already opened a session that is in use; give each request a random id",
+            )
         if (known.ttl_ns, known.label) != (command.ttl_ns, command.label):
             raise _id_reused()
         if known.expires_ns <= self.now_ns:
@@ -116,7 +122,8 @@ class DelegationRunner(SessionRunner):
         session = self.sessions.to_change(command.session)
         if session is None or session.shared_waits is None or session.expires_ns <= self.now_ns:
             raise _session_gone()
-        if not compare_digest(session.secret_hash, sha256(command.secret).digest()):
+        secret_hash = sha256(command.secret).digest()
+        if not compare_digest(session.secret_hash, secret_hash) and not _is_unclaimed(session, command.secret):
             raise _session_gone()
         if not command.rank.includes(session.rank):
             raise Refused(
@@ -124,6 +131,7 @@ class DelegationRunner(SessionRunner):
                 f"this session was opened with the rank {session.rank.word}, but the caller has the rank "
                 f"{command.rank.word}; nothing changed",
             )
+        session.secret_hash = secret_hash  # the first use shuts out every other secret with the same prefix
         return session
 
     def _end(self, session_id: int) -> None:
@@ -312,6 +320,11 @@ class DelegationRunner(SessionRunner):
                 return
             self.requests.remove(attempt.request)
         super()._undo_grant(attempt.session, attempt.sequence, attempt.granted, attempt.revision)
+
+
+def _is_unclaimed(session: Session, secret: bytes) -> bool:
+    """Return whether the session was opened with the prefix of ``secret``, and nobody has used it since."""
+    return compare_digest(session.secret_hash, sha256(secret[:SECRET_PREFIX_BYTES]).digest())
 
 
 def _waiting_as(session: Session, request: Request) -> int | None:

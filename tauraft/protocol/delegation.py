@@ -18,6 +18,9 @@ from tauraft.records import dataclass
 SESSION_GONE: Final = "detached-session-gone"
 WAIT_TIMED_OUT: Final = "detached-wait-timed-out"
 
+# The tries of one request to open a session share this many bytes of their secrets, and differ in the rest.
+SECRET_PREFIX_BYTES: Final = 16
+
 _SEPARATOR: Final = "\0"
 
 
@@ -40,7 +43,11 @@ class RunFor(Command[bytes], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class OpenFor(Command[int], fsm=SYSTEM):
-    """Opens a detached session and returns its id. If the same secret has already opened one, renews that session."""
+    """Opens a detached session and returns its id. If the same hash has already opened one, renews that session.
+
+    ``secret_hash`` is the hash of the secret, or of its first ``SECRET_PREFIX_BYTES``. In the second case, the session
+    belongs to the first secret with that prefix that is used, and can then not be opened again.
+    """
 
     peer_id: str
     rank: Rank

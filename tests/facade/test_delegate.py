@@ -142,7 +142,7 @@ def test_bad_arguments_are_refused_before_anything_is_sent(delegate: Delegate) -
     for arguments in cases:
         with pytest.raises(errors.InvalidArgument):
             asyncio.run(delegate.submit(Add("n"), **arguments))
-    cases = [{"ttl": 0.5}, {"ttl": 3601}, {"secret": b"short"}, {"label": "x" * 513}]
+    cases = [{"ttl": 0.5}, {"ttl": 3601}, {"retry_key": b"short"}, {"label": "x" * 513}]
     for arguments in cases:
         with pytest.raises(errors.InvalidArgument):
             asyncio.run(delegate.open_session(**arguments))

@@ -14,7 +14,15 @@ from tauraft.keys import Rank
 from tauraft.limits import MAX_ATTEMPTS, REQUEST_ID_NS
 from tauraft.machine import delegation_runner, request_ledger, session_runner
 from tauraft.node.new_cluster import _end_sessions
-from tauraft.protocol.delegation import SESSION_GONE, WAIT_TIMED_OUT, CloseFor, KeepAliveFor, OpenFor, RunFor
+from tauraft.protocol.delegation import (
+    SECRET_PREFIX_BYTES,
+    SESSION_GONE,
+    WAIT_TIMED_OUT,
+    CloseFor,
+    KeepAliveFor,
+    OpenFor,
+    RunFor,
+)
 from tauraft.protocol.system import Open, SetQuota, Transaction
 from tauraft_plugins.counters.fsm import Counters
 from tauraft_plugins.kv.fsm import KeyValue
@@ -153,6 +161,19 @@ def test_the_same_secret_opens_the_same_session(a: SessionOf, b: SessionOf, call
     assert Caller.open(b, rank=Rank.OPERATOR).session != caller.session
     with pytest.raises(errors.Refused, match="different request"):
         Caller.open(b, ttl_s=5)
+
+
+def test_the_first_use_of_a_session_shuts_out_others_that_opened_it(replica: Harness, a: SessionOf) -> None:
+    prefix = b"p" * SECRET_PREFIX_BYTES
+    session = Caller.open(a, prefix).session
+    first, second = (Caller(session, prefix + own * 16) for own in (b"1", b"2"))
+    replica.restore()
+    first.run(a, Acquire("lock"), "id")
+    replica.restore()
+    assert code_of(second.run(a, Acquire("lock"), "id")) == SESSION_GONE
+    with pytest.raises(errors.Refused, match="in use"):
+        Caller.open(a, prefix)
+    assert first.keep_alive(a).value
 
 
 def test_detached_sessions_leave_places_for_others(

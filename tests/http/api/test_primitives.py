@@ -159,7 +159,7 @@ class TestSessions:
         assert api.ok("DELETE", "/session", **session) == {"was_open": False}
 
     def test_a_retried_open_returns_the_same_session(self, api: Served) -> None:
-        first, retry, other = (api.ok("POST", "/sessions", idempotency_key=key * 20)["session"] for key in "aab")
+        first, retry, other = (api.ok("POST", "/sessions", idempotency_key=key * 20)["id"] for key in "aab")
         assert first == retry != other
 
     def test_programs_that_number_their_requests_do_not_share_a_session(self, api: Served) -> None:
