@@ -17,6 +17,7 @@ from tauraft.errors import DataDirectoryError, InvalidOption, Refused, Shutdown,
 from tauraft.hookspecs import hookimpl
 from tauraft.keys import Key, Rank
 from tauraft.testing.transport_suite import wait_until
+from tests.cluster.harness import Processes
 from tests.mesh.hosts import connect, host_in_thread, stock_host
 
 pytestmark = [pytest.mark.middle, pytest.mark.anyio]
@@ -107,6 +108,7 @@ async def test_a_cluster_made_in_the_hosts_loop_needs_no_internals_of_trio(tmp_p
         await cluster.kv.put("greeting", b"hello")
 
 
+@pytest.mark.slow
 async def test_namespaces_with_different_keys_share_a_host_and_close_separately(tmp_path: Path) -> None:
     async with hosts("ab") as (a, b):
         await connect(a, b)
@@ -125,6 +127,7 @@ async def test_namespaces_with_different_keys_share_a_host_and_close_separately(
         assert len(a.get_network().get_connections()) == 1
 
 
+@pytest.mark.slow
 async def test_a_node_runs_several_namespaces_on_a_host_and_hands_one_to_another_node(tmp_path: Path) -> None:
     async with hosts("ab") as (a, b), tauraft.AsyncNode(data_dir=tmp_path / "node", host=a) as node:
         await connect(a, b)
@@ -137,6 +140,7 @@ async def test_a_node_runs_several_namespaces_on_a_host_and_hands_one_to_another
                 assert await client.get("name") is None
 
 
+@pytest.mark.slow
 async def test_the_namespaces_of_two_nodes_share_a_tunnel(tmp_path: Path) -> None:
     names = [f"/raft/n{number}" for number in range(5)]
     async with (
@@ -161,6 +165,7 @@ async def test_a_client_may_share_the_host_of_a_member(tmp_path: Path) -> None:
                 assert [await one.get("greeting") for one in (first, second, early)] == [b"hello"] * 3
 
 
+@pytest.mark.slow
 async def test_a_client_finds_a_member_that_starts_later_even_with_another_type_of_key(tmp_path: Path) -> None:
     from libp2p.crypto import secp256k1
 
@@ -179,6 +184,7 @@ async def test_a_client_finds_a_member_that_starts_later_even_with_another_type_
             await founder(b, tmp_path).start()
 
 
+@pytest.mark.slow
 async def test_members_reconnect_after_the_application_closes_their_connection(tmp_path: Path) -> None:
     async with hosts("ab") as (a, b):
         await connect(a, b)
@@ -209,6 +215,20 @@ async def test_keys_ranks_and_the_authorize_hook_apply_to_the_hosts_peer_id(tmp_
             with pytest.raises(Refused):
                 await client.remove_server(cluster.peer_id)
         assert (str(b.get_id()), "client") in asked
+
+
+@pytest.mark.slow
+async def test_a_node_joins_with_a_token(tmp_path: Path, processes: Processes) -> None:
+    key_file = str(tmp_path / "key")
+    assert processes.tauraft("none", "key", "new", key_file).returncode == 0
+    data_dir = str(tmp_path / "first")
+    async with hosts("ab") as (a, b), founder(a, tmp_path, data_dir=data_dir, key_file=key_file) as first:
+        invite = processes.start(["-m", "tauraft", "-n", NAMESPACE, "--data-dir", data_dir, "key", "invite", key_file])
+        token = await trio.to_thread.run_sync(invite.line)
+        await connect(b, a)
+        async with started(member(b, tmp_path, join_token=token)) as (second,):
+            await second.kv.put("greeting", b"hello")
+            assert len(await first.members()) == 2
 
 
 @pytest.mark.parametrize("kind", [pytest.param(kind, marks=pytest.mark.slow) for kind in ("rendezvous", "dht")])
