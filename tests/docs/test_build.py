@@ -34,7 +34,7 @@ def test_the_pages_build_without_a_warning(tmp_path: Path) -> None:
     api = text_of(built / "api.html")
     exported = [name for room in tauraft._EXPORTS.values() for name in room]
     missing = [name for name in exported if not name.startswith("Async") and name not in api]
-    assert not missing and "acquire(timeout: float | None = None" in api and "check_fsm" in api
+    assert not missing and "acquire(timeout: float | timedelta | None = None" in api and "check_fsm" in api
     assert "tauraft lock break" in text_of(built / "cli.html")
     views = text_of(built / "sql-and-time-travel.html")
     assert "tauraft_locks_holds" in views and "queue_items" in views

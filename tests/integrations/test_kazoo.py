@@ -87,7 +87,7 @@ def test_in_a_forked_process_a_client_says_that_it_is_the_parents(clients: tuple
         try:
             clients[0].exists("/")
         except ConnectionClosedError as error:
-            os._exit(0 if "before a fork" in str(error) else 2)
+            os._exit(0 if "in the parent of this forked process" in str(error) else 2)
         finally:
             os._exit(1)
     assert os.waitpid(child, 0)[1] == 0
