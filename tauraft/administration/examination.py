@@ -12,8 +12,10 @@ import trio
 
 from tauraft.administration import quota, report
 from tauraft.administration.surroundings import Surroundings
+from tauraft.administration.waiting import poll_until
 from tauraft.core import Member
 from tauraft.errors import TauraftError
+from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.protocol import MalformedFrame
 from tauraft.replica import HealthState, LeaderInfo, Replica, name_of
@@ -111,9 +113,26 @@ class Examination:
                     told["is_elsewhere"] = True
         except (trio.TooSlowError, TimeoutError):
             told["error"] = f"no answer within {TIMEOUT_S:g} s"
-        except (TauraftError, TransportError, MalformedFrame) as error:
+            await self._until_missed(member)
+        except TransportError as error:
+            told["error"] = str(error)
+            await self._until_missed(member)
+        except (TauraftError, MalformedFrame) as error:
             told["error"] = str(error)
         except Exception as error:  # the other members' facts are still worth having
             _log.exception("the examination of %s failed", told["name"])
             told["error"] = f"the check failed with {type(error).__name__}"
         told["answered_ns"] = self._clock.wall_ns()
+
+    async def _until_missed(self, member: Member) -> None:
+        """Give the health model time to notice that ``member`` has stopped answering.
+
+        A request to a frozen member fails sooner than the model reacts, so the member would be reported as running.
+        """
+        health = self._replica.health
+
+        def is_missed() -> bool:
+            found = health.members().get(member)
+            return found is None or not found.counts_for_quorum
+
+        await poll_until(self._replica, is_missed, (health.limits.silent_ns + health.limits.behind_ns) / SECOND_NS)

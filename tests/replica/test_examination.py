@@ -13,8 +13,11 @@ import trio
 
 from tauraft.administration.administration import Administration
 from tauraft.administration.surroundings import Surroundings
+from tauraft.facade.findings import examination
 from tauraft.node import facts
 from tauraft.replica.served import LeaderInfo
+from tauraft.simulator.world import World, run_world
+from tauraft.transport.transport import PeerUnreachable
 from tests.replica.cluster import Cluster, ManualClock
 
 
@@ -45,6 +48,28 @@ def test_a_probe_that_raises_on_the_examining_member_does_not_hide_the_others() 
     examined = Administration(cluster["a"], Surroundings(ask=ask, facts_of_node=broken))
     errors = [one.get("error") for one in trio.run(examined.call, "examine_all", {})]
     assert errors == ["the check failed with RuntimeError", None, None]
+
+
+@pytest.mark.parametrize("asked", range(2))
+def test_a_voter_that_has_just_frozen_is_an_urgent_finding(asked: int) -> None:
+    async def story(world: World) -> None:
+        world.start_all()
+        leader = await world.wait_for_leader()
+        await trio.sleep(5)
+        *running, frozen = sorted(world.nodes, key=lambda node: node is not leader)
+        frozen.pause()
+
+        async def ask(member: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
+            if member.peer_id == frozen.peer_id:
+                raise PeerUnreachable("it did not answer")
+            node = next(node for node in running if node.peer_id == member.peer_id)
+            return await node.administration.call(method, arguments)
+
+        told = await Administration(running[asked].replica, Surroundings(ask=ask)).call("examine_all", {})
+        first = examination(told).findings[0]
+        assert first.is_urgent and first.text.endswith("2 of 3 answer")
+
+    run_world(1, story)
 
 
 def test_a_disk_that_refuses_writes_is_reported_with_its_free_space(
