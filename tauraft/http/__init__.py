@@ -38,13 +38,14 @@ def serve(
     started, and `/readyz` then reports when it is ready. Anyone who can reach the address can read the metrics, which
     include the names of hosts, queues and jobs, but no stored values.
 
-    The JSON API always needs a token (`tauraft key token`). Beyond loopback, it is off unless you pass ``cert_file`` or
-    ``behind_proxy``.
+    The JSON API always needs a token (`tauraft key token`). On an address other than loopback, the API is disabled
+    unless you pass ``cert_file`` or ``behind_proxy``.
 
     - ``others``: More namespaces for the JSON API, which a request selects with ``?namespace=``.
     - ``cert_file``, ``key_file``: Serve HTTPS with this certificate and its private key, both in PEM format.
     - ``behind_proxy``: Declare that a proxy provides TLS, and that the path from it to this server is private.
-    - ``max_connections``: The limit on open connections, 256 by default. Three quarters of them may wait or watch.
+    - ``max_connections``: The limit on open connections, 256 by default. Long polls and watches may use three quarters
+      of them.
 
     Raises ``InvalidOption`` if an argument cannot be used, and ``ModuleNotFoundError`` if the extra ``tauraft[http]``
     is not installed.

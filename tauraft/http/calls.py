@@ -1,4 +1,4 @@
-"""Implements ``Call``: it adds one request's session, request id and wait to what a route sends to the cluster."""
+"""Implements ``Call``, which attaches an HTTP request's session, id and wait time to the commands of a route."""
 
 from __future__ import annotations
 

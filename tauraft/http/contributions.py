@@ -12,7 +12,10 @@ from tauraft.plugin_finder import call_each, list_of
 
 
 def endpoints_of(plugins: Sequence[object], on_error: Callable[[TauraftError], object]) -> list[Endpoint]:
-    """Return the endpoints of all plugins. Of two routes with one name, or one method and path, the first is kept."""
+    """Return the endpoints of all plugins.
+
+    If two routes have the same name, or the same method and path, only the first is kept.
+    """
     found = [Endpoint(route) for route in session_routes.ROUTES]
     taken = {claim for endpoint in found for claim in _claims(endpoint.route)} | {"GET /openapi.json"}
     for plugin, endpoints in call_each("tauraft_http_routes", _endpoints, on_error, plugins):

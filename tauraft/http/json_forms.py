@@ -1,4 +1,4 @@
-"""Converts values to and from JSON, and describes them in JSON Schema. All three come from one ``Schema``.
+"""Converts values to and from JSON, and describes them in JSON Schema. One ``Schema`` defines all of this.
 
 | type                         | in JSON                                                                             |
 |------------------------------|-------------------------------------------------------------------------------------|
@@ -49,7 +49,8 @@ class Form:
     """The JSON form of one type.
 
     ``read(json, where)`` returns the value, or raises ``InvalidArgument`` that names the field ``where``.
-    ``write(value)`` returns its JSON. ``accepted`` and ``written`` are the JSON Schemas of the two directions.
+    ``write(value)`` returns its JSON. ``accepted`` is the JSON Schema for requests, and ``written`` the one for
+    responses.
     """
 
     read: Callable[[Json, str], Any]
@@ -140,7 +141,10 @@ def construct(where: str, make: Callable[..., Any], /, *arguments: Any, **named:
 
 
 def object_form(members: Sequence[Member]) -> Form:
-    """Return the form of an object. It reads a dict of the fields that are present, and writes from attributes."""
+    """Return the JSON form of an object.
+
+    Reading produces a dict of the fields that are present. Writing takes the values from the object's attributes.
+    """
     plain = [(one.name, one.form, one.is_required) for one in members if not one.is_bytes]
     binary = [one for one in members if one.is_bytes]
     accepted = {name: form.accepted for name, form, _ in plain}

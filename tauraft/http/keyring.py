@@ -16,7 +16,9 @@ POLL_S: Final = 3.0
 
 
 class Keyring:
-    """Verifies tokens with the keys that ``read`` returns. It polls from the first token until the event loop ends.
+    """Verifies tokens with the keys that ``read`` returns.
+
+    It starts polling for keys when it verifies its first token, and continues until the event loop ends.
 
     If the keys cannot be read, the previous ones stay in use, as they do in the node.
     """

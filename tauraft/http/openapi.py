@@ -35,7 +35,7 @@ _LAST_EVENT_ID: Final = {
 
 
 def describe(endpoints: Iterable[Endpoint]) -> dict[str, Any]:
-    """Return the description. It contains nothing about the cluster, because anybody may read it."""
+    """Return the OpenAPI description. It contains nothing about the cluster, because anybody may read it."""
     schemas: dict[str, Any] = {"Error": failures.SCHEMA}
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in endpoints:

@@ -46,13 +46,14 @@ _PATH: Final = re.compile(r"(/([\w.-]+|\{\w+\}))*/([\w.-]+|\{\w+(:path)?\})", re
 
 
 class Call(AsyncSubmitter, Protocol):
-    """The first argument of a route: the cluster, as the caller of this request may use it.
+    """The first argument of a route. It gives access to the cluster with the permissions of the HTTP caller.
 
     Commands, queries and watches are authorized with the rank of the caller's token. Commands run in the request's
     session. A call is an ``AsyncSubmitter``, so a route can pass it to an async handle.
 
-    A retry may reach another member, and counts as the same request only if the route makes the same commands for it.
-    Build commands from the arguments, ``who`` and ``number`` alone: not from a clock, a random number or ``wait``.
+    A route must build the same commands when a request is retried, possibly at another member. Otherwise the retry is
+    not recognized. Build commands only from the arguments, ``who`` and ``number``, and never from a clock, a random
+    number or ``wait``.
     """
 
     @property
@@ -144,7 +145,7 @@ def route(
     The function's name and docstring become the operation's id and description.
 
     The response has the fields of the returned dataclass, or the one field ``result`` for any other type. An async
-    generator of ``Event`` objects responds with server-sent events, and must yield its first one at once.
+    generator of ``Event`` objects responds with server-sent events, and must yield its first event without waiting.
 
     - ``rank``: The lowest rank of a token that may call the route.
     - ``needs_session``: Refuse requests without the header ``Tauraft-Session``. Set it if the route acquires something.
@@ -209,8 +210,9 @@ def expose(*exposed: type[FSM] | type[Message[Any]]) -> list[Route]:
         def tauraft_http_routes() -> list[Route]:
             return expose(Counter)
 
-    ``Add`` of ``acme.counter`` becomes ``POST /v1/acme.counter/Add``. The body has the message's fields, and the response
-    its answer. A command that only timers may send is left out. One with ``by_operator=True`` needs an operator's token.
+    ``Add`` of ``acme.counter`` becomes ``POST /v1/acme.counter/Add``. The body has the message's fields, and the
+    response has the message's answer. A command that only timers may send is left out. A command with
+    ``by_operator=True`` needs an operator's token.
     """
     kinds: list[type[Message[Any]]] = []
     for one in exposed:

@@ -47,7 +47,8 @@ async def open_session(call: HttpCall, ttl: float = 15.0, label: str | None = No
 async def keep_session_alive(call: HttpCall) -> Session:
     """Restart the session's ttl.
 
-    Rely on the session only until 97 % of `ttl` after you *sent* the last keepalive that was answered.
+    Note the time at which you *sent* the last successful keepalive. Treat the session as lost once 97 % of `ttl` has
+    passed since then.
     """
     assert call.session is not None
     return _shown(await call.delegate.keep_alive(call.session))

@@ -1,17 +1,16 @@
 """Keeps the most recent row changes in memory, to serve watches and reads at recent revisions.
 
 A *frame* (``RevisionChanges``) holds the changes of one executed command. A whole transaction, or the end of a session,
-is also one frame. The newest frames are kept, up to a total of ``max_bytes``. ``base`` is the revision up to which
-frames have been dropped, and reading from an earlier revision raises ``Compacted``. Changes to system tables are not
-kept.
+is also one frame. The newest frames are kept, up to a total of ``max_bytes``. Frames up to the revision ``base`` have
+been dropped, and reading from an earlier revision raises ``Compacted``. Changes to system tables are not kept.
 
 The log is filled by applying entries, so after a restart it holds the changes since the snapshot. ``restart`` empties
 it when a snapshot is installed, because its frames no longer lead to the current state. When a plugin is upgraded, its
 older rows no longer fit its tables, so ``base_of`` rises for that plugin's tables alone.
 
-``at`` reads a past state. The row of a key at revision r is the row that the first change after r replaced, or the
-current row if there was no such change. The replaced rows are collected once for each requested (table, revision), and
-the last few collections are cached for paginated reads.
+``at`` reads a past state. To find a key's row at revision r, it looks for the first change to that key after r, and
+takes the old row from it. If there is no such change, the current row applies. The replaced rows are collected once for
+each requested (table, revision), and the last few collections are cached for paginated reads.
 
 Rows are immutable and shared with the tables, so a frame uses little memory until its rows are replaced. Both old and
 new rows still count towards the limit, because eventually only the frames keep them alive.

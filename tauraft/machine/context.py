@@ -119,7 +119,8 @@ class CommandContext:
 class SessionlessContext(CommandContext):
     """The context of a command whose caller has no session (docs/internals/detached-sessions.md).
 
-    ``readers`` lists the plugins that have read ``session``. Only they can have granted something to that session.
+    ``readers`` lists the plugins that have read ``session``. Only those plugins can have granted something to the
+    command's temporary session.
     """
 
     __slots__ = ("_session", "readers")
@@ -129,7 +130,7 @@ class SessionlessContext(CommandContext):
         super().__init__(machine)
 
     def replacing(self, usual: CommandContext) -> SessionlessContext:
-        """Set up this context to run one command in place of the entry's ``usual`` context, and return it."""
+        """Prepare this context to replace the entry's ``usual`` context for one command, and return it."""
         self.index, self.now_ns, self.wall_ns, self.proposer = usual.index, usual.now_ns, usual.wall_ns, usual.proposer
         self.readers.clear()
         return self

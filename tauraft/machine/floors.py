@@ -1,9 +1,9 @@
 """Chooses the revision at which a cluster continues after it has replaced another one, by restore, recover or heal.
 
 The replaced cluster may have issued revisions, and therefore fencing tokens and ids, that the remaining state does not
-know about. So may any other cluster that was once restored from the same backup. The only thing that all these clusters
-share is the time, so the new cluster continues at the current time in microseconds. No cluster runs a million commands
-a second, so its revision never overtakes the clock, and every later replacement continues above it.
+know about. The same is true of any other cluster that was restored from the same backup. The only thing that all these
+clusters share is the time, so the new cluster continues at the current time in microseconds. No cluster runs a million
+commands a second, so its revision never overtakes the clock, and every later replacement continues above it.
 
 Adding a constant would not work: restoring one backup twice would give the same revisions twice. Adding a margin to the
 time would not work either, because the revision would then be ahead of the clock.
@@ -26,7 +26,7 @@ MAX_SKEW_NS: Final = 5 * SECOND_NS  # a clock that is further behind the state's
 class Floor:
     """The revision at which a restored cluster continues.
 
-    ``is_certain`` is False if a wrong clock means that the old cluster may have issued higher revisions.
+    ``is_certain`` is False if a clock was found to be wrong. The old cluster may then have issued higher revisions.
     """
 
     revision: int

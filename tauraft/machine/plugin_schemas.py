@@ -1,8 +1,8 @@
 """The schema of each active plugin version, as the cluster stores it from level 3 on.
 
 A plugin's digest leaves out defaults, enum members and the fields of commands, so that packages can add these without a
-new version. The stored schema has them all. It is the union of what every package of that version has declared, and a
-process whose package contradicts it stops before it applies or serves anything.
+new version. The stored schema does include them. It is the union of what every package of that version has declared. If
+a process's package contradicts the stored schema, the process stops before it applies or serves anything.
 
 A stored schema is a msgpack map from "table NAME", "key of table NAME" and "command TAG" to the descriptions that
 ``tauraft.fsm.compatibility`` defines.

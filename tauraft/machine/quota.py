@@ -1,7 +1,8 @@
 """Decides whether the quota on the state admits a command (docs/internals/quota.md).
 
-The runner asks after the command's handler has run, and rolls a refused command back. The decision depends only on the
-replicated rows, so it is the same on every replica. Changing it, or the text of a refusal, needs a new cluster level.
+The runner checks the quota after the command's handler has run, and rolls the command back if it is refused. The
+decision depends only on the replicated rows, so it is the same on every replica. Changing it, or the text of a refusal,
+needs a new cluster level.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ def reserve_bytes(quota: QuotaRow) -> int:
 def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answered: bool) -> QuotaExceeded | None:
     """Return ``QuotaExceeded`` if the current command's uncommitted changes exceed the quota, and None otherwise.
 
-    ``has_answered`` says whether the command has served callers that were waiting, which lets it use the whole reserve.
+    ``has_answered`` is true if the command answered other callers that were waiting. Such a command may use the whole
+    reserve.
     """
     growth = tables.growth()
     used_bytes = tables.size_bytes()

@@ -1,7 +1,7 @@
 """Stores the answers to requests by their ids, so that a retry at any member does not run again (SAFETY 50).
 
-The ledger is replicated state. A record leaves it only when it expires, or when its request is withdrawn without a
-trace. If there is no capacity, the caller must refuse the request. See docs/internals/detached-sessions.md.
+The ledger is replicated state. A record is removed only when it expires, or when its request is withdrawn and leaves no
+effect. If the ledger is full, the caller must refuse the request. See docs/internals/detached-sessions.md.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ class Request(NamedTuple):
 class Record(NamedTuple):
     """The stored answer to a request. ``data`` is None if there was no space to keep the answer.
 
-    If only one try of the request has received the answer, ``sole_attempt`` is its (session, sequence), and cancelling
-    that try undoes the command. Otherwise, or if the command cannot be undone, it is None.
+    ``sole_attempt`` is the (session, sequence) of the only attempt that has received the answer. Cancelling that
+    attempt undoes the command. The field is None if several attempts have received the answer, or if the command cannot
+    be undone.
     """
 
     key: bytes

@@ -1,10 +1,13 @@
-"""Runs the code of plugins. Each command runs in a *scope* of the tables, which is committed or rolled back as a whole.
+"""Runs the code of plugins.
+
+Each command runs in a *scope*: a transaction on the tables, which is committed or rolled back as a whole.
 
 ``Runner`` runs one command, query, transaction part or plugin upgrade, and tracks the active version of each plugin.
 ``Machine`` (apply.py) builds on it: it decides what runs in which order, and stores the answers in the sessions.
 
-If a plugin's code raises anything, even ``SystemExit``, its scope is rolled back identically on every replica. The
-exception is ``MemoryError``, which propagates and stops this replica, because whether it occurs depends on the process.
+If a plugin's code raises anything, even ``SystemExit``, its scope is rolled back identically on every replica. Only
+``MemoryError`` is not caught. It stops this replica, because other replicas may have enough memory and get a different
+result.
 """
 
 from __future__ import annotations
@@ -226,8 +229,8 @@ class Runner:
     ) -> Result:
         """Run one command in its own scope, which is committed on success and rolled back if the handler raises.
 
-        A session's command is also rolled back if the quota refuses it. A timer's command never is, because nobody
-        could send it again. ``run`` replaces ``_run_command``.
+        A session's command is also rolled back if it exceeds the quota. A timer's command is exempt from the quota,
+        because nobody could send it again. If ``run`` is passed, it is called instead of ``_run_command``.
         """
         first, commands = self.revision + 1, self.user_commands
         effects, order = len(self._effects), self.timers.order
@@ -269,10 +272,11 @@ class Runner:
         return AnswerKind.VALUE, encode_answer(message, value), may_withdraw
 
     def _attempt(self, run: Callable[..., R], *arguments: Any) -> R | Raised:
-        """Run a plugin's code in a new scope. If it raises, roll the scope back and return the exception as ``Raised``.
+        """Run a plugin's code in a new transaction on the tables, and return its result.
 
-        Otherwise the caller must finish the scope. ``MemoryError`` propagates and stops this replica, because whether
-        it occurs depends on the process.
+        On success the transaction stays open, and the caller must commit it or roll it back. If the code raises, the
+        transaction is rolled back and the exception is returned as ``Raised``. A ``MemoryError`` is not caught. It
+        stops this replica, because other replicas may have enough memory and get a different result.
         """
         mark = self._begin()
         try:
@@ -457,9 +461,10 @@ class Runner:
     # Versions of plugins.
 
     def upgrade(self, name: str, version: int) -> BaseException | None:
-        """Switch a plugin to ``version``. The caller must finish the scope.
+        """Switch a plugin to ``version``.
 
-        If the plugin's code raises, roll everything back and return the exception.
+        On success the transaction on the tables stays open, and the caller must commit it with ``_finish_scope``. If
+        the plugin's code raises, roll everything back and return the exception.
         """
         tables, fsms = list(self.tables), self._fsms
 
@@ -497,7 +502,7 @@ class Runner:
 
 @dataclass(slots=True)
 class Raised:
-    """An exception that a plugin's code raised. Whoever receives this must call ``release``."""
+    """Wraps an exception that a plugin's code raised. The receiver must call ``release`` to avoid a reference cycle."""
 
     error: BaseException
 
@@ -526,7 +531,7 @@ def _measure(fsm: FSM, context: AnswerContext) -> list[Sample]:
 def _failure(message: Message[Any], error: BaseException, level: int) -> bytes:
     """Encode the answer to a command whose handler raised.
 
-    The answer must be equal on every replica, so only refusals keep their message.
+    The answer must be equal on every replica, so the exception's message is included only for a refusal.
     """
     if issubclass(type(error), (Refused, TooLarge, PluginSuspended)):
         try:

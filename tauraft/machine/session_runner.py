@@ -73,8 +73,8 @@ class SessionRunner(Runner):
     def holds_nothing(self, session: Session) -> bool:
         """Return whether the end of ``session`` would change nothing for any plugin. Call this between entries.
 
-        Only the plugins know what a session holds, so their ``@session_ended`` handlers are run and rolled back. The
-        result must not be computed while applying an entry, because it may differ if a plugin's rows have diverged.
+        Only the plugins know what a session holds, so their ``@session_ended`` handlers are run and rolled back. Never
+        call this while applying an entry: if a plugin's rows have diverged, replicas would get different results.
         """
         if self.is_discarded:
             return False  # there are no plugins to ask
@@ -121,7 +121,8 @@ class SessionRunner(Runner):
     ) -> None:
         """Store a command's answer in its session, and report it. ``fsm`` names the plugin that produced it.
 
-        If the answer can be withdrawn, ``undo`` is the command's payload and ``ticket_revision`` is its ticket's.
+        If the answer can be withdrawn, ``undo`` is the command's payload and ``ticket_revision`` is the revision of its
+        ticket.
         """
         revision = ticket_revision if undo is not None and self.level >= levels.KEEPS_TICKETS else self.revision
         answer = StoredAnswer(kind, data, hash_, revision, undo)
@@ -137,7 +138,10 @@ class SessionRunner(Runner):
         raise NotImplementedError
 
     def _limit_wait(self, session_id: int, sequence: int, wait_ns: int) -> None:
-        """Withdraw a waiting command after ``wait_ns``: at once if that is ``TRY_NS``, and never if it is 0."""
+        """Arrange for a waiting command to be withdrawn after ``wait_ns``.
+
+        The value ``TRY_NS`` withdraws it at once, and 0 means that there is no time limit.
+        """
         withdraw = Withdraw(session_id, sequence, 0, True)
         if wait_ns == TRY_NS:
             self._deliver_effects()
@@ -182,7 +186,11 @@ class SessionRunner(Runner):
         self._events.append(SessionEvent("opened", session.id, command.nonce))
 
     def _keep_alive(self, session_id: int, serial: int, rests_at: str | None = None) -> None:
-        """Renew a session. If ``rests_at`` names a member, let it answer further keepalives without logging them."""
+        """Renew a session.
+
+        If ``rests_at`` names a member, the session starts *resting*: that member answers its further keepalives without
+        writing them to the log.
+        """
         session = self.sessions.to_change(session_id)
         if session is None:
             self._events.append(SessionEvent("ended", session_id))
@@ -213,8 +221,8 @@ class SessionRunner(Runner):
     def _expire_in(self, session: Session, duration_ns: int) -> None:
         """Set the session's deadline.
 
-        Its timer is normally left alone, and reschedules itself when it fires. It is moved at once only if the session
-        starts or stops resting (docs/internals/idle.md).
+        Its timer is normally left alone, and reschedules itself when it fires. The timer is moved at once only if the
+        session starts or stops resting, which means that its keepalives bypass the log (docs/internals/idle.md).
         """
         was_resting = session.is_resting(self.now_ns)
         session.expires_ns = min(self.now_ns + duration_ns, INT_MAX)

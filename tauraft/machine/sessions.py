@@ -5,7 +5,7 @@ are still waiting. A number in ``acknowledged`` was answered or abandoned, so a 
 ignored. Answers are tracked individually rather than with a high-water mark, because a session's commands may commit in
 a different order than they were sent.
 
-An answer is stored after the command's rollback scope has closed, so a command that was rolled back has an answer too.
+An answer is stored after the command was committed or rolled back, so a failed command has an answer too.
 
 A session is an object in memory, and one blob in a snapshot. ``freeze`` creates a copy-on-write view, which encodes a
 session just before it changes. The loop therefore does not have to encode all sessions when a snapshot starts.
@@ -240,7 +240,7 @@ class Sessions:
         return session
 
     def may_attach(self, session_id: int, secret: bytes, peer_id: str) -> bool:
-        """Return whether ``peer_id`` opened the session with this secret, and not as a detached one (SAFETY 34)."""
+        """Return whether ``peer_id`` opened this session with this secret. False for a detached session (SAFETY 34)."""
         found = self._by_id.get(session_id)
         return (
             found is not None

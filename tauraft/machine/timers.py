@@ -5,9 +5,9 @@ is deleted in a separate scope before its command runs, so a command that raises
 timer fire again (SAFETY 21).
 
 All timers that are due at an entry's timestamp fire before its commands. To keep commands and keepalives from waiting
-behind thousands of timers, the leader holds back the timestamps (``hold_back``). At most ``AT_ONCE`` timers are then
-due per entry, or a few times as many if the backlog persists. From level 2 on, at most ``AT_ONCE`` timers share a
-deadline, and further ones are moved a few nanoseconds later.
+behind thousands of timers, the leader gives entries earlier timestamps than its clock shows (``hold_back``). At most
+``AT_ONCE`` timers are then due per entry, or a few times as many if the backlog persists. From level 2 on, at most
+``AT_ONCE`` timers share a deadline, and further ones are moved a few nanoseconds later.
 """
 
 from __future__ import annotations
@@ -113,8 +113,8 @@ class Timers:
     def whose_never_end(self, order: int, now_ns: int, wall_ns: int) -> str | None:
         """Return the name of the plugin whose timers seem to keep scheduling new ones, or None.
 
-        That is suspected if even the oldest due timer was scheduled after the timer numbered ``order``. The plugin with
-        the most due timers is then returned.
+        ``order`` is the number of an earlier timer. If even the oldest due timer was scheduled after that one, the
+        backlog is renewing itself, and the plugin with the most due timers is returned.
         """
         for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
             first = table.first()

@@ -1,4 +1,4 @@
-"""Carries a plugin's rows over from one version of its state machine to the next, and says when that is not possible."""
+"""Migrates a plugin's rows to the next version of its state machine, or explains why they cannot be migrated."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """Opens streams to peers of a py-libp2p host, dialling them first if necessary. It runs in the host's loop.
 
-``host.connect`` and ``host.new_stream`` do not suit a cluster. The first refuses a peer for a minute after one failed
-attempt, and tries only its oldest TCP address. The second prefers the connection with the most streams, which after a
-peer's power failure is the dead one. This module therefore dials one address at a time, and picks the connection itself.
+``host.connect`` and ``host.new_stream`` do not suit a cluster. ``connect`` refuses a peer for a minute after one failed
+attempt, and tries only its oldest TCP address. ``new_stream`` prefers the connection with the most streams. After a
+peer's power failure, that is the old, dead connection. This module therefore dials one address at a time, and picks the
+connection itself.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ class Dialer:
 
 
 def _cause(error: BaseException) -> str:
-    """Describe the innermost cause of ``error``, because py-libp2p wraps it in several that say less."""
+    """Describe the innermost cause of ``error``, because py-libp2p wraps it in less informative exceptions."""
     while error.__cause__ is not None:
         error = error.__cause__
     return str(error) or type(error).__name__

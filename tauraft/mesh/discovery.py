@@ -1,8 +1,9 @@
 """Finds the members of a namespace among the peers of a py-libp2p host, and in the application's own discovery.
 
-A connected peer is a member if it accepts the namespace's protocol. Each peer is asked, because the protocols that it
-listed in libp2p's identify exchange are out of date if its node started later. A node asks all peers when it starts,
-and each new connection at once. Of any two members, the later one thus finds the other, so asking again is rare.
+A connected peer is a member if it accepts the namespace's protocol. Each peer is probed directly. The protocol list
+from libp2p's identify exchange is not enough, because the peer's node may have started after that exchange. A node
+probes all connected peers when it starts, and then each new connection. Of any two members, the one that starts later
+therefore finds the other, and a peer rarely needs a second probe.
 
 The application's discovery is a ``KadDHT`` or a ``RendezvousDiscovery``, or has the same methods as one of them. Its key
 is the namespace. The searches run in the host's loop, and the engine reads their results.

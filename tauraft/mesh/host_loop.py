@@ -1,7 +1,7 @@
 """Runs work in the trio loop of a py-libp2p host, on behalf of the engine.
 
-The host may run in any thread, including the caller's and the engine's own. The engine never waits for the host's loop
-while it closes, because the application may be blocking that loop, or may have stopped it.
+The host may run in any thread, including the caller's and the engine's own. While the engine closes, it never waits for
+the host's loop, because the application may be blocking that loop, or may have stopped it.
 
 Two properties of py-libp2p shape this module. An exception in one of the host's tasks stops the whole host, so tasks
 that start here never raise. A read or write that is cancelled can break the connection for all its streams, including
@@ -150,7 +150,10 @@ class HostLoop:
     # Called in the host's loop.
 
     def start_task(self, function: Callable[..., Awaitable[object]], *arguments: Any) -> None:
-        """Start a task in the host's loop that is cancelled when the host stops. Raises ``RuntimeError`` if it has."""
+        """Start a task in the host's loop. The task is cancelled when the host stops.
+
+        Raises ``RuntimeError`` if the host has already stopped.
+        """
         self._nursery.start_soon(contained, function, *arguments)
 
     def call_engine(self, function: Callable[..., object], *arguments: Any) -> bool:
@@ -158,7 +161,7 @@ class HostLoop:
         return _call_in(self._engine, function, *arguments)
 
     async def _watch(self) -> None:
-        """Keep ``places`` current, and notify the engine when the host cancels this task because it stops."""
+        """Keep ``places`` up to date, and notify the engine when the host stops, which cancels this task."""
         try:
             with self._watching:
                 self._read_places()

@@ -1,9 +1,9 @@
 """The py-libp2p host that a node runs for itself with ``libp2p=``. It runs in the engine's loop.
 
 It is a stock host that answers identify and ping, with no bootstrap peers, mDNS or UPnP. It differs from a default
-``new_host()`` only where that one is unsafe on an open port:
+``new_host()`` only where the defaults are unsafe on a public port:
 
-- It does not offer the plaintext protocol, with which a peer can claim any id, nor mplex (see ``tunnel``).
+- It does not offer mplex (see ``tunnel``) or the plaintext protocol, which lets a peer claim any id.
 - tauraft accepts its TCP connections (``guarded_tcp``), so handshakes are rate-limited, the port is not shared with
   another process, and a peer that stops reading cannot block a writer. py-libp2p's own listener would also refuse all
   connections after the 250th of its lifetime.

@@ -1,11 +1,11 @@
 """A ``PeerHost`` whose connections are tunnels through a py-libp2p host. It runs in the engine's loop.
 
 The namespaces on one host may belong to different nodes, with different keys, so each has its own protocol,
-``/tauraft/1<namespace>``. Clients on that host have the same peer id too. A peer id thus does not say where a tunnel
-leads. Before a node uses a tunnel for another namespace than the one that it dialled, it asks the other end whether it
-runs that namespace. Two nodes then share one tunnel for all the namespaces that they have in common.
+``/tauraft/1<namespace>``. Clients on that host have the same peer id too. A peer id therefore does not identify the
+node at the other end of a tunnel. Before a node reuses a tunnel for a second namespace, it asks whether the other end
+runs that namespace too. Two nodes then share one tunnel for all the namespaces that they have in common.
 
-Inside a tunnel run the same knock, handshake and key agreement as on a TCP connection.
+A tunnel is authenticated with the same steps as a TCP connection.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ _dial_slots: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
 
 
 class TunnelHost(PeerHost):
-    """Dials and accepts tunnels on the application's ``host``, or on a host of its own at ``listen`` if that is None."""
+    """Dials and accepts tunnels on the application's ``host``.
+
+    If ``host`` is None, it runs its own host, which listens on ``listen``.
+    """
 
     listen_option = "libp2p"
     # These exist between ``start`` and ``stop``.
@@ -75,7 +78,11 @@ class TunnelHost(PeerHost):
         self._opened = AsyncExitStack()
 
     async def start(self) -> None:
-        """Start. Raises ``InvalidOption`` if the host is not running or cannot listen, and ``Shutdown``."""
+        """Start the host.
+
+        Raises ``InvalidOption`` if the host is not running or cannot listen, and ``Shutdown`` if its loop does not
+        respond.
+        """
         async with AsyncExitStack() as stack:
             if self._own_host is not None:
                 await stack.enter_async_context(self._own_host.running())
@@ -95,7 +102,7 @@ class TunnelHost(PeerHost):
         await self._opened.aclose()
 
     def route(self, namespace: str) -> str:
-        """Return the namespace that a name belongs to. Helper protocols, such as formation, add "/~" and a word."""
+        """Strip the suffix of a helper protocol, such as formation, from a namespace. The suffix begins with "/~"."""
         return namespace.partition("/~")[0]
 
     # Incoming tunnels.
@@ -187,7 +194,7 @@ class TunnelHost(PeerHost):
 
 
 async def _confirm_route(stream: CarrierStream) -> None:
-    """Do nothing, because accepting the stream's protocol has already answered ``_runs``."""
+    """Handle a probe from ``_runs``. Accepting the stream's protocol is the answer, so there is nothing to do."""
 
 
 async def _runs(carrier: Carrier, route: str) -> bool:

@@ -112,7 +112,7 @@ def _refuse_mplex(connection: Any) -> None:
 
 
 def _ip_and_port(address: Any) -> tuple[str, int] | None:
-    """Return a stream's remote address if it has an IP address. That of a relayed stream may be anything."""
+    """Return a stream's remote (IP address, port), or None if it has none, as may happen with a relayed stream."""
     try:
         return str(ip_address(address[0])), int(address[1])
     except (TypeError, ValueError, IndexError):

@@ -218,8 +218,8 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
     def _break(self, name: str, who: Owner | None, context: Context, *, but: int = 0) -> None:
         """Break the barrier, and send ``BrokenBarrier`` to its waiters.
 
-        ``who`` is the party that caused the break. ``but`` identifies, by its revision, a waiter that has given up and
-        needs no answer.
+        ``who`` is the party that caused the break. ``but`` is the revision of a waiter to skip, because it has given
+        up.
         """
         row = self.barriers[name]
         told = list(self.arrivals.under(name))
@@ -268,7 +268,10 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
         self.barriers[name] = replace(row, arrived=row.arrived - 1)
 
     def _expect_only(self, name: str, expected: dict[int, Expected]) -> None:
-        """Replace the expected sessions, writing only the differences, since most rounds have the same parties."""
+        """Replace the set of sessions that the next round expects.
+
+        Only the differences are written, because most rounds have the same parties.
+        """
         for (_, session), known in self._members_of(name):
             if expected.get(session) == known:
                 del expected[session]

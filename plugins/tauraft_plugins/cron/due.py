@@ -2,8 +2,9 @@
 (``Stand``).
 
 ``calendar.py`` computes the times of a schedule. The pure functions here work out which of those ticks are already
-decided, which were missed, and how late each may start. An *island* is a range of ticks that were already decided and
-must not run again if the clock is set back. Times are microseconds since 1970 on the cluster's wall clock.
+*decided* (run or skipped), which were missed, and how late each may start. An *island* is a range of ticks that were
+already decided and must not run again if the clock is set back. Times are microseconds since 1970 on the cluster's wall
+clock.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ def _latest(row: JobRow, high_us: int, known_us: int) -> int:
 def set_back(stand: Stand, wall_us: int) -> Stand:
     """Adjust a job's progress if the wall clock was set back, so that the job continues from the current time.
 
-    The range of times that were already run or skipped is remembered, so that they do not run twice.
+    The job remembers which times it has already run or skipped, so that none of them runs twice.
     """
     if wall_us >= stand.mark_us:
         return stand

@@ -8,16 +8,19 @@ it is due and RUNNING once its runner has sent ``Start``. It ends as OK, FAILED,
     live               the ticks that are running or waiting for a retry, which ``overlap`` checks
     runs, by_session   the current runs, by token and by session
     owed               the ``run_on="all"`` ticks that each process still has to run
-    runners, idle      the registered processes, and those waiting for a tick; a *crew* shares one set of jobs
+    runners, idle      the registered processes, and those waiting for a tick
     ledger, ended      the finished ticks, oldest first, overall and per job; both are bounded
 
-No tick is fired twice. Each job has a mark up to which all its ticks are decided, and the mark normally only advances.
-If the cluster's wall clock is set back, the mark moves back too. The range that was already decided is then kept as an
-*island*, whose ticks are skipped when the clock reaches them again.
+A *runner* is a process that has registered to run jobs. A *crew* is a group of runners that share a list of jobs. The
+list is stored once per crew, and not once per runner.
 
-No tick waits while a process that may run it is idle, because every command that could cause this also assigns the
-job's pending ticks (``_settle``). Handlers take O(log n) steps, plus at most ``MAX_CAUGHT_UP`` or ``MAX_SKIPPED_ROWS``
-for missed ticks.
+No tick is fired twice. Each job stores a time, its *mark*, up to which every tick has been run or skipped. The mark
+moves back only if the cluster's wall clock is set back. The job then remembers the range of times that it has already
+handled (an *island*), and skips those ticks when the clock reaches them again.
+
+No tick waits while a process that may run it is idle, because every command that adds a tick or frees a process also
+assigns the pending ticks (``_settle``). Handlers take O(log n) steps, plus at most ``MAX_CAUGHT_UP`` or
+``MAX_SKIPPED_ROWS`` for missed ticks.
 """
 
 from __future__ import annotations
@@ -226,10 +229,11 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self._settle_stuck(tuple(sorted({*had, *jobs})), context)
 
     def _add_jobs(self, session: int, jobs: tuple[str, ...], who: Owner, context: Context) -> None:
-        """Register further jobs for a runner, by putting it into one more crew.
+        """Register further jobs for a runner, by adding it to one more crew (runners that share a list of jobs).
 
-        The new crew absorbs those of the runner's crews that are no larger. So with n jobs, each is rewritten O(log n)
-        times, the runner is in O(log n) crews, and processes that add the same jobs still share their crews.
+        The new job list is merged with the runner's existing lists that are no longer than it. With n jobs, each job is
+        therefore rewritten O(log n) times, and the runner is in O(log n) crews. Processes that add the same jobs still
+        end up in the same crews.
         """
         runner = self.runners.get(session)
         if runner is None:
@@ -251,7 +255,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self._settle_stuck(new, context)
 
     def _crew_for(self, jobs: tuple[str, ...], owner: Owner, context: Context) -> int:
-        """Return the crew that ``owner`` joins for these jobs, and create it if it does not exist."""
+        """Return the id of the crew (group of runners) that has exactly these jobs, creating it if necessary."""
         if context.level >= _KNOWS_WHO_DECLARED:
             for job in jobs:
                 row = self.jobs.get(job)
@@ -516,8 +520,8 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def _is_open(self, job: str, at: datetime) -> bool:
         """Return whether this scheduled run is still undecided, so that it can be started or skipped.
 
-        It is if it has no row, or if it was skipped as missed while the clock was ahead. In that case the old row is
-        deleted.
+        A run is undecided if it has no row. It is also undecided if it was skipped as missed while the clock was ahead,
+        and its old row is then deleted.
         """
         tick = self.ticks.get((job, at))
         if tick is None:
@@ -712,7 +716,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._part_ended(key, self.ticks[key], context)
 
     def _part_ended(self, key: Key, tick: Tick, context: Context) -> None:
-        """Record that one process's run of a ``run_on="all"`` tick has ended. End the tick after the last one."""
+        """Record that one process has ended its run of a ``run_on="all"`` tick. The tick ends when all have."""
         tick = replace(tick, open_runs=tick.open_runs - 1)
         self.ticks[key] = tick
         if tick.open_runs:
@@ -815,7 +819,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             del self.members[crew, place, session]
 
     def _unregister(self, session: int, runner: Runner, kept: Collection[int] = ()) -> Ticket[Assigned] | None:
-        """Remove a runner, and its crews that are then empty and not in ``kept``.
+        """Remove a runner. Delete each crew (group of runners) that this leaves empty, unless it is in ``kept``.
 
         Return the ticket of its ``Serve`` command if it was waiting for a tick.
         """
@@ -888,9 +892,10 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
 
 def _places(runner: Runner) -> Iterator[tuple[int, str, int]]:
-    """Yield the crews and index keys under which ``run_on`` can select this runner, each with a rank.
+    """Yield (crew, key, rank) for each index entry of this runner.
 
-    Among the runners under one key, the lowest rank is chosen first.
+    A crew is a group of runners that share a list of jobs. The key is what a job's ``run_on`` selects: any runner, the
+    runners on one node, or those with one label. Among the runners under one key, the lowest rank is chosen first.
     """
     for crew in runner.crews:
         yield crew, ANYWHERE, 0

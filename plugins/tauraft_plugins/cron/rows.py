@@ -45,8 +45,9 @@ class Stand:
 class Runner:
     """A process that has registered to run jobs.
 
-    ``replica`` is the node that it uses, and ``is_own`` says whether it runs that node itself. A process that has
-    added jobs one by one is also in some ``earlier`` crews, largest first. No two of its crews share a job.
+    ``replica`` is the node that it uses, and ``is_own`` says whether it runs that node itself. A crew is a group of
+    runners that share a list of jobs. A process that registered its jobs in several steps also belongs to the
+    ``earlier`` crews, which are sorted largest first. Each of its jobs is in only one of its crews.
     """
 
     owner: Owner

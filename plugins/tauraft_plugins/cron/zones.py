@@ -1,9 +1,10 @@
 """A defensive parser for time zone rules in TZif format (RFC 9636).
 
 The rules come from clients, and every replica parses them when it applies the entry and again after each restart.
-``zoneinfo`` is not safe for this. A transition to a nonexistent type crashes the process (CPython 3.11.2 to 3.13.0),
-and its behaviour may differ between Python versions, whereas replicas must agree. This parser accepts what zone
-compilers produce and rejects everything else. It computes only what schedules need, which is the offset from UTC.
+``zoneinfo`` is not safe for this. It crashes the process if a transition refers to a nonexistent time type (CPython
+3.11.2 to 3.13.0). It may also behave differently between Python versions, whereas replicas must agree. This parser
+accepts what zone compilers produce and rejects everything else. It computes only what schedules need, which is the
+offset from UTC.
 
 All times are seconds since 1970, either in UTC or on the local wall clock.
 """
@@ -140,7 +141,8 @@ class _Yearly:
     def _at(self, moment_s: int, year: int, offset_s: int) -> int:
         """Return the UTC offset at ``moment_s``.
 
-        ``moment_s`` is read from a clock that is ``offset_s`` ahead of UTC when daylight saving time starts or ends.
+        The start and end of daylight saving time are shifted ``offset_s`` ahead of UTC before they are compared with
+        ``moment_s``.
         """
         if self._begin is None:
             return self._standard_s

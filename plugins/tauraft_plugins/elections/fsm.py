@@ -5,8 +5,8 @@ first candidate, so a change of leader takes one commit. Each term has a fencing
 ones.
 
 A term ends on ``Resign``, on ``Transfer``, with its session, or when its caller gave up before it learned that it was
-elected. The next election waits until the term's ``min_tenure`` has passed, which limits how often leadership changes
-however fast processes come and go. Only a transfer skips that wait.
+elected. The next leader is elected no sooner than ``min_tenure`` after the previous one, which limits how often
+leadership can change. Only a transfer skips that wait.
 """
 
 from __future__ import annotations

@@ -26,7 +26,8 @@ class LeaderChange:
 async def campaign(call: Call, name: str, value: bytes = b"", priority: Int32 = 0) -> Elected:
     """Become the leader, publish `value`, and return the term's fencing token.
 
-    This fails with `wait-timeout` if the session is not elected within `wait` seconds. It leads until it resigns or ends.
+    This fails with `wait-timeout` if the session is not elected within `wait` seconds. Once elected, the session leads
+    until it resigns or ends.
     """
     return Elected((await call.wait_for(Campaign(name, value, priority, who=call.who))).token)
 
@@ -51,7 +52,7 @@ async def get_election(call: Call, name: str) -> ElectionInfo:
 
 @route("GET", "/watch/elections/{name}")
 async def watch_election(call: Call, name: str) -> AsyncIterator[Event[LeaderChange]]:
-    """Watch the leader. The first event has the current one, unless the stream resumes."""
+    """Watch who leads. The first event has the current leader, unless you are resuming a stream."""
     since = call.last_event_id
     async with call.watch(TERMS, key=check_name(name), since_revision=since, with_state=since is None) as watch:
         if since is not None:

@@ -105,8 +105,8 @@ async def delete_key(call: Call, key: str, if_revision: int | None = None) -> De
 async def list_keys(call: Call, prefix: str = "", limit: Int32 = 100, cursor: str | None = None) -> Entries:
     """List the entries whose keys start with `prefix`, sorted by key.
 
-    A page has up to `limit` entries (100 by default, at most 1,000). Pass its `cursor` for the next one, until that is
-    null. All pages are read at the same `revision`.
+    A page has up to `limit` entries (100 by default, at most 1,000). To get the next page, pass this page's `cursor`,
+    which is null on the last page. All pages are read at the same `revision`.
     """
     page = await call.query(Items(prefix, check_count(limit, "limit", MAX_LISTED), cursor))
     return Entries(page.items, page.revision, page.cursor)

@@ -5,7 +5,8 @@ wants, ordered by priority and then by arrival. The command that frees a lock al
 handover takes one commit. Each hold has a fencing token that is greater than all earlier ones.
 
 A request for several locks is granted when all of them are free and it is first in all their queues. Until then it
-holds none of them. A free lock for which it is first in line is *reserved* for it, so that it does not starve.
+holds none of them. To keep such a request from starving, a free lock is *reserved* for it while it is first in that
+lock's queue.
 
 A hold ends when it is released, when its ttl or session expires, or when its caller gave up before it learned of the
 grant. Only the two kinds of expiry count as *lost*.
@@ -15,8 +16,9 @@ be renewed. The lock is free when the holder releases it, or when its ttl or ses
 
 Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or what it waits for changes. In a cycle of
 held locks, the most recent request is refused with the names of the locks. If the cycle includes a reserved lock, no
-request is refused. The request that waits for the reserved lock gets it instead, because the other one could not
-proceed anyway. A hold whose ttl is not renewed expires by itself, so it is never part of a cycle.
+request is refused. Instead, the reservation is overridden and the lock goes to the request that waits for it. The
+request that had reserved it could not proceed anyway. A hold whose ttl is not renewed expires by itself, so it is never
+part of a cycle.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 The work is either not started, running under a fencing token, or done with a stored result. Other callers wait in a
 queue, and the commit that finishes the work sends the result to all of them. If the runner gives up, loses its session,
-or never learned that it had the turn, the next waiter runs the work. A result is kept until it is forgotten, or until
-the ttl that its runner gave it has passed.
+or never learned that it was chosen, the next waiter runs the work. A result is kept until it is forgotten, or until its
+ttl expires.
 """
 
 from __future__ import annotations

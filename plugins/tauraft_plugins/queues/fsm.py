@@ -134,7 +134,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return Enqueued(id_, False, order)
 
     def _enqueue_all(self, command: Enqueue, context: Context) -> Enqueued:
-        """Add several items. This counts and offers them once, and is much faster than a command for each."""
+        """Add several items. This updates the counts and serves waiters once, so it is much faster than many commands."""
         queue, first, bodies = command.queue, context.revision, (command.body, *command.more)
         orders = {
             (queue, generated_id(order)): order for order in [first, *[context.new_revision() for _ in bodies[1:]]]
@@ -474,7 +474,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         """Claim the available items for a request.
 
         Return the claims, and the positions of any items that became claimable as a result. The caller must pass those
-        positions to ``_offer``.
+        positions to ``_offer``, which delivers the items to blocked requests.
         """
         taken: list[Claimed] = []
         freed: list[Place] = []
@@ -594,7 +594,10 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return self._open(key, row) if row.state == "ready" else []
 
     def _requeue(self, key: Key, row: ItemRow, context: Context) -> list[Place]:
-        """Move a dead-lettered item to the end of the queue, because later items of its group may be claimed by now."""
+        """Move a dead-lettered item to the end of the queue.
+
+        It cannot keep its old position, because later items of its group may have been claimed meanwhile.
+        """
         del self.dead[key[0], row.order]
         again = replace(
             row, state="ready", order=context.new_revision(), put_ns=context.now_ns, attempts=0, reason=None

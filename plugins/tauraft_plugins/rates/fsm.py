@@ -1,8 +1,9 @@
 """The state machine for rate limits, which are token buckets that refill in cluster time.
 
-A bucket's level is stored as one number, the time at which it will be full again (``full_ns``). Each ``period_ns``
-between now and then is one missing token. Consuming ``n`` tokens adds ``n`` periods, and is allowed if ``full_ns`` is
-then at most ``burst`` periods away. All values are whole nanoseconds, so all replicas round the same way.
+A bucket's level is stored as one number, the time at which it will be full again (``full_ns``). The bucket lacks one
+token for each ``period_ns`` that remains until that time. Consuming ``n`` tokens adds ``n`` periods, and is allowed if
+``full_ns`` is then at most ``burst`` periods away. All values are whole nanoseconds, so all replicas round the same
+way.
 
 Waiters are served in order, with one timer set for when the first of them can be served. A full bucket with no waiters
 is the same as a new one, so it is deleted. Each request for tokens deletes at most two such buckets, oldest first. A

@@ -5,8 +5,7 @@ or the current size, and otherwise get ``Mismatch``. A request for more permits 
 requests behind it, so that large requests do not starve. Permits return to the pool when they are released, when their
 holder's session ends, or when the caller gave up before it learned of the grant.
 
-An unused pool is kept, because its size must be remembered. Only the ``MAX_IDLE`` most recently used idle pools are
-kept.
+To remember their sizes, the ``MAX_IDLE`` most recently used idle pools are kept. Older ones are deleted.
 """
 
 from __future__ import annotations

@@ -184,8 +184,9 @@ class AsyncDoubleBarrier:
         Raises ``BrokenBarrier`` if one of them was lost, and ``NotHolder`` if this task or thread has not entered.
         Whether the call returns or raises, this party has left and the others no longer wait for it.
 
-        Either call may be wrapped in ``asyncio.wait_for``: a task may also leave for the task that started it, or for a
-        task or thread that entered through this handle and has finished.
+        ``enter`` and ``leave`` may be wrapped in ``asyncio.wait_for``, which can run them in another task. To allow
+        this, a task may leave on behalf of the task that started it. It may also leave on behalf of a finished task or
+        thread that entered through this handle.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
@@ -260,8 +261,8 @@ class AsyncDoubleBarrier:
 class AsyncCyclicBarrier:
     """A reusable barrier at which ``parties`` tasks or threads wait for each other in each round.
 
-    ``action`` is called once per round, after all parties have arrived and before any continues. It runs in the last
-    party to arrive that has an action. If it raises, the barrier stays broken until ``reset``, like a
+    ``action`` is called once per round, after all parties have arrived and before any continues. Of the parties that
+    have an action, the last to arrive runs it. If the action raises, the barrier stays broken until ``reset``, like a
     ``threading.Barrier``. Creating the handle does no I/O, and tasks and threads may share it.
     """
 

@@ -118,7 +118,7 @@ class WhoVisits(Query[Visitor | None], fsm=CONSOLE):
 class IsAdmitted(Query[bool], fsm=CONSOLE):
     """Return whether the sign-in code with this hash is still valid.
 
-    This is a query because anybody can trigger it, so it must not append to the log.
+    Anybody can trigger this check, so it is a query, which does not append to the log.
     """
 
     code: str

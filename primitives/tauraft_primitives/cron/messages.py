@@ -278,8 +278,8 @@ class Declare(Checked, Command[JobInfo], fsm=CRON, declares=True):
 class Register(Command[None], fsm=CRON, declares=True):
     """Set the list of jobs that this session's process can run, replacing any earlier list.
 
-    With ``adds``, extend the list instead. That raises ``InvalidCommand`` if the session has no list, or if the cluster
-    is below level 3.
+    With ``adds``, extend the list instead. Extending raises ``InvalidCommand`` if the session has no list, or if the
+    cluster is below level 3.
     """
 
     jobs: tuple[str, ...]

@@ -9,7 +9,7 @@ import sys
 def only_reloads() -> bool:
     """Return whether this is the parent process of Django's ``runserver``.
 
-    That process keeps the code that it first loaded. It only restarts the serving child process after each change.
+    The parent never reloads its own code. Its only job is to restart the serving child process when a file changes.
     """
     if "django" not in sys.modules or sys.argv[1:2] != ["runserver"] or "--noreload" in sys.argv:
         return False

@@ -420,7 +420,7 @@ def _under(leadership: Leading, main: Callable[[Term], Returned[R]]) -> R:
 
 
 def leaders_of(told: Frame[str, TermRow] | State[str, TermRow]) -> Iterator[Leader | None]:
-    """Convert an event from a watch on one election's row in ``TERMS`` to the leaders that it shows, in order."""
+    """Return the successive leaders in ``event``, which comes from a watch on one election's row in ``TERMS``."""
     if isinstance(told, State):
         yield _leader_of(next((row for _, row in told.rows), None))
         return

@@ -80,8 +80,9 @@ class AsyncMembership(AsyncHold):
     def _has_returned(self, joined: Joined, started: float) -> None:
         """Switch to the new token after an automatic rejoin.
 
-        This runs on the engine's thread and may race with ``leave``. Each side writes its own state before it reads the
-        other's, so at least one of them sees both changes and releases the new membership.
+        This runs on the engine's thread and may race with ``leave``. This method and ``leave`` each write their own
+        state before reading the other's. At least one of them therefore sees both changes and releases the new
+        membership.
         """
         holder = self._holder
         tenure = holder.tenure(ttl=None, started=started, renewal=None)

@@ -58,7 +58,7 @@ class Compare:
     """A condition for ``kv.transaction``, such as ``Compare("k", "value", "==", b"x")``.
 
     ``Compare("k", "exists", "==", True)`` tests whether a key exists. For a missing key, the revisions and the version
-    are 0, and the only comparison of its value that holds is ``!=``.
+    are 0, and a comparison of the value is true only with ``!=``.
     """
 
     key: str
@@ -181,8 +181,8 @@ class Delete(Checked, Command[int], fsm=KV):
 class DeleteRange(Command[int], fsm=KV):
     """Delete the keys with ``low <= key < high``, and return how many were deleted.
 
-    If ``high`` is None, there is no upper bound. ``most`` limits the deletion to that many keys, lowest first. If
-    their values have more than ``most_bytes`` together, the command raises ``TooLarge`` (from cluster level 3).
+    If ``high`` is None, there is no upper bound. ``most`` limits the deletion to that many keys, lowest first. If the
+    total size of their values exceeds ``most_bytes``, the command raises ``TooLarge`` (from cluster level 3).
     """
 
     low: str

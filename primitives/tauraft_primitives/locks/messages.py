@@ -277,7 +277,7 @@ class Request:
 
     @property
     def lasts(self) -> bool:
-        """Whether the hold, once granted, does not expire by itself, because it has no ttl or is renewed."""
+        """Whether the hold will last until it is released, which is the case if it has no ttl or is renewed."""
         return self.ttl_ns is None or self.renews
 
 

@@ -55,8 +55,8 @@ class Begin(Checked, Command[Begun], fsm=ONCE):
     ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
     instead of waiting.
 
-    Set ``expires`` if the result will have a TTL. A cluster whose members do not all support TTLs then refuses this
-    command, instead of refusing the result after the work has run.
+    Set ``expires`` if the result will have a TTL. If some member does not support TTLs, the cluster then refuses this
+    command. Otherwise it would refuse the result, after the work has already run.
     """
 
     name: Name

@@ -7,7 +7,8 @@ lost before the cluster gives the item to another worker (SAFETY 2). A claim tha
 before the caller receives it.
 
 The cluster decides whether a claim is still valid, by its token. An acknowledgement is therefore accepted after the
-local deadline, as long as the claim has not ended in the cluster. After that it raises ``StaleClaim``.
+local deadline, as long as the claim has not ended in the cluster. Once the cluster has ended the claim, acknowledging
+raises ``StaleClaim``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -362,7 +363,7 @@ class Queue:
     def get(self, id: str) -> ItemInfo | None:
         """Return the item with this ``id`` in whatever state it is, without claiming it, or None if it is unknown.
 
-        A finished item is known, without its body, until its id is reused or 10,000 later items of any queue have
+        A finished item is returned without its body, until its id is reused or 10,000 later items of any queue have
         finished. This needs cluster level 3.
         """
         query = Peek(self.name, check_name(id, "id"))
@@ -611,7 +612,7 @@ class Queue:
 
 @contextmanager
 def _needs_level(action: str) -> Iterator[None]:
-    """Turn an error about an unknown field into one that says that this call needs all members to be upgraded."""
+    """Translate an "unknown field" error into an error that asks the user to upgrade all members."""
     try:
         yield
     except errors.InvalidCommand as error:

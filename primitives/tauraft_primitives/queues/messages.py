@@ -123,7 +123,7 @@ class ItemInfo:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ItemChange:
-    """The result of ``queue.cancel`` and ``queue.reschedule``. It is true if the call took effect.
+    """The result of ``queue.cancel`` and ``queue.reschedule``. The object is truthy if the call took effect.
 
     ``previous_state`` is the state in which the call found the item, or None if the queue has no record of it.
     """
@@ -307,9 +307,9 @@ class Pause(Checked, Command[None], fsm=QUEUES):
 class Swept:
     """The result of one batch of ``Redrive`` or ``Purge``, which changed ``count`` items.
 
-    Pass ``after`` and ``up_to`` to the next command to continue. ``after`` is None after the last batch. A
-    ``Purge`` with ``everything`` continues at ``after_id`` instead. A command with an ``id`` reports in ``found`` the
-    state that this item was in.
+    Pass ``after`` and ``up_to`` to the next command to continue. ``after`` is None after the last batch. A ``Purge``
+    with ``everything`` continues at ``after_id`` instead. If the command had an ``id``, ``found`` is the previous state
+    of that item.
     """
 
     count: int
@@ -347,8 +347,8 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
     ``everything`` deletes the queue: its items in any state, the ids that it remembers as duplicates, and with the last
     batch its settings. These batches go in the order of ids, and begin after ``after_id``.
 
-    With ``id``, cancel that item instead: if it is ready, delayed or dead-lettered or, with ``interrupt``, claimed.
-    With ``if_revision``, an item that was put at another revision is treated as unknown.
+    With ``id``, cancel only that item. It must be ready, delayed or dead-lettered; ``interrupt`` also allows a claimed
+    one. With ``if_revision``, an item that was put at another revision is treated as unknown.
     """
 
     queue: Name
@@ -380,7 +380,7 @@ class Peeked(Item):
 class Peek(Checked, Query[Peeked | None], fsm=QUEUES):
     """Return the next item without claiming it, or None if there is none.
 
-    With ``id``, return that item instead, in any state. It is described by the answer's ``info`` alone.
+    With ``id``, return that item instead, in any state. Only the ``info`` field of the answer then describes the item.
     """
 
     queue: Name
@@ -487,7 +487,7 @@ class ItemRow:
     def is_cancelled(self) -> bool:
         """Whether the item was cancelled.
 
-        An item that was cancelled while claimed may still be claimed or acknowledged.
+        If a worker had claimed it at the time, its state may still be claimed, or may have become acknowledged.
         """
         return bool(self.history) and self.history[-1] == CANCELLED
 

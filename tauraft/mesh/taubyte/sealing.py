@@ -6,8 +6,9 @@ AES key is the secret of a member, operator or client key. tauraft's own connect
 derive from those secrets, so the two protocols never share a key and a nonce.
 
 The format binds a body to no sender, receiver, namespace, command or time. ``Sealing`` therefore remembers recent
-nonces and refuses a body that it has opened before. That memory belongs to one process: a cluster-wide one would
-refuse Taubyte's client, which sends the same sealed body to several members. docs/libp2p.md says what risk remains.
+nonces and refuses a body that it has opened before. Each process keeps its own record of nonces. A cluster-wide record
+would refuse Taubyte's client, which sends the same sealed body to several members. docs/libp2p.md says what risk
+remains.
 """
 
 from __future__ import annotations

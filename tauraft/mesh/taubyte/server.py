@@ -1,10 +1,12 @@
 """Serves one request on each stream of the host: reads it, authenticates it, runs it, and writes the answer.
 
-A body proves a key only after all of it has been read. Until then a stream is *unauthenticated*, and the tunnel limits
-it like an unauthenticated connection to a default port (SAFETY 42). A peer whose last request was accepted skips those
-limits, so that a flood of strangers cannot evict its streams. Each of its requests must still prove a key.
+The sender is authenticated only after its whole request has been read and decrypted. Until then a stream is
+*unauthenticated*, and the tunnel limits it like an unauthenticated connection to a default port (SAFETY 42). A peer
+whose last request was accepted skips those limits, so that a flood of strangers cannot evict its streams. Each of its
+requests is still authenticated.
 
-A request that exceeds a limit on concurrency waits unread for a while, because Taubyte's client does not retry.
+If too many requests are in progress, a new one waits briefly instead of failing at once, because Taubyte's client does
+not retry.
 """
 
 from __future__ import annotations

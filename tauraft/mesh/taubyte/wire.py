@@ -71,7 +71,7 @@ def decode_request(payload: bytes) -> tuple[str, Body]:
 
 
 def decode_map(data: bytes) -> Body:
-    """Decode a CBOR map. Null counts as an empty map, because Go encodes a nil map so. Raises ``InvalidCommand``."""
+    """Decode a CBOR map. Null counts as an empty map, which is how Go encodes a nil map. Raises ``InvalidCommand``."""
     _check_structure(data)
     try:
         decoded = cbor2.loads(data)
@@ -119,7 +119,7 @@ def _check_structure(data: bytes) -> None:
 
 
 def _skip_head(data: bytes, offset: int) -> tuple[int, int]:
-    """Skip the item at ``offset``, except for the items that it contains. Return the next offset and their number."""
+    """Skip the CBOR item at ``offset``, but not its nested items. Return the next offset and how many are nested."""
     major, argument = divmod(data[offset], 32)
     offset += 1
     if major == _TAG:
