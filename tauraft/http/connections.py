@@ -32,6 +32,8 @@ class Connection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         self.since = self.loop.time()
+        # uvicorn's option of this name would also remove the access log of an application that runs on uvicorn.
+        self.access_log = False
         super().connection_made(transport)
         if len(self.connections) > self.most:
             everyone: Any = self.connections  # all of them are instances of this class

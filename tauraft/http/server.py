@@ -47,6 +47,7 @@ CLOSE_TIMEOUT_S: Final = 1
 IDLE_TIMEOUT_S: Final = 75  # longer than clients and proxies keep an idle connection, so that they close it first
 LEAST_CONNECTIONS: Final = 16
 THREADS: Final = 4
+THREAD_NAME: Final = "tauraft-http"
 _API_OFF: Final = (
     "the JSON API is off, because this address is not loopback and tokens would travel unencrypted. Start the server with "
     "--http-cert and --http-key, or with --http-behind-proxy if a proxy in front of it provides TLS"
@@ -94,13 +95,13 @@ class Server:
             ws="none",
             lifespan="on",
             log_config=None,
-            access_log=False,
             server_header=False,
             timeout_graceful_shutdown=CLOSE_TIMEOUT_S,
         )
+        logging.getLogger("uvicorn.error").addFilter(_is_worth_logging)
         self._server = uvicorn.Server(config)
         self._thread = threading.Thread(
-            target=self._server.run, kwargs={"sockets": [self._socket]}, name="tauraft-http", daemon=True
+            target=self._server.run, kwargs={"sockets": [self._socket]}, name=THREAD_NAME, daemon=True
         )
         self._thread.start()
 
@@ -118,6 +119,11 @@ class Server:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Drop this server's "Application startup complete" and similar lines, which would read as the application's own."""
+    return record.threadName != THREAD_NAME or record.levelno > logging.INFO
 
 
 def _distinct(clusters: list[Source]) -> list[Source]:

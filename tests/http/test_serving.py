@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import signal
 import socket
 import sys
@@ -39,6 +40,16 @@ class WithoutLeader(MemoryCluster):
 
 class TestServe:
     """In the process of an application."""
+
+    def test_the_logs_of_an_application_on_uvicorn_lose_nothing_and_gain_nothing(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        caplog.set_level(logging.INFO, "uvicorn")
+        with MemoryCluster() as cluster, tauraft.http.serve(cluster, "127.0.0.1:0") as server:
+            assert get(server.address, "/livez")[0] == 200
+            logging.getLogger("uvicorn.access").info("a request")
+            logging.getLogger("uvicorn.error").info("a start")
+        assert [one.message for one in caplog.records if one.name.startswith("uvicorn")] == ["a request", "a start"]
 
     def test_a_stranger_who_opens_many_connections_does_not_take_all_files(self) -> None:
         with MemoryCluster() as cluster, tauraft.http.serve(cluster, "127.0.0.1:0") as server, ExitStack() as stack:
