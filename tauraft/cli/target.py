@@ -79,7 +79,7 @@ class Target:
         """Connect to the cluster for the length of a ``with`` block. Raises ``NoLeader`` after ``timeout``.
 
         With ``stale``, the client only reads, from one node's own state, and needs no leader. Without
-        ``--timeout``, it fails after a second if this host's node is not running. Set ``waits`` if the command
+        ``--timeout`` or ``connect_s``, it fails after a second if this host's node is not running. Set ``waits`` if the command
         uses ``wait_timeout``: a very short ``--timeout`` then still leaves time to connect. ``connect_s``
         extends the time for a node that is still starting.
         """
@@ -96,7 +96,7 @@ class Target:
             timeout=min(timeout, 60.0),
             label="tauraft cli",
         )
-        if stale and self.wait_timeout is None and not client.options.addresses:
+        if stale and self.wait_timeout is None and not connect_s and not client.options.addresses:
             _must_have_node(client.options.data_dir, client.namespace)
         with warnings_hidden():  # This wait has a timeout, and its error gives the same reason.
             client.start(timeout=max(timeout, as_seconds(connect_s)))
