@@ -175,8 +175,7 @@ class Delegate:
         the first of those that is used stays valid, so two callers never share a session by accident. From then on, the
         key is refused until the session ends. Without a key, a retry opens another session.
         """
-        ttl = check_seconds(ttl, "ttl", MIN_SESSION_TTL_S)
-        if ttl > MAX_SESSION_TTL_S:
+        if not MIN_SESSION_TTL_S <= ttl <= MAX_SESSION_TTL_S:
             raise errors.InvalidArgument(
                 f"ttl must be from {MIN_SESSION_TTL_S:g} to {MAX_SESSION_TTL_S:g} s, got {ttl:g} s; nothing was sent",
                 option="ttl",

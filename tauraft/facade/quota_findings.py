@@ -41,5 +41,5 @@ def quota_findings(told: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
         f"state has {format_size(used_bytes)}",
         "give that member more memory or delete data; a quota below the size of the state would stop all growth at once"
         if is_urgent
-        else "once all members run this release, `tauraft set-quota auto` keeps writes from exhausting their memory",
+        else "run `tauraft set-quota auto`, which needs cluster level 3, to keep writes from exhausting the memory",
     )

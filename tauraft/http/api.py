@@ -22,7 +22,7 @@ from starlette.responses import Response
 from starlette.routing import compile_path
 from starlette.types import Receive, Scope, Send
 
-from tauraft.errors import CommandFailed, Overloaded, Refused, TauraftError, TooLarge
+from tauraft.errors import CommandFailed, NoLeader, Overloaded, Refused, TauraftError, TooLarge
 from tauraft.facade.delegate import Delegate
 from tauraft.facade.served_keys import served_keys
 from tauraft.http import failures
@@ -159,7 +159,8 @@ class Api:
 
     def _match(self, method: str, path: str) -> tuple[Endpoint, dict[str, str]]:
         allowed = ["GET"] if path == f"{ROOT}/openapi.json" else []
-        for pattern, endpoint in self._paths.get(path[len(ROOT) + 1 :].partition("/")[0], ()):
+        candidates = self._paths.get(path[len(ROOT) + 1 :].partition("/")[0], [])
+        for pattern, endpoint in candidates:
             if match := pattern.fullmatch(path):
                 if endpoint.route.method == method:
                     return endpoint, match.groupdict()
@@ -167,9 +168,14 @@ class Api:
         if allowed:
             allow = ", ".join(dict.fromkeys(allowed))
             raise Refused("method-not-allowed", f"this path has the methods {allow}", allow=allow)
-        raise Refused(
-            "no-such-route", f"there is no such route; {ROOT}/openapi.json lists them. Write / in a name as %2F"
-        )
+        if candidates:
+            similar = ", ".join(f"{one.route.method} {ROOT}{one.route.path}" for _, one in candidates)
+            advice = f"similar ones are {similar}. Write / in a name as %2F"
+        else:
+            advice = (
+                f"after {ROOT}/ comes one of {', '.join(sorted(self._paths))}. {ROOT}/openapi.json lists all routes"
+            )
+        raise Refused("no-such-route", f"there is no such route; {advice}")
 
     async def _stream(
         self, endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any], keyring: Keyring, scope: Scope, send: Send
@@ -199,6 +205,11 @@ class Api:
                     tasks.cancel_scope.cancel()
             except ExceptionGroup as group:
                 error = self._reported(group.exceptions[0], scope)
+                if isinstance(error, NoLeader):  # its own text is for a Python watch, which can continue
+                    error = NoLeader(
+                        "this member is cut off from the cluster, so the stream has ended; resume it at another member, "
+                        "with the header Last-Event-ID"
+                    )
                 await write(f"event: error\ndata: {encode(failures.body_of(error))}\n\n")
             await send({"type": "http.response.body", "body": b""})
 

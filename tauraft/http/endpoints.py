@@ -37,6 +37,7 @@ class Endpoint:
         self.in_query = [] if route.has_body else others
         self.body = object_form(others if route.has_body else ())
         self.answer = _answer_form(route)
+        self._body_names = {one.name for one in others if route.has_body}
         self._path_forms = {one.name: one.form for one in self.in_path}
         self._query_forms = {one.name: one.form for one in (*self.in_query, *self.options)}
         self._required = [one.name for one in (*self.in_query, *self.options) if one.is_required]
@@ -51,6 +52,8 @@ class Endpoint:
         found: dict[str, Any] = {}
         for name, text in pairs:
             if name not in self._query_forms:
+                if name in self._body_names:
+                    raise invalid(name, "belongs in the JSON body, not in the URL")
                 known = ", ".join(self._query_forms)
                 raise invalid(name[:60] or "=", f"is not a query parameter of this route, which has: {known}")
             if name in found:
@@ -82,7 +85,12 @@ class Endpoint:
 
     def parse_body(self, body: bytes) -> dict[str, Any]:
         """Return the arguments in the body. An empty body counts as ``{}``."""
-        found: dict[str, Any] = self.body.read(_parse_json(body) if body else {}, "")
+        parsed = _parse_json(body) if body else {}
+        if type(parsed) is dict:
+            for name in self._query_forms:
+                if name in parsed and name not in self._body_names:
+                    raise invalid(name, f"belongs in the URL, as ?{name}=, not in the body")
+        found: dict[str, Any] = self.body.read(parsed, "")
         return found
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
+from tauraft.errors import WaitTimeout
 from tauraft.fsm.checks import check_name
 from tauraft.http import Call, Int32, route
 from tauraft.types import Owner
@@ -48,7 +49,13 @@ async def acquire_lock(
     """
     # Each request is a party of its own. Otherwise two tasks that share a session would look like a deadlock.
     command = Acquire(name, None, lock_delay, priority, reason, call.who, party=call.number)
-    return Acquired((await call.wait_for(command)).token)
+    try:
+        return Acquired((await call.wait_for(command)).token)
+    except WaitTimeout:
+        raise WaitTimeout(
+            f"the lock {name!r} was not free within the seconds in ?wait= (0 by default), so this request did not get "
+            "it. A session that already holds the lock cannot acquire it again"
+        ) from None
 
 
 @route("POST", "/locks/{name}/release", needs_session=True)

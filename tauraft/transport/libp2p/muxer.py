@@ -247,7 +247,10 @@ class Muxer:
 
     def refuse_stock_peer(self, peer_id: str, address: tuple[str, int] | None, what: str) -> PeerUnreachable:
         """Log that a libp2p peer is refused because it is not tauraft, and return the error to raise."""
-        text = f"is a libp2p peer, but not a tauraft node or client: it {what}; nothing was exchanged"
+        text = (
+            f"is a libp2p peer, but not a tauraft node or client with the default connections: it {what}; nothing was "
+            "exchanged. If it is a member that uses --libp2p or host=, start this node in the same way"
+        )
         return PeerUnreachable(self._log_once(peer_id, address, text))
 
     def _log_once(self, peer_id: str, address: tuple[str, int] | None, what: str) -> str:

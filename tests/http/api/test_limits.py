@@ -34,6 +34,9 @@ from tests.http.nodes import get
         ("POST", "/locks/a/acquire?wait=301", None, "from 0 to 300"),
         ("POST", "/locks/a/acquire?wait=NaN", None, "finite number"),
         ("POST", "/locks/a/acquire", None, "Tauraft-Session is required"),
+        ("PUT", "/kv/k?if_revision=0", {"value": ""}, "if_revision belongs in the JSON body"),
+        ("GET", "/kv/k", {"stale": True}, "stale belongs in the URL"),
+        ("POST", "/sessions", {"ttl": 0.5}, "from 1 to 3600 s"),
     ],
     ids=lambda value: str(value)[:30],
 )
@@ -49,6 +52,11 @@ def test_an_unknown_route_or_method_gets_an_error_in_json(api: Served) -> None:
     assert api.send("GET", "").failure == api.send("GET", "/locks/a/b").failure == (404, "no-such-route")
     reply = api.send("POST", "/kv/k")
     assert (reply.status, reply.headers["allow"]) == (405, "PUT, GET, DELETE")
+
+
+def test_an_unknown_route_is_answered_with_the_nearest_ones(api: Served) -> None:
+    assert "POST /v1/session/keepalive" in api.send("POST", "/session/renew").json["error"]["message"]
+    assert "kv, locks" in api.send("POST", "/lock/a/acquire").json["error"]["message"]
 
 
 def test_the_largest_value_fits_in_base64(api: Served) -> None:
