@@ -406,6 +406,13 @@ class Completions:
                 self._request_flush()
             self.dirty.append(mailbox)
 
+    def pass_time(self, has_come: Callable[[], bool], timeout: float | None) -> float | None:
+        """Prepare for a thread to block until ``has_come()``, and return how long it may block in real time.
+
+        Real time passes by itself. An engine that runs in simulated time overrides this to advance its clock.
+        """
+        return timeout
+
     def have_woken(self) -> bool:
         """Return whether any waiter was completed since the previous call."""
         have_woken, self._have_woken = self._have_woken, False
@@ -563,6 +570,7 @@ class Awaited:
     """
 
     __slots__ = ("_waiters",)
+    _completions: Completions | None
 
     def __init__(self) -> None:
         self._waiters: dict[Waiter, None] = {}
@@ -586,10 +594,13 @@ class Awaited:
         waiter = Waiter(None)
         try:
             if self._register(waiter):
-                waiter.wait_blocking(timeout)
+                waiter.wait_blocking(self._pass_time(timeout))
         finally:
             self._unregister(waiter)
         return self._has_come()
+
+    def _pass_time(self, timeout: float | None) -> float | None:
+        return timeout if self._completions is None else self._completions.pass_time(self._has_come, timeout)
 
     def _register(self, waiter: Waiter) -> bool:
         """Add ``waiter``, and return True if the condition does not hold yet, so that the caller must wait."""
@@ -654,6 +665,15 @@ class SignalState(OfThisProcess, Awaited):
     def _register(self, waiter: Waiter) -> bool:
         self.must_be_own()
         return super()._register(waiter)
+
+
+class _SignalOfThreads(SignalState):
+    """A signal that depends on the work of other threads, which takes real time even in a simulation."""
+
+    __slots__ = ()
+
+    def _pass_time(self, timeout: float | None) -> float | None:
+        return timeout
 
 
 def _taken_from(things: dict[T, None]) -> Iterator[T]:
@@ -740,7 +760,7 @@ class WorkInHand:
 
         The caller's own work is excluded, because waiting for it would deadlock.
         """
-        rests = SignalState(completions)
+        rests = _SignalOfThreads(completions)
         self._closers.append((scope_here(), rests))
         self._post(self._look, None)
         return rests
@@ -760,6 +780,7 @@ class Feed(Awaited):
     """
 
     __slots__ = ("_completions", "_error", "_is_interrupted", "_taken", "_things")
+    _completions: Completions
 
     def __init__(self, completions: Completions, taken: Callable[[int], object]) -> None:
         super().__init__()

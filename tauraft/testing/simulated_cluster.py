@@ -1,8 +1,8 @@
 """``SimulatedCluster``: several replicas in one process, for testing how an application or a plugin survives faults.
 
 It runs the real log, Raft and session code; only sockets, disks and clocks are simulated. Time passes only in
-``advance`` and while a call waits for its answer. A single-threaded test therefore runs the same way each time, and
-hours of cluster time take seconds. The seed determines message delays and elections.
+``advance`` and while the test waits for an answer, a watch or a signal. A single-threaded test therefore runs the same
+way each time, and hours of cluster time take seconds. The seed determines message delays and elections.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The real engine on a clock that the test controls. ``MemoryCluster`` and ``SimulatedCluster`` run on it.
 
 ``advance`` jumps from one deadline to the next, and lets every task run until it blocks before each jump. With
-``passes_in_calls``, time also passes while a caller waits for an answer, for at most ``LONGEST_CALL_S``. A simulated
-network with delays needs that. Between calls, time stands still.
+``passes_in_calls``, time also passes while a caller waits for an answer, and while the test's thread waits for a watch or
+a signal. A simulated network with delays needs that. A wait without a timeout lets at most ``LONGEST_CALL_S`` pass.
+Between calls, time stands still.
 
 A caller is woken only when the engine is idle, so its next call never races with the engine. That makes a
 single-threaded test deterministic. Real time matters only during shutdown, when the engine waits for plugins' hooks.
@@ -21,6 +22,7 @@ from typing import Any, Final
 import trio
 import trio.testing
 
+from tauraft.client.waiters import NEVER, Request, Submission
 from tauraft.engine.bridge import Call, Completions, Reply, Waiter
 from tauraft.engine.engine import Engine
 from tauraft.limits import SECOND_NS
@@ -67,6 +69,9 @@ class _Completions(Completions):
         complete = super().complete
         self._engine.when_idle(lambda: complete(waiter))
 
+    def pass_time(self, has_come: Callable[[], bool], timeout: float | None) -> float | None:
+        return self._engine.pass_time(has_come, timeout)
+
 
 class SteppedEngine(Engine):
     """An engine that runs on a ``SteppedClock``, as described in the module's docstring."""
@@ -76,7 +81,9 @@ class SteppedEngine(Engine):
         super().__init__(self.time, loop_clock=self.time, entropy=entropy, memory_limit=lambda: None)
         self.completions = _Completions(self)
         self._passes_in_calls = passes_in_calls
-        self._under_way: dict[int, float] = {}  # the start time of each pending call; engine thread only
+        self._test_thread = threading.current_thread()
+        # The start time of each pending call, and its reply if it has one. Only the engine's thread uses this.
+        self._under_way: dict[int, tuple[float, Reply | None]] = {}
         self._is_called = trio.Event()
         self._idle_calls: list[Callable[[], object]] = []
         self._is_idle_wanted = trio.Event()
@@ -118,7 +125,7 @@ class SteppedEngine(Engine):
 
         def begin(_: None) -> None:
             if passes:
-                self._under_way[id(ended)] = self.time.now_s
+                self._under_way[id(ended)] = self.time.now_s, None
             self.spawn(task, done)
 
         self.post(begin, None)
@@ -135,13 +142,25 @@ class SteppedEngine(Engine):
             raise ValueError(f"seconds must not be negative, got {seconds!r}")
         self.do(lambda: self._advance(self.time.now_s + seconds))
 
+    def pass_time(self, has_come: Callable[[], bool], timeout: float | None) -> float | None:
+        """Advance the clock until ``has_come()`` or by ``timeout``, and return how long to go on waiting in real time.
+
+        Other threads wait in real time, because the run would not be deterministic if they moved the clock.
+        """
+        is_test = threading.current_thread() is self._test_thread
+        if not (self._passes_in_calls and is_test) or self._has_run or timeout == 0:
+            return timeout
+        seconds = LONGEST_CALL_S if timeout is None else timeout + ROUNDING_S
+        self.do(lambda: self._advance(self.time.now_s + seconds, has_come))
+        return None if timeout is None else 0
+
     # Called in the engine's thread.
 
     def _take_call(self, call: Call, reply: Reply) -> None:
         """Mark a call as pending and run it. If it were marked when posted, time could pass before it starts."""
         # A reply is posted once to start the call, and a second time if its caller stops waiting.
         if not reply.is_done and self._under_way.pop(id(reply), None) is None:
-            self._under_way[id(reply)] = self.time.now_s
+            self._under_way[id(reply)] = self.time.now_s, reply
         call(reply)
 
     def when_idle(self, call: Callable[[], object]) -> None:
@@ -181,9 +200,11 @@ class SteppedEngine(Engine):
     async def _measure_lag(self) -> None:
         """Do nothing. Simulated time waits for every task, so the event loop never lags."""
 
-    async def _advance(self, target_s: float) -> None:
+    async def _advance(self, target_s: float, is_over: Callable[[], bool] = lambda: False) -> None:
         while True:
             await trio.testing.wait_all_tasks_blocked()
+            if is_over():
+                return
             wait_s = trio.lowlevel.current_statistics().seconds_to_next_deadline
             if self.time.now_s + wait_s > target_s + ROUNDING_S:
                 break
@@ -210,9 +231,16 @@ class SteppedEngine(Engine):
         return is_busy and time.monotonic() < self._waits_for_threads_until
 
     def _is_call_waiting(self) -> bool:
-        return any(self.time.now_s - began < LONGEST_CALL_S for began in self._under_way.values())
+        return any(
+            self.time.now_s - began < LONGEST_CALL_S or _has_timeout(reply) for began, reply in self._under_way.values()
+        )
 
     def _jump(self, wait_s: float) -> None:
         if wait_s > 0:
             # Move by at least one float step. Otherwise rounding could leave a deadline just ahead forever.
             self.time.now_s = max(self.time.now_s + wait_s, math.nextafter(self.time.now_s, math.inf))
+
+
+def _has_timeout(reply: Reply | None) -> bool:
+    """Return whether a call ends by itself if enough time passes."""
+    return reply is not None and isinstance(reply.held, Submission | Request) and reply.held.deadline_ns < NEVER

@@ -128,3 +128,33 @@ def test_a_replica_that_is_not_there_is_refused() -> None:
             cluster.kill("0")  # type: ignore[arg-type]
     with pytest.raises(errors.InvalidArgument):
         SimulatedCluster(replicas=0)
+
+
+def test_time_passes_while_the_test_waits_for_a_watch() -> None:
+    with SimulatedCluster() as cluster:
+        client = cluster.client()
+        with client.kv.watch("k") as watch:
+            client.kv.put("k", b"v", ttl=5)
+            watch.next()
+            with pytest.raises(errors.WaitTimeout):
+                watch.next(timeout=3)
+            assert client.kv.get("k") is not None
+            watch.next(timeout=3600)
+            assert client.kv.get("k") is None
+
+
+def test_time_passes_while_the_test_waits_for_a_signal() -> None:
+    with SimulatedCluster() as cluster:
+        hold = cluster.client(0).lock("l").acquire()
+        assert not hold.lost.wait(2)
+        cluster.partition({0})
+        assert hold.lost.wait(3600)
+        cluster.heal()
+
+
+def test_a_timeout_expires_even_if_it_is_longer_than_the_limit_for_other_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    with SimulatedCluster(replicas=1) as cluster:
+        holder, waiter = cluster.client(), cluster.client()
+        monkeypatch.setattr("tauraft.testing.stepped_engine.LONGEST_CALL_S", 2.0)
+        with holder.lock("l"), pytest.raises(errors.WaitTimeout):
+            waiter.lock("l").acquire(timeout=5)
