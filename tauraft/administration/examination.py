@@ -45,6 +45,7 @@ class Examination:
             "leader": None if leader is None else leader.peer_id,
             "connected": [member.peer_id for member in others if replica.is_connected(member.peer_id)],
             "warnings": [text for text in report.warnings(replica) if text not in of_health],
+            "topics": report.topics(replica),
             "quota": quota.facts(replica),
             "slow_handlers": [
                 {"plugin": plugin, "handler": handler, "calls": calls.count, "longest_s": calls.longest_ns / 1e9}

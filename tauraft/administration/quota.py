@@ -51,13 +51,16 @@ def facts(replica: Replica) -> dict[str, Any]:
     }
 
 
-def warnings(replica: Replica) -> list[str]:
-    """Return warnings if the state is close to its quota, or to a member's memory capacity that is below the quota."""
+def warnings(replica: Replica) -> dict[str, str]:
+    """Return warnings if the state is close to its quota, or to a member's memory capacity that is below the quota.
+
+    Each key is the topic of its warning (see ``report.topics``).
+    """
     tables, limit_bytes = replica.machine.tables, quota_bytes(replica)
-    used_bytes, said = tables.size_bytes(), []
+    used_bytes, said = tables.size_bytes(), {}
     if limit_bytes is not None and 100 * used_bytes >= QUOTA_WARN_PERCENT * limit_bytes:
         largest = max(tables, key=lambda table: table.size_bytes)
-        said.append(
+        said["quota"] = (
             f"the state uses {100 * used_bytes // limit_bytes} % of its memory quota of {format_size(limit_bytes)}, and "
             f"its largest table is {largest.name}; commands that would exceed the quota are refused: delete data, or "
             "raise the quota with `tauraft set-quota`"
@@ -66,7 +69,7 @@ def warnings(replica: Replica) -> list[str]:
         if 100 * used_bytes >= QUOTA_WARN_PERCENT * capacity_bytes and (
             limit_bytes is None or limit_bytes > capacity_bytes
         ):
-            said.append(
+            said[f"memory {member.peer_id}"] = (
                 f"the state uses {100 * used_bytes // capacity_bytes} % of the {format_size(capacity_bytes)} that the "
                 f"memory of {name_of(replica, member)} can safely hold, and "
                 f"{'there is no quota' if limit_bytes is None else 'the quota allows more'}: give that member more "

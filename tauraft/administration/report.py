@@ -14,7 +14,7 @@ from tauraft.administration import quota
 from tauraft.core import Member, Role
 from tauraft.machine import Trial, TrialState, judge, levels
 from tauraft.names import SYSTEM
-from tauraft.replica import HealthState, MemberHealth, Replica, name_of, unavailable_reason
+from tauraft.replica import HealthState, MemberHealth, Replica, name_of, unavailable_reason, voters_running
 
 WARN_AFTER_S: Final = 3.0  # every member catches up for a moment after a start or an election
 RESTART_SAFELY: Final = "restart one member at a time, each when `tauraft can-stop` agrees"
@@ -112,7 +112,7 @@ def warnings(replica: Replica) -> list[str]:
     said += of_health(replica)
     for member in sorted(membership.all_members()):
         said += _lacks(replica, member)
-    said += quota.warnings(replica)
+    said += quota.warnings(replica).values()
     said += replica.refusals.texts(with_age=True)
     said += replica.rivals.texts()
     said += [
@@ -125,6 +125,21 @@ def warnings(replica: Replica) -> list[str]:
     said += _pending_upgrades(replica)
     said += [_of_trial(replica, name, trial) for name, trial in replica.machine.system.trials.items()]
     return [text for text in said if text]
+
+
+def topics(replica: Replica) -> dict[str, str]:
+    """Return the topics of the warnings that `tauraft doctor` would otherwise repeat, by the text of each warning.
+
+    Doctor has findings of its own on these topics. A topic is a word, followed by a peer id if it concerns one member.
+    """
+    found = {text: topic for topic, text in quota.warnings(replica).items()}
+    for member in replica.raft.membership.all_members():
+        found |= dict.fromkeys(_lacks(replica, member), f"missing-plugin {member.peer_id}")
+    if replica.health.own().state is HealthState.DISK_FULL and replica.suspension is not None:
+        found[replica.suspension.reason] = f"disk-full {replica.peer_id}"
+    elif replica.raft.leader is None:
+        found[voters_running(replica)] = "no-leader"
+    return found
 
 
 def failures_tolerated(replica: Replica) -> int:

@@ -7,8 +7,9 @@ to keep the quorum.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from tauraft.addresses import plain
@@ -23,19 +24,28 @@ SLOW_SYNC_MS: Final = 20.0
 LITTLE_SPACE_BYTES: Final = 1 << 30
 FEW_DESCRIPTORS: Final = 1_024
 ONE_AT_A_TIME: Final = "one member at a time, each when `tauraft can-stop` agrees"
+_CHANGING_FIGURES: Final = r"\d+ %| \(last seen \d+ min ago\)"  # members measure these at different moments
 
 
 def examination(told: Sequence[Facts]) -> Examination:
     """Evaluate the facts about all members, including those that did not answer. Urgent findings come first."""
+    of_the_quota = quota_findings(told)
+    reported = {*of_the_quota, *(f"disk-full {one['peer_id']}" for one in told if _has_full_disk(one))}
+    if all(one.get("leader") is None for one in told):
+        reported.add("no-leader")
     findings = [
         *of_the_quorum(told),
         *_of_connections(told),
         *_of_nodes(told),
-        *quota_findings(told),
+        *of_the_quota.values(),
         *_of_plugins(told),
-        *_of_warnings(told),
+        *_of_warnings(told, reported),
     ]
     return Examination(tuple(_health(one) for one in told), tuple(sorted(findings, key=lambda one: not one.is_urgent)))
+
+
+def _has_full_disk(facts: Facts) -> bool:
+    return bool(facts.get("health", {}).get("state") == "disk-full")
 
 
 def _health(facts: Facts) -> MemberHealth:
@@ -69,19 +79,24 @@ def _of_connections(told: Sequence[Facts]) -> Iterator[Finding]:
         for other in answering:
             if other is one:
                 continue
-            where = ", ".join(map(plain, other["addresses"])) or "no address"
+            where = _where(other)
             if other["peer_id"] not in one["connected"]:
-                yield Finding(
-                    True,
-                    f"{one['name']} and {other['name']} are not connected",
-                    f"let {one['name']} connect to {where}",
-                )
+                advice = f"let {one['name']} connect to {where}"
+                if one["peer_id"] not in other["connected"]:
+                    if one["peer_id"] > other["peer_id"]:
+                        continue  # one finding covers both directions
+                    advice += f", and {other['name']} to {_where(one)}"
+                yield Finding(True, f"{one['name']} and {other['name']} are not connected", advice)
             elif other["addresses"] and set(other["addresses"]) <= set(one.get("out_of_reach", ())):
                 yield Finding(
                     False,
                     f"{one['name']} cannot connect to {other['name']}, only the other way round",
                     f"let it connect to {where}; if {other['name']} has another address there, add that to `peers`",
                 )
+
+
+def _where(facts: Facts) -> str:
+    return ", ".join(map(plain, facts["addresses"])) or "no address"
 
 
 def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
@@ -106,7 +121,7 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
                 f"the disk of {name} needs {one['sync_ms']:.0f} ms to make a write durable",
                 "every write waits for the disks of a majority of voters: use a faster disk, or a dedicated one",
             )
-        if one.get("free_bytes", LITTLE_SPACE_BYTES) < LITTLE_SPACE_BYTES:
+        if one.get("free_bytes", LITTLE_SPACE_BYTES) < LITTLE_SPACE_BYTES and not _has_full_disk(one):
             yield Finding(
                 True,
                 f"the disk of {name} has {one['free_bytes'] >> 20} MiB left",
@@ -114,7 +129,7 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
                 "free-space",
                 one["peer_id"],
             )
-        if "disk_problem" in one:
+        if "disk_problem" in one and not _has_full_disk(one):
             yield Finding(
                 True,
                 f"the disk of {name} {one['disk_problem']}",
@@ -166,12 +181,20 @@ def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:
         )
 
 
-def _of_warnings(told: Sequence[Facts]) -> Iterator[Finding]:
-    """Report the members' own status warnings, which include their advice. Identical warnings are merged."""
-    said = defaultdict[str, list[str]](list)
+def _of_warnings(told: Sequence[Facts], reported: Collection[str]) -> Iterator[Finding]:
+    """Report the members' own status warnings, which include their advice.
+
+    Warnings that differ only in their figures are merged. Those on a topic in ``reported`` are left out, because another
+    finding covers it (see ``administration.report.topics``).
+    """
+    said: dict[str, tuple[str, list[str]]] = {}
+    # Members of release 0.3.0 or earlier name no topics, but may send the same texts.
+    topics = {text: topic for one in told for text, topic in one.get("topics", {}).items()}
     for one in told:
-        for text in one.get("warnings", ()):
-            said[text].append(one["name"])
+        for text in dict.fromkeys(one.get("warnings", ())):
+            topic = topics.get(text, "")
+            if topic not in reported and topic.partition(" ")[0] not in reported:
+                said.setdefault(re.sub(_CHANGING_FIGURES, "", text), (text, []))[1].append(one["name"])
     answering = sum("error" not in one for one in told)
-    for text, names in said.items():
+    for text, names in said.values():
         yield Finding(False, text if len(names) == answering else f"{', '.join(names)}: {text}", "")

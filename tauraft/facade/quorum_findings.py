@@ -88,6 +88,8 @@ def _of_running(one: Facts, told: Sequence[Facts]) -> Finding | None:
     if state == "disk-full":
         return Finding(True, text, f"{FREE_SPACE}; the member resumes by itself", "free-space", peer_id)
     if state == "missing-plugin":
+        if any(f"missing-plugin {peer_id}" in other.get("topics", {}).values() for other in told):
+            return None  # a warning says the same, and also names the package
         advice = f"install the plugin there, and restart it when `tauraft can-stop {peer_id}` agrees"
         return Finding(False, text, advice, "", peer_id)
     is_leader = any(other.get("leader") == peer_id for other in told)

@@ -5,7 +5,7 @@ A state that is merely close to its limit is one of the members' status warnings
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tauraft.limits import QUOTA_URGENT_PERCENT
@@ -13,29 +13,30 @@ from tauraft.typed import format_size
 from tauraft.types import Finding
 
 
-def quota_findings(told: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
-    """Report if the quota is used up, or if no quota keeps the state within the members' memory."""
+def quota_findings(told: Sequence[Mapping[str, Any]]) -> dict[str, Finding]:
+    """Report if the quota is used up ("quota"), or if no quota keeps the state within the members' memory ("memory")."""
+    found: dict[str, Finding] = {}
     answers = [one for one in told if "quota" in one]
     if not answers:
-        return
+        return found
     # The leader has the newest state. Below level 3, each member knows only its own memory.
     newest = max(answers, key=lambda one: one.get("leader") == one["peer_id"])["quota"]
     capacity_bytes = min(filter(None, [one["quota"]["capacity_bytes"] for one in answers]), default=None)
     used_bytes, quota_bytes = newest["used_bytes"], newest["quota_bytes"]
     if quota_bytes is not None and 100 * used_bytes >= QUOTA_URGENT_PERCENT * quota_bytes:
-        yield Finding(
+        found["quota"] = Finding(
             True,
             f"the state has all but used up its memory quota of {format_size(quota_bytes)}, so writes that add data fail",
             "`tauraft quota` shows which tables use the space: delete data, or give the members more memory and raise "
             "the quota with `tauraft set-quota`",
         )
     if capacity_bytes is None or (quota_bytes is not None and quota_bytes <= capacity_bytes):
-        return
+        return found
     is_urgent = used_bytes >= capacity_bytes
     if quota_bytes is None and newest["was_chosen"] and not is_urgent:
-        return  # an operator has turned the quota off
+        return found  # an operator has turned the quota off
     limit = "there is no quota" if quota_bytes is None else f"the quota is {format_size(quota_bytes)}"
-    yield Finding(
+    found["memory"] = Finding(
         is_urgent,
         f"the smallest member's memory can safely hold a state of {format_size(capacity_bytes)}, but {limit}, and the "
         f"state has {format_size(used_bytes)}",
@@ -43,3 +44,4 @@ def quota_findings(told: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
         if is_urgent
         else "run `tauraft set-quota auto`, which needs cluster level 3, to keep writes from exhausting the memory",
     )
+    return found

@@ -4,7 +4,7 @@ from tauraft.replica.authority import Authority, refusal, refused_to, refused_to
 from tauraft.replica.clock import Clock
 from tauraft.replica.coalescer import Coalescer
 from tauraft.replica.health import HealthState, MemberHealth, spare_voters
-from tauraft.replica.leaderless import name_of, unavailable_reason
+from tauraft.replica.leaderless import name_of, unavailable_reason, voters_running
 from tauraft.replica.opening import open_replica
 from tauraft.replica.pacer import Timing
 from tauraft.replica.progress import Progress
@@ -18,6 +18,6 @@ from tauraft.replica.upkeep import Whereabouts
 
 __all__ = [
     "Authority", "Clock", "Coalescer", "HealthState", "LeaderInfo", "MemberHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
-    "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason",
+    "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason", "voters_running",
     "refused_to_delegate", "watch_refusal",
 ]  # fmt: skip

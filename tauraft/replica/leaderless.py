@@ -25,13 +25,22 @@ def unavailable_reason(replica: Replica) -> str:
     membership = replica.raft.membership
     if replica.me not in membership.all_members():
         return "waiting: this node is no longer a member; it was removed from the cluster and has not been readmitted"
-    voters = sorted(membership.voters)
-    away = [member for member in voters if member != replica.me and not replica.is_connected(member.peer_id)]
-    blockers = _possible_blockers(replica, [member for member in voters if member not in away])
+    running = sorted(membership.voters.difference(_voters_away(replica)))
+    return voters_running(replica) + _possible_blockers(replica, running)
+
+
+def voters_running(replica: Replica) -> str:
+    """Say how many voters a replica without a leader can reach, and name the others."""
+    count, away = len(replica.raft.membership.voters), _voters_away(replica)
     if not away:
-        return f"waiting: all members are running, but no leader has been elected yet{blockers}"
+        return "waiting: all members are running, but no leader has been elected yet"
     names = ", ".join(name_of(replica, member) for member in away)
-    return f"waiting: {len(voters) - len(away)} of {len(voters)} members running ({names} not reachable){blockers}"
+    return f"waiting: {count - len(away)} of {count} members running ({names} not reachable)"
+
+
+def _voters_away(replica: Replica) -> list[Member]:
+    voters = sorted(replica.raft.membership.voters)
+    return [member for member in voters if member != replica.me and not replica.is_connected(member.peer_id)]
 
 
 def _possible_blockers(replica: Replica, running: list[Member]) -> str:

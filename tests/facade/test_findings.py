@@ -135,3 +135,34 @@ def test_the_wrong_clock_is_blamed_even_if_it_is_that_of_the_examining_node() ->
 def test_a_failed_disk_probe_is_a_finding() -> None:
     told = [member("a"), member("b"), member("c", disk_problem="refused a test write")]
     assert [one.text for one in examination(told).findings] == ["the disk of c refused a test write"]
+
+
+def warns(text: str, topic: str) -> dict[str, Any]:
+    return {"warnings": [text], "topics": {text: topic}}
+
+
+def used(percent: int) -> dict[str, Any]:
+    quota = {"used_bytes": percent, "quota_bytes": 100, "capacity_bytes": None, "was_chosen": True}
+    return warns(f"the state uses {percent} % of its quota", "quota") | {"quota": quota}
+
+
+FULL = {"health": health("disk-full"), "free_bytes": 0, "disk_problem": "cannot be written", "is_voter": False}
+LACKS = warns("c lacks acme", "missing-plugin c")
+
+
+@pytest.mark.parametrize(
+    ("told", "said"),
+    [
+        ([member("a"), member("b", connected=["a"]), member("c", connected=["a"])], "b and c are not connected"),
+        ([member(name, leader=None, **warns("waiting", "no-leader")) for name in "abc"], "no member leads"),
+        ([member("a"), member("b"), member("c", leader=None, **warns("waiting", "no-leader"))], "c: waiting"),
+        ([member("a"), member("b"), member("c", **FULL, **warns("no space", "disk-full c"))], "c is disk-full"),
+        ([member("a", **LACKS), member("b", **LACKS), member("c", health=health("missing-plugin", works=True), **LACKS)], "c lacks acme"),
+        ([member("a", **used(86)), member("b", **used(85)), member("c", **used(85))], "the state uses 86 %"),
+        ([member(name, **used(100)) for name in "abc"], "the state has all but used up"),
+        ([member("a", warnings=["x"]), member("b", warnings=["x (last seen 2 min ago)"]), member("c")], "a, b: x"),
+    ],
+)  # fmt: skip
+def test_one_problem_makes_one_finding(told: list[dict[str, Any]], said: str) -> None:
+    [finding] = examination(told).findings
+    assert finding.text.startswith(said)
