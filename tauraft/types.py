@@ -118,7 +118,8 @@ class Status:
     ``hosts`` and ``disks`` count the distinct hosts and disks that the voters use. ``plugins`` maps each state machine
     to its active version. ``level`` is the cluster's feature level, which determines how log entries are applied. It
     rises once all members run a release that supports a higher level. ``failures_tolerated`` is the number of voters
-    that can still fail while writes work, or None if the node runs release 0.3.0 or earlier.
+    that can still fail while writes work, or None if the node runs release 0.3.0 or earlier. ``stop_reserved_s`` is
+    how much longer this node counts as stopped because of ``can_stop(reserve=True)``, or 0 if it has no reservation.
     """
 
     namespace: str
@@ -140,6 +141,7 @@ class Status:
     failures_tolerated: int | None = None
     used_bytes: int | None = None  # the size of the state (see ``Quota``), or None if the node's release lacks it
     quota_bytes: int | None = None  # None if there is no quota
+    stop_reserved_s: float = 0.0
 
     @property
     def plugins_of_others(self) -> dict[str, int]:

@@ -70,11 +70,11 @@ class Administration:
     def __init__(self, replica: Replica, around: Surroundings = ALONE) -> None:
         self._replica, self._around = replica, around
         self.backups = Backups(replica, around)
-        reservations = Reservations(replica.clock_ns)
+        reservations = self._reservations = Reservations(replica.clock_ns)
         self.stopping = Stopping(replica, around, reservations)
         membership = MembershipChanges(replica, around, reservations)
         self.add = membership.add
-        healing, examination = Healing(replica, around), Examination(replica, around)
+        healing, examination = Healing(replica, around), Examination(replica, around, reservations)
         self._calls: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
             "status": self._status,
             "members": self._members,
@@ -143,7 +143,7 @@ class Administration:
         return answer
 
     async def _status(self, arguments: dict[str, Any]) -> Any:
-        return report.status(self._replica)
+        return report.status(self._replica) | {"stop_reserved_s": self._reservations.remaining_s()}
 
     async def _members(self, arguments: dict[str, Any]) -> Any:
         return report.members(self._replica)

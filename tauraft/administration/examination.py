@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias
 import trio
 
 from tauraft.administration import quota, report
+from tauraft.administration.reservations import Reservations
 from tauraft.administration.surroundings import Surroundings
 from tauraft.administration.waiting import poll_until
 from tauraft.core import Member
@@ -30,7 +31,8 @@ Facts: TypeAlias = dict[str, Any]
 
 
 class Examination:
-    def __init__(self, replica: Replica, around: Surroundings) -> None:
+    def __init__(self, replica: Replica, around: Surroundings, reservations: Reservations) -> None:
+        self._reservations = reservations
         self._replica, self._clock, self._around = replica, replica.clock, around
 
     async def examine(self, arguments: Facts) -> Facts:
@@ -46,6 +48,7 @@ class Examination:
             "connected": [member.peer_id for member in others if replica.is_connected(member.peer_id)],
             "warnings": [text for text in report.warnings(replica) if text not in of_health],
             "topics": report.topics(replica),
+            "stop_reserved_s": self._reservations.remaining_s(),
             "quota": quota.facts(replica),
             "slow_handlers": [
                 {"plugin": plugin, "handler": handler, "calls": calls.count, "longest_s": calls.longest_ns / 1e9}

@@ -51,10 +51,12 @@ def status(target: Target) -> None:
             found = client.status()
     theirs = ", ".join(f"{name} {version}" for name, version in found.plugins_of_others.items())
     quota = "none" if found.quota_bytes is None else format_size(found.quota_bytes)
+    reserved = f"reserved  this node counts as stopped until it restarts, or for {found.stop_reserved_s:.0f} s"
     lines = [
         f"{found.namespace}  cluster {found.cluster_id[:12]}  term {found.term}",
         f"leader    {_in_words(found.leader) if found.leader else 'none'}",
         f"this node {found.state}  {found.peer_id}",
+        *([reserved] if found.stop_reserved_s else []),
         f"members   {len(found.members)} on {found.hosts} host(s), {found.disks} disk(s)",
         *([] if found.failures_tolerated is None else [f"health    {_health_in_words(found)}"]),
         f"commit    {found.commit_index}  applied {found.applied_index}  revision {found.revision}  level {found.level}",

@@ -141,6 +141,12 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
                 f"{name} may open only {one['descriptors']} files and connections",
                 f"raise `ulimit -n` to {FEW_DESCRIPTORS} or more, and restart {ONE_AT_A_TIME}",
             )
+        if one.get("stop_reserved_s"):
+            yield Finding(
+                False,
+                f"{name} is about to be stopped: `tauraft can-stop --reserve` has reserved that",
+                f"checks for other members count it as stopped until it has restarted, or for {one['stop_reserved_s']:.0f} s",
+            )
         if one["is_open"]:
             yield Finding(
                 True,

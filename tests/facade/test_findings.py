@@ -52,6 +52,7 @@ def test_of_a_cluster_that_is_well_nothing_is_found() -> None:
         ([member("a"), member("b", sync_ms=40.0), member("c")], "the disk of b needs 40 ms to make a write durable", False),
         ([member("a"), member("b", free_bytes=5 << 20), member("c")], "the disk of b has 5 MiB left", True),
         ([member("a"), member("b", descriptors=256), member("c")], "b may open only 256 files and connections", False),
+        ([member("a"), member("b", stop_reserved_s=9.0), member("c")], "b is about to be stopped: `tauraft can-stop --reserve` has reserved that", False),
         ([member("a", is_open=True), member("b"), member("c")], "a has no key, so anyone who can reach it may write and join the cluster", True),
         ([member("a", release="1.1"), member("b"), member("c")], "the members run different releases: 1.0 on b, c; 1.1 on a", False),
         ([member("a", warnings=["x"]), member("b", warnings=["x"]), member("c")], "a, b: x", False),

@@ -12,6 +12,7 @@ from tauraft.administration.quorum_safety import Standing, Standings, objection_
 from tauraft.administration.reservations import RESERVATION_NS, Reservations
 from tauraft.core import Member, Membership, MembershipChange, Step, StepKind, apply_change
 from tauraft.errors import Refused
+from tauraft.facade.status import status_of
 from tauraft.replica import health
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tests.replica.test_membership import serves
@@ -253,6 +254,23 @@ def test_a_reservation_survives_a_change_of_leader_and_holds_back_removals() -> 
         assert f"{reserved.peer_id} is about to be stopped" in (await can_stop(first))["reason"]
         with pytest.raises(Refused, match="about to be stopped"):
             await remove(second, first)
+
+    run_world(1, story)
+
+
+def test_the_status_and_doctor_show_a_reservation_until_it_expires() -> None:
+    async def story(world: World) -> None:
+        leader, _, reserved = await started(world)
+
+        async def shown() -> tuple[bool, int]:
+            status = status_of(await reserved.administration.call("status", {}))
+            told = await leader.administration.call("examine_all", {})
+            return status.stop_reserved_s > 0, sum(one["stop_reserved_s"] > 0 for one in told)
+
+        await can_stop(reserved, reserve=True)
+        assert await shown() == (True, 1)
+        await trio.sleep(1.1 * RESERVATION_NS / 1e9)
+        assert await shown() == (False, 0)
 
     run_world(1, story)
 
