@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from tauraft.cli import Output, Target, format_table, pass_client, pass_target, to_json
+from tauraft.cli.output import print_notice
 from tauraft.cli.target import Seconds
+from tauraft.errors import NoLeader, Refused
 from tauraft.facade.status import status_of
 from tauraft.names import SHORT_ID_LENGTH, peer_id_named
 from tauraft.typed import format_size
@@ -21,9 +23,10 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.2
 TRANSFER_POLLS: Final = 25
+NO_STATUS_YET: Final = "this node is running, but does not serve a cluster yet"
 
 
-def _ask_local_node(target: Target, method: str) -> Any:
+def _ask_local_node(target: Target, method: str, on_waiting: Callable[[str], object]) -> Any:
     """Call this host's node without starting a client.
 
     Return None if the node does not answer, or if the options name another node's address.
@@ -37,18 +40,33 @@ def _ask_local_node(target: Target, method: str) -> Any:
     if target.addresses or options.addresses:
         return None
     directory = options.data_dir or default_data_directory(namespace)
-    return ask_node(directory, namespace, method, "tauraft cli", target.timeout)
+    return ask_node(directory, namespace, method, "tauraft cli", target.timeout, on_waiting)
+
+
+def _read_status(target: Target) -> Status:
+    """Return the node's status. If the node has none yet, report at once what it waits for, and wait with it."""
+    reasons: list[str] = []
+    if (told := _ask_local_node(target, "status", reasons.append)) is not None:
+        return status_of(told)
+    if reasons and not target.as_json:
+        print_notice(f"tauraft: {NO_STATUS_YET} ({reasons[-1]})")
+    try:
+        with target.client(stale=True) as client:
+            return client.status()
+    except NoLeader:
+        reasons.clear()
+        if (told := _ask_local_node(target, "status", reasons.append)) is not None:
+            return status_of(told)
+        if not reasons:
+            raise
+        raise NoLeader(f"after {target.timeout:g} s, {NO_STATUS_YET} ({reasons[-1]})") from None
 
 
 @click.command()
 @pass_target
 def status(target: Target) -> None:
     """Show the state of the cluster as one node sees it."""
-    if (told := _ask_local_node(target, "status")) is not None:
-        found = status_of(told)
-    else:
-        with target.client(stale=True) as client:
-            found = client.status()
+    found = _read_status(target)
     theirs = ", ".join(f"{name} {version}" for name, version in found.plugins_of_others.items())
     quota = "none" if found.quota_bytes is None else format_size(found.quota_bytes)
     reserved = f"reserved  this node counts as stopped until it restarts, or for {found.stop_reserved_s:.0f} s"
@@ -102,8 +120,6 @@ def members(client: Client) -> Output:
 
 def _named(found: Sequence[Member], name: str, shortest: int = SHORT_ID_LENGTH) -> Member:
     """Return the member that the user calls ``name``. Raises ``Refused`` unless exactly one matches."""
-    from tauraft.errors import Refused
-
     peer_id = peer_id_named(name, {member.peer_id: (member.label, member.host) for member in found}, shortest)
     if peer_id is None:
         why = f"no members have {name!r} as their id, label or host; nothing was done: see `tauraft members`"
@@ -180,8 +196,6 @@ def transfer_leadership(client: Client, member: str | None) -> Output:
 
     MEMBER is a peer id, or the short id, label or host that `members` shows.
     """
-    from tauraft.errors import Refused
-
     before = client.members()
     wanted = None if member is None else _named(before, member).peer_id
     client.transfer_leadership(wanted)

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgpack
 
+from tauraft import errors
 from tauraft.protocol import PROTOCOLS, Call, Failed, Hello, Response, Welcome, decode_to_client, encode
 from tauraft.transport.frames import FrameSplitter, Kind, MalformedStream, packed
 from tauraft.transport.socket_file import SERVED, peer_credentials, short_path
@@ -21,10 +22,18 @@ from tauraft.transport.socket_file import SERVED, peer_credentials, short_path
 TIMEOUT_S: Final = 1.0
 
 
-def ask_node(directory: str, namespace: str, method: str, label: str, timeout_s: float = TIMEOUT_S) -> Any:
+def ask_node(
+    directory: str,
+    namespace: str,
+    method: str,
+    label: str,
+    timeout_s: float = TIMEOUT_S,
+    on_waiting: Callable[[str], object] = lambda reason: None,
+) -> Any:
     """Call ``method`` on the node that owns ``directory``, and return its answer, or None if anything fails.
 
-    The method must be read-only and take no arguments.
+    The method must be read-only and take no arguments. If the node runs but has no replica yet, for example because it
+    has not joined a cluster, ``on_waiting`` is called with the node's explanation.
     """
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
@@ -33,7 +42,7 @@ def ask_node(directory: str, namespace: str, method: str, label: str, timeout_s:
                 sock.connect(path)
             if peer_credentials(sock)[0] != os.geteuid():
                 return None
-            return _ask(sock, namespace, method, label)
+            return _ask(sock, namespace, method, label, on_waiting)
     except (OSError, ValueError, MalformedStream):  # A malformed message raises ValueError.
         return None
 
@@ -50,7 +59,7 @@ def is_listening(directory: str) -> bool:
     return True
 
 
-def _ask(sock: socket.socket, namespace: str, method: str, label: str) -> Any:
+def _ask(sock: socket.socket, namespace: str, method: str, label: str, on_waiting: Callable[[str], object]) -> Any:
     splitter = FrameSplitter()
     sock.sendall(packed(msgpack.packb([PROTOCOLS[0], namespace, {}, ""]), Kind.HELLO))
     while not splitter.control:
@@ -60,12 +69,19 @@ def _ask(sock: socket.socket, namespace: str, method: str, label: str) -> Any:
     if msgpack.unpackb(splitter.control[0][1])[0] != SERVED:
         return None
     sock.sendall(packed(encode(Hello(PROTOCOLS[0], label, socket.gethostname(), os.getpid()))))
+    is_welcomed = False
     for frame in _frames(sock, splitter):
         match decode_to_client(frame):
             case Welcome():
+                is_welcomed = True
                 sock.sendall(packed(encode(Call(1, method, {}))))
             case Response(1, _, data):
                 return msgpack.unpackb(data, use_list=False)
+            case Failed(request=0) if is_welcomed:
+                pass  # The replica explains why it has no leader, and still answers the call.
+            case Failed(request=0, error=reason):
+                on_waiting(str(errors.decode(reason)))
+                return None
             case Failed():
                 return None
             case _:

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from tauraft import Client
 from tauraft.cli.main import main
 from tauraft.client import one_call
 from tauraft.facade.status import status_of
+from tests.cluster.harness import eventually
 from tools.quick_python import QuickPython, run
 
 NAMESPACE = "/raft/commands"
@@ -552,6 +554,20 @@ def test_where_the_answer_does_not_come_at_once_there_is_none(shell: Shell, tmp_
     directory = str(shell.data_dir) if namespace != NAMESPACE else str(tmp_path)
     assert one_call.ask_node(directory, namespace, "status", "test") is None
     assert one_call.ask_node(str(shell.data_dir), NAMESPACE, "no such call", "test") is None
+
+
+def test_the_status_of_a_node_that_has_not_joined_says_what_it_waits_for(tmp_path: Path) -> None:
+    shell, reasons = Shell(tmp_path), list[str]()
+    up = ["up", NAMESPACE, "--preset", "local", "--expect", "3", "--data-dir", str(shell.data_dir)]
+    with subprocess.Popen([sys.executable, "-m", "tauraft", *up], env=shell.environment, cwd=tmp_path) as node:
+        try:
+            ask = partial(one_call.ask_node, str(shell.data_dir), NAMESPACE, "status", "test", 1, reasons.append)
+            eventually(lambda: ask() or reasons, "the node says what it waits for")
+            done = shell.run("--timeout", "0.2", "status")
+        finally:
+            node.kill()
+    assert (done.returncode, done.stdout) == (3, "")
+    assert "does not serve a cluster yet (waiting: " in done.stderr
 
 
 MOVING = ("commit_index", "applied_index", "revision", "used_bytes")  # a client's session writes
