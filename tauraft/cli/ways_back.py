@@ -31,6 +31,9 @@ def backup(target: Target, file: str) -> None:
     FILE is a path, `-` for stdout, or a URL such as s3://bucket/app.tar, which needs tauraft[fsspec] and s3fs. The
     backup holds the whole state at one revision. An existing file is replaced only when the backup is complete. The
     backup is not encrypted, so protect it like the cluster's key.
+
+    With --stale, this also works without a leader. The backup then has what the node has applied, and may lack
+    acknowledged writes.
     """
     with target.client() as client, written(file) as out:
         size = 0

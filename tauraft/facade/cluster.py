@@ -264,8 +264,11 @@ class AsyncAdministration(AsyncPrimitives):
         The backup is of one revision, and includes every write that was acknowledged before the first chunk was
         requested. The cluster keeps serving meanwhile. The file is not encrypted, so protect it as you protect the
         cluster's key. If this raises ``Unavailable`` or ``Refused``, the file is incomplete.
+
+        A client with ``stale=True`` also gets a backup while there is no leader. That backup has what the connected
+        node has applied, so it may lack acknowledged writes.
         """
-        told: dict[str, Any] = {}
+        told = await self._begin_backup()
         while "id" not in told:
             told = await self._caller.call("begin_backup", told, None)
         offset = 0
@@ -274,6 +277,24 @@ class AsyncAdministration(AsyncPrimitives):
             piece: bytes = await self._caller.call("read_backup", asked, None)
             yield piece
             offset += len(piece)
+
+    async def _begin_backup(self) -> Mapping[str, Any]:
+        """Return the node's first answer about a backup, or the arguments that ask it for one without a leader."""
+        try:
+            if not await self._is_stale_and_leaderless():
+                told: Mapping[str, Any] = await self._caller.call("begin_backup", {}, None)
+                return told
+        except errors.Unavailable:
+            if not await self._is_stale_and_leaderless():  # The leader may have been lost during the call.
+                raise
+        # A request that names a log index needs no confirmation from a leader, in any release.
+        index = (await self.status()).applied_index
+        if not index:
+            raise errors.NoLeader("there is no leader, and this node has applied nothing that could be backed up")
+        return {"index": index}
+
+    async def _is_stale_and_leaderless(self) -> bool:
+        return self._caller.only_reads and (await self.status()).leader is None
 
 
 class AsyncCluster(AsyncAdministration):

@@ -150,6 +150,7 @@ def test_with_the_majority_lost_the_last_member_tells_its_status_and_gives_what_
             "it says why nothing is written",
         )
         assert len(client.kv.keys()) == 20 and client.sql("SELECT count(*) FROM kv")[0][0] == 20
+        assert b"".join(client.backup())
         client.close()
 
 
