@@ -81,6 +81,7 @@ from tauraft.protocol.system import (
     Dissolve,
     EndRest,
     ExpireSession,
+    ForgetMember,
     Keep,
     KeepAlive,
     Open,
@@ -457,6 +458,8 @@ class Machine(DelegationRunner):
                 self.revision += 1
                 self._in_own_scope(lambda: self._note_announced(message.peer_id, row))
                 self._events.append(SessionEvent("announced", 0))
+            case ForgetMember():
+                self._in_own_scope(lambda: self.system.forget_member(message.peer_id))
             case UseToken():
                 self.revision += 1
                 self._in_own_scope(lambda: self.system.note_token(message, self.wall_ns // 1_000_000_000))

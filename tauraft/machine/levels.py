@@ -33,6 +33,7 @@ SHARES_HEALTH: Final = 3  # a member that announces this level sends health fram
 HAS_QUOTA: Final = 3  # the commands ``SetQuota``, ``AdaptQuota`` and ``ReportMemory``
 RESTS_SESSIONS: Final = 3  # the commands ``Rest`` and ``EndRest``
 DELEGATES: Final = 3  # the commands in ``protocol.delegation``: detached sessions and request ids
+FORGETS_MEMBERS: Final = 3  # the command ``ForgetMember``
 NEWEST: Final = 3
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

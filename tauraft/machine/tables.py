@@ -224,6 +224,12 @@ class System(FSM, name=SYSTEM, version=1):
         if len(self.wall_steps) > MAX_WALL_STEPS:
             del self.wall_steps[next(iter(self.wall_steps))]
 
+    def forget_member(self, peer_id: str) -> None:
+        """Delete a former member's rows. Its entry in ``lasting_learners`` stays, because it applies if it returns."""
+        self.replicas.pop(peer_id, None)
+        self.memory.pop(peer_id, None)
+        self.forget_retired()
+
     def forget_retired(self) -> None:
         """Remove the records of retired plugins that are no longer installed on any member."""
         installed = {name for row in self.replicas.values() for name, _, _ in row.supported}

@@ -234,6 +234,16 @@ class Announce(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
+class ForgetMember(Command[None], fsm=SYSTEM):
+    """Deletes what a former member reported with ``Announce`` and ``ReportMemory``. Requires cluster level 3.
+
+    If that peer joins again, it finds its rows missing and reports them again.
+    """
+
+    peer_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class UseToken(Command[None], fsm=SYSTEM):
     """Records that ``peer_id`` has used a join token, unless ``uses`` other peers have already done so (SAFETY 35).
 
@@ -309,6 +319,7 @@ UNATTENDED = (
     Keep,
     Dissolve,
     Announce,
+    ForgetMember,
     UseToken,
     SetQuota,
     AdaptQuota,

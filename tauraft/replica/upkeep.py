@@ -1,8 +1,8 @@
 """Decides which periodic maintenance a replica has to do. It is consulted at each tick.
 
 Every replica announces its addresses and supported plugins, and takes part in trial upgrades. The leader also activates
-the plugins that every voter can run, promotes learners that have caught up, replaces dead voters, and removes members
-that have been unreachable for a long time.
+the plugins that every voter can run, promotes learners that have caught up, replaces dead voters, removes members
+that have been unreachable for a long time, and deletes the rows of former members.
 
 This module does no I/O. It reads the applied state and Raft's state and returns what is due (``commands``, ``change``),
 which the replica then proposes. A task stays due until the applied state shows that it is done, so a lost proposal is
@@ -20,7 +20,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import AWAITED, Machine, ReplicaRow, Trials, TrialState, encode_fields, judge, levels
 from tauraft.names import SYSTEM
-from tauraft.protocol.system import Activate, Announce, Describe, Resume, TryVersion
+from tauraft.protocol.system import Activate, Announce, Describe, ForgetMember, Resume, TryVersion
 from tauraft.records import dataclass
 from tauraft.replica.health import HealthState
 from tauraft.replica.health_monitor import HealthMonitor
@@ -126,6 +126,7 @@ class Upkeep:
             activations = self._due_activations()
             self._awaits_plugins |= any(isinstance(step, Activate | Resume) for step in activations)
             due += activations
+            due += self._former_members()
         descriptions = self._due_descriptions()
         self._awaits_plugins |= bool(descriptions)
         if descriptions and self._machine.applied_term == self._raft.term:  # Otherwise the log may have them already.
@@ -224,6 +225,15 @@ class Upkeep:
         if not due:
             self._none_due_at = looked_at
         return due
+
+    def _former_members(self) -> list[ForgetMember]:
+        """Return a command for each peer that has rows but was removed, or belonged to the cluster of a backup."""
+        machine = self._machine
+        if machine.level < levels.FORGETS_MEMBERS:
+            return []
+        members = self._raft.membership.all_members() | machine.membership.all_members()
+        known = machine.system.replicas.rows.keys() | machine.system.memory.rows.keys()
+        return [ForgetMember(peer_id) for peer_id in sorted(known - {member.peer_id for member in members})]
 
     def _due_descriptions(self) -> list[Describe]:
         """Return a ``Describe`` command for each plugin whose installed schema adds something to the stored schema.

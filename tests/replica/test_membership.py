@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from tauraft.errors import NotLeader, Refused
+from tauraft.machine.tables import MemoryRow
 from tauraft.simulator.world import World, run_world
 from tauraft_primitives.kv.messages import Put
 
@@ -119,5 +120,26 @@ def test_leadership_is_not_handed_to_a_voter_that_is_gone() -> None:
         await trio.sleep(3)
         await leader.administration.call("transfer_leadership", {})
         await world.wait_until(lambda: world.leader is other, 2)
+
+    run_world(1, story)
+
+
+@pytest.mark.parametrize("level", [2, 3])
+@pytest.mark.parametrize("removes_leader", [False, True])
+def test_the_rows_of_a_removed_member_are_deleted_from_level_3_on(level: int, removes_leader: bool) -> None:
+    async def story(world: World) -> None:
+        for node in world.nodes:
+            node.memory, node.newest_level = MemoryRow(1 << 30, 1), level
+        world.start_all()
+        await trio.sleep(10)
+        leader = await world.wait_for_leader()
+        removed = leader if removes_leader else next(node for node in world.nodes if node is not leader)
+        assert (removed.peer_id in leader.replica.machine.system.memory) == (level == 3)
+        await leader.administration.call("remove_server", {"peer_id": removed.peer_id})
+        await trio.sleep(10)
+        others = {node.peer_id: node.replica.machine.system for node in world.nodes if node is not removed}
+        for system in others.values():
+            assert set(system.replicas) == {*others, *([removed.peer_id] if level == 2 else [])}
+            assert set(system.memory) == (set(others) if level == 3 else set())
 
     run_world(1, story)
