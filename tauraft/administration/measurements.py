@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from tauraft.administration import quota, report
 from tauraft.core import Role
-from tauraft.replica import HealthState, MemberHealth, Replica
+from tauraft.replica import HealthState, ObservedHealth, Replica
 from tauraft.types import Sample
 
 
@@ -67,7 +67,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         yield Sample(sample.name, sample.kind, sample.value, tuple(sorted(sample.labels + labels)))
 
 
-def _of_health(prefix: str, health: MemberHealth, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:
+def _of_health(prefix: str, health: ObservedHealth, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:
     # Every state has a sample, so that a series does not vanish when the state changes.
     for state in HealthState:
         yield Sample(f"{prefix}_health", "gauge", float(state is health.state), (*labels, ("state", state.value)))

@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 from tauraft.core import Member, Membership
 from tauraft.records import dataclass
-from tauraft.replica import HealthState, MemberHealth, spare_voters
+from tauraft.replica import HealthState, ObservedHealth, spare_voters
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class Standing:
     """
 
     name: str
-    health: MemberHealth
+    health: ObservedHealth
     is_confirmed: bool = True
     reserved_s: float = 0.0
     cut_off_from: frozenset[str] = frozenset()

@@ -14,7 +14,7 @@ from tauraft.administration import quota
 from tauraft.core import Member, Role
 from tauraft.machine import Trial, TrialState, judge, levels
 from tauraft.names import SYSTEM
-from tauraft.replica import HealthState, MemberHealth, Replica, name_of, unavailable_reason, voters_running
+from tauraft.replica import HealthState, ObservedHealth, Replica, name_of, unavailable_reason, voters_running
 
 WARN_AFTER_S: Final = 3.0  # every member catches up for a moment after a start or an election
 RESTART_SAFELY: Final = "restart one member at a time, each when `tauraft can-stop` agrees"
@@ -157,7 +157,7 @@ def of_health(replica: Replica) -> list[str]:
     return said
 
 
-def _is_worth_a_warning(replica: Replica, member: Member, health: MemberHealth) -> bool:
+def _is_worth_a_warning(replica: Replica, member: Member, health: ObservedHealth) -> bool:
     is_me, is_lasting = member == replica.me, max(health.since_s, health.lag_s) >= WARN_AFTER_S
     match health.state:
         case HealthState.HEALTHY:

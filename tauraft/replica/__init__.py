@@ -3,7 +3,7 @@
 from tauraft.replica.authority import Authority, refusal, refused_to, refused_to_delegate, watch_refusal
 from tauraft.replica.clock import Clock
 from tauraft.replica.coalescer import Coalescer
-from tauraft.replica.health import HealthState, MemberHealth, spare_voters
+from tauraft.replica.health import HealthState, ObservedHealth, spare_voters
 from tauraft.replica.leaderless import name_of, unavailable_reason, voters_running
 from tauraft.replica.opening import open_replica
 from tauraft.replica.pacer import Timing
@@ -17,7 +17,7 @@ from tauraft.replica.snapshots import SnapshotMover, run_at_once
 from tauraft.replica.upkeep import Whereabouts
 
 __all__ = [
-    "Authority", "Clock", "Coalescer", "HealthState", "LeaderInfo", "MemberHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
+    "Authority", "Clock", "Coalescer", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason", "voters_running",
     "refused_to_delegate", "watch_refusal",
 ]  # fmt: skip

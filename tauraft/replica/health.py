@@ -14,6 +14,7 @@ from typing import Final
 
 from tauraft.core import Member, Membership
 from tauraft.records import dataclass
+from tauraft.typed import format_size
 
 
 class HealthState(StrEnum):
@@ -29,7 +30,7 @@ class HealthState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class MemberHealth:
+class ObservedHealth:
     """The health of one member, as one replica knows it.
 
     Attributes:
@@ -62,38 +63,39 @@ class MemberHealth:
             return self.reason
         if not self.lag_bytes:  # a follower cannot know the size of entries that it has not received
             return f"{self.reason} ({self.lag_s:.0f} s behind)"
-        size = f"{self.lag_bytes / (1 << 20):.1f} MiB" if self.lag_bytes >> 17 else f"{self.lag_bytes} bytes"
-        return f"{self.reason} ({size} and {self.lag_s:.0f} s behind)"
+        return f"{self.reason} ({format_size(self.lag_bytes)} and {self.lag_s:.0f} s behind)"
 
 
-HEALTHY: Final = MemberHealth(HealthState.HEALTHY, "", counts_for_quorum=True, is_ready=True, is_progressing=True)
-SLOW_DISK: Final = MemberHealth(
+HEALTHY: Final = ObservedHealth(HealthState.HEALTHY, "", counts_for_quorum=True, is_ready=True, is_progressing=True)
+SLOW_DISK: Final = ObservedHealth(
     HealthState.SLOW, "has a slow disk", counts_for_quorum=True, is_ready=True, is_progressing=True
 )
-APPLIES_SLOWLY: Final = MemberHealth(
+APPLIES_SLOWLY: Final = ObservedHealth(
     HealthState.SLOW, "stores entries in time but applies them slowly", counts_for_quorum=True, is_progressing=True
 )
-FALLEN_BEHIND: Final = MemberHealth(HealthState.SLOW, "does not keep up with the writes", is_progressing=True)
-STUCK: Final = MemberHealth(HealthState.SLOW, "answers heartbeats but stores no entries")
-CANNOT_COMMIT: Final = MemberHealth(
+FALLEN_BEHIND: Final = ObservedHealth(HealthState.SLOW, "does not keep up with the writes", is_progressing=True)
+STUCK: Final = ObservedHealth(HealthState.SLOW, "answers heartbeats but stores no entries")
+CANNOT_COMMIT: Final = ObservedHealth(
     HealthState.SLOW,
     "is waiting for a majority to store the newest entries",
     counts_for_quorum=True,
     is_progressing=True,
 )
-CATCHING_UP: Final = MemberHealth(HealthState.CATCHING_UP, "is catching up", is_progressing=True)
-RECEIVES_SNAPSHOT: Final = MemberHealth(HealthState.CATCHING_UP, "is receiving a snapshot", is_progressing=True)
-NOT_CATCHING_UP: Final = MemberHealth(HealthState.CATCHING_UP, "needs to catch up but makes no progress")
-DISK_FULL: Final = MemberHealth(HealthState.DISK_FULL, "stores nothing, because its disk is full")
-MISSING_PLUGIN: Final = MemberHealth(
+CATCHING_UP: Final = ObservedHealth(HealthState.CATCHING_UP, "is catching up", is_progressing=True)
+RECEIVES_SNAPSHOT: Final = ObservedHealth(HealthState.CATCHING_UP, "is receiving a snapshot", is_progressing=True)
+NOT_CATCHING_UP: Final = ObservedHealth(HealthState.CATCHING_UP, "needs to catch up but makes no progress")
+DISK_FULL: Final = ObservedHealth(HealthState.DISK_FULL, "stores nothing, because its disk is full")
+MISSING_PLUGIN: Final = ObservedHealth(
     HealthState.MISSING_PLUGIN, "lacks a plugin and applies nothing", counts_for_quorum=True, is_progressing=True
 )
-UNREACHABLE: Final = MemberHealth(HealthState.UNREACHABLE, "is not reachable")
-NOT_HEARD_YET: Final = MemberHealth(HealthState.UNKNOWN, "has not been assessed by the leader yet", is_progressing=True)
-NO_LEADER: Final = MemberHealth(HealthState.UNKNOWN, "cannot be assessed, because no leader is known")
-STALE: Final = MemberHealth(HealthState.UNKNOWN, "cannot be assessed, because the leader's messages are late")
+UNREACHABLE: Final = ObservedHealth(HealthState.UNREACHABLE, "is not reachable")
+NOT_HEARD_YET: Final = ObservedHealth(
+    HealthState.UNKNOWN, "has not been assessed by the leader yet", is_progressing=True
+)
+NO_LEADER: Final = ObservedHealth(HealthState.UNKNOWN, "cannot be assessed, because no leader is known")
+STALE: Final = ObservedHealth(HealthState.UNKNOWN, "cannot be assessed, because the leader's messages are late")
 # A leader of release 0.3.0 or earlier does not share what it knows, so a connection is the only evidence.
-ONLY_CONNECTED: Final = MemberHealth(
+ONLY_CONNECTED: Final = ObservedHealth(
     HealthState.UNKNOWN,
     "is connected; the leader runs an earlier release, which reports no more",
     counts_for_quorum=True,
@@ -102,7 +104,7 @@ ONLY_CONNECTED: Final = MemberHealth(
 )
 
 
-def spare_voters(membership: Membership, health: Mapping[Member, MemberHealth]) -> int:
+def spare_voters(membership: Membership, health: Mapping[Member, ObservedHealth]) -> int:
     """Return how many more voters can fail while writes still work. The result is negative if they do not work now.
 
     A majority must store entries promptly, and one voter must be ready to lead. A voter that lacks a plugin helps to

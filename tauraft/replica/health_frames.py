@@ -12,7 +12,7 @@ from typing import Any, Final
 from tauraft.core import Member, Term
 from tauraft.records import dataclass
 from tauraft.replica import wire
-from tauraft.replica.health import HealthState, MemberHealth
+from tauraft.replica.health import HealthState, ObservedHealth
 
 _STATES: Final = {state.value: state for state in HealthState}
 
@@ -30,7 +30,7 @@ class Report:
     sent_ns: int
     term: Term
     version: int
-    health: MemberHealth
+    health: ObservedHealth
     was_slow_leader: bool = False
 
     def encode(self, cluster_id: bytes) -> bytes:
@@ -61,7 +61,7 @@ class View:
     boot: int
     answers_ns: int
     wants_report: bool
-    members: Mapping[Member, MemberHealth]
+    members: Mapping[Member, ObservedHealth]
 
     def encode(self, cluster_id: bytes) -> bytes:
         members = [[*member, _plain(health)] for member, health in self.members.items()]
@@ -79,16 +79,16 @@ class View:
         return cls(term, version, boot, answers_ns, wants_report, members) if theirs == cluster_id else None
 
 
-def _plain(health: MemberHealth) -> list[Any]:
+def _plain(health: ObservedHealth) -> list[Any]:
     return [
         health.state.value, health.reason, health.counts_for_quorum, health.is_ready, health.is_progressing,
         health.lag_bytes, health.lag_s, health.sync_ns, health.since_s,
     ]  # fmt: skip
 
 
-def _health(values: list[Any]) -> MemberHealth:
+def _health(values: list[Any]) -> ObservedHealth:
     state, *rest = _leading(values, str, str, bool, bool, bool, int, float, int, float)
-    return MemberHealth(_STATES.get(state, HealthState.UNKNOWN), *rest)  # a later release may have more states
+    return ObservedHealth(_STATES.get(state, HealthState.UNKNOWN), *rest)  # a later release may have more states
 
 
 def _leading(values: Any, *types: type) -> list[Any]:

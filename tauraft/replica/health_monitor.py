@@ -18,7 +18,7 @@ from tauraft.core import Index, Member, Term
 from tauraft.limits import SECOND_NS
 from tauraft.replica import health, wire
 from tauraft.replica.disk_speed import RECENT_NS
-from tauraft.replica.health import HealthState, MemberHealth
+from tauraft.replica.health import HealthState, ObservedHealth
 from tauraft.replica.health_frames import Report, View
 from tauraft.replica.health_of_cluster import ClusterHealth, shares_health
 from tauraft.replica.heartbeats import MemberSays
@@ -62,11 +62,11 @@ class HealthMonitor:
 
     # Results.
 
-    def own(self) -> MemberHealth:
+    def own(self) -> ObservedHealth:
         """Return the health of this replica."""
         return self._own(self._refresh())
 
-    def members(self) -> dict[Member, MemberHealth]:
+    def members(self) -> dict[Member, ObservedHealth]:
         """Return the health of every member, and of this replica even if it is no longer a member."""
         now_ns = self._refresh()
         if self._cluster is not None:
@@ -125,7 +125,7 @@ class HealthMonitor:
         self._assess(now_ns)
         return now_ns
 
-    def _own(self, now_ns: int) -> MemberHealth:
+    def _own(self, now_ns: int) -> ObservedHealth:
         own = self._measured(now_ns)
         if self._cluster is not None or own.state is HealthState.DISK_FULL:
             return own
@@ -146,20 +146,20 @@ class HealthMonitor:
         seen = self._aged(seen, now_ns)
         return replace(seen, lag_bytes=max(seen.lag_bytes, own.lag_bytes), lag_s=max(seen.lag_s, own.lag_s))
 
-    def _doubted(self, doubt: MemberHealth, own: MemberHealth, now_ns: int) -> MemberHealth:
+    def _doubted(self, doubt: ObservedHealth, own: ObservedHealth, now_ns: int) -> ObservedHealth:
         """Add this replica's lag figures to the condition ``doubt``. The lag is at least the time without contact."""
         since_s = self._out_of_touch_ns(now_ns) / SECOND_NS
         return replace(
             doubt, lag_bytes=own.lag_bytes, lag_s=max(own.lag_s, since_s), sync_ns=own.sync_ns, since_s=since_s
         )
 
-    def _other(self, member: Member, now_ns: int) -> MemberHealth:
+    def _other(self, member: Member, now_ns: int) -> ObservedHealth:
         doubt = self._doubt(now_ns)
         if doubt is None and self._view is not None and member in self._view.members:
             return self._aged(self._view.members[member], now_ns)
         return (doubt or health.NOT_HEARD_YET) if self._replica.is_connected(member.peer_id) else health.UNREACHABLE
 
-    def _aged(self, seen: MemberHealth, now_ns: int) -> MemberHealth:
+    def _aged(self, seen: ObservedHealth, now_ns: int) -> ObservedHealth:
         age_s = (now_ns - self._view_ns) / SECOND_NS
         if seen.is_ready and age_s * SECOND_NS > self.limits.silent_ns:
             # The cluster has been idle since that view, so whatever was in flight has arrived.
@@ -167,7 +167,7 @@ class HealthMonitor:
         lag_s = seen.lag_s + age_s if seen.lag_bytes and not seen.is_progressing else seen.lag_s
         return replace(seen, lag_s=lag_s, since_s=seen.since_s + age_s)
 
-    def _doubt(self, now_ns: int) -> MemberHealth | None:
+    def _doubt(self, now_ns: int) -> ObservedHealth | None:
         """Return the reason why this follower has no current health information from the leader, or None if it has."""
         leader = self._raft.leader
         if leader is None:
@@ -191,7 +191,7 @@ class HealthMonitor:
             return max(silent_ns, now_ns - self._unanswered_ns[0])
         return silent_ns
 
-    def _measured(self, now_ns: int) -> MemberHealth:
+    def _measured(self, now_ns: int) -> ObservedHealth:
         """Return this replica's health state together with its lag and disk timing."""
         return replace(
             self._condition,
@@ -331,7 +331,7 @@ class HealthMonitor:
                 self._state_since_ns = now_ns
             self._condition, self._must_report = condition, True
 
-    def _own_condition(self, now_ns: int) -> MemberHealth:
+    def _own_condition(self, now_ns: int) -> ObservedHealth:
         replica, applied = self._replica, self._applied
         if self._is_disk_full:
             return health.DISK_FULL
@@ -357,7 +357,7 @@ class HealthMonitor:
             self._is_disk_slow = replica.disk_speed.sync_ns(now_ns) >= limit_ns
         return health.SLOW_DISK if self._is_disk_slow else health.HEALTHY
 
-    def _snapshot_condition(self, now_ns: int) -> MemberHealth | None:
+    def _snapshot_condition(self, now_ns: int) -> ObservedHealth | None:
         """Return this replica's condition if a snapshot is arriving or has just failed to fit on the disk."""
         snapshots, applied = self._replica.snapshots, self._applied
         if snapshots.full_ns is not None and now_ns - snapshots.full_ns <= self.limits.no_space_ns:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from tauraft.core import Member, Membership
 from tauraft.limits import MAX_BULK_FRAME_BYTES, SECOND_NS
 from tauraft.machine import levels
-from tauraft.replica.health import RECEIVES_SNAPSHOT, HealthState, MemberHealth
+from tauraft.replica.health import RECEIVES_SNAPSHOT, HealthState, ObservedHealth
 from tauraft.replica.health_frames import Report, View
 from tauraft.replica.health_of_follower import FollowerHealth
 from tauraft.replica.lag import HealthLimits, Timeline
@@ -45,7 +45,7 @@ class ClusterHealth:
         timeline: Timeline,
         limits: HealthLimits,
         channel: Channel,
-        own: Callable[[int], MemberHealth],
+        own: Callable[[int], ObservedHealth],
     ) -> None:
         """Start assessing the members. ``own`` is a function that returns the leader's own health at a given time."""
         self.term = replica.raft.term
@@ -57,7 +57,7 @@ class ClusterHealth:
         self._version = 0
         self._is_view_confirmed = False  # by every member that can
 
-    def assess(self, own: MemberHealth, now_ns: int) -> None:
+    def assess(self, own: ObservedHealth, now_ns: int) -> None:
         """Reassess each follower's health, and send the result to those that lack it.
 
         ``own`` is the leader's own state.
@@ -142,11 +142,11 @@ class ClusterHealth:
 
     # Results.
 
-    def members(self, now_ns: int) -> dict[Member, MemberHealth]:
+    def members(self, now_ns: int) -> dict[Member, ObservedHealth]:
         found = {member: self._measured(follower, now_ns) for member, follower in self.followers.items()}
         return found | {self._replica.me: self._own(now_ns)}
 
-    def _measured(self, follower: FollowerHealth, now_ns: int) -> MemberHealth:
+    def _measured(self, follower: FollowerHealth, now_ns: int) -> ObservedHealth:
         """Return a follower's health state together with its lag and disk timing."""
         index, log = follower.stored_index, self._log
         report = follower.current_report

@@ -12,7 +12,7 @@ from typing import Final
 
 from tauraft.core import Index
 from tauraft.replica import health
-from tauraft.replica.health import HealthState, MemberHealth
+from tauraft.replica.health import HealthState, ObservedHealth
 from tauraft.replica.health_frames import Report
 from tauraft.replica.heartbeats import MemberSays
 from tauraft.replica.lag import HealthLimits, LagTracker, Phase, Timeline
@@ -83,7 +83,7 @@ class FollowerHealth:
 
     # The assessment.
 
-    def assess(self, match: Index, first_index: Index, is_connected: bool, now_ns: int) -> MemberHealth:
+    def assess(self, match: Index, first_index: Index, is_connected: bool, now_ns: int) -> ObservedHealth:
         """Recompute and return the follower's health state.
 
         ``match`` is the last log index that it has acknowledged, and ``first_index`` is the first index in the leader's
@@ -100,7 +100,7 @@ class FollowerHealth:
             self.condition = condition
         return condition
 
-    def _condition(self, first_index: Index, is_connected: bool, now_ns: int) -> MemberHealth:
+    def _condition(self, first_index: Index, is_connected: bool, now_ns: int) -> ObservedHealth:
         stored, says, reported = self.stored, self._says, self._reported
         # A member with a full disk answers no heartbeats, but repeats its report.
         is_full = reported.state is HealthState.DISK_FULL and now_ns - self.report_ns <= self._limits.silent_ns

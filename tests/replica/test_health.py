@@ -17,7 +17,7 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.http.answers import why_not_ready
 from tauraft.machine import Item
 from tauraft.protocol.system import Open
-from tauraft.replica import MemberHealth, health, spare_voters, wire
+from tauraft.replica import ObservedHealth, health, spare_voters, wire
 from tauraft.replica.health_frames import Report, View
 from tauraft.replica.lag import MAX_MARKS, Timeline
 from tauraft.replica.replacement import DEAD_AFTER_NS
@@ -81,7 +81,7 @@ def keep_writing(cluster: Cluster, ticks: int, size_bytes: int = 100) -> None:
         cluster.tick()
 
 
-def seen(cluster: Cluster, by: str, member: Member) -> MemberHealth:
+def seen(cluster: Cluster, by: str, member: Member) -> ObservedHealth:
     return cluster[by].health.members()[member]
 
 
@@ -531,3 +531,9 @@ def test_the_leader_reports_metrics_about_each_member() -> None:
         dict(one.labels) for one in measurements(cluster["a"]) if one.name == "tauraft_member_health" and one.value
     ]
     assert [(one["peer"], one["state"]) for one in found] == [("a", "healthy"), ("b", "healthy"), ("c", "unreachable")]
+
+
+@pytest.mark.parametrize(("lag_bytes", "size"), [(900, "900 B"), (100 << 10, "100 KiB"), (3 << 29, "1.5 GiB")])
+def test_a_lag_is_described_in_a_suitable_unit(lag_bytes: int, size: str) -> None:
+    behind = ObservedHealth(health.HealthState.CATCHING_UP, "is catching up", lag_bytes=lag_bytes, lag_s=12.0)
+    assert behind.describe() == f"is catching up ({size} and 12 s behind)"
