@@ -13,7 +13,6 @@ from __future__ import annotations
 import os
 from contextlib import closing
 from typing import Final
-from zlib import crc32
 
 import trio
 
@@ -22,7 +21,7 @@ from tauraft.logs import get_logger
 from tauraft.names import SYSTEM
 from tauraft.records import dataclass
 from tauraft.replica import Replica
-from tauraft.storage.file_system import FileSystem, read_checked
+from tauraft.storage.file_system import FileSystem, read_checked, with_checksum
 
 FILE: Final = "plugin-digests"
 SAVE_EVERY_S: Final = 1.0  # at most, and only while rows change
@@ -96,10 +95,10 @@ class ReplayCheck:
         if only_if_changed and digests == self._saved.digests:
             return
         self._saved = SavedDigests(self._replica.cluster_id, machine.applied_index, digests)
-        data = compile_codec(SavedDigests).encode(self._saved)
+        data = with_checksum(compile_codec(SavedDigests).encode(self._saved))
         try:
             with closing(self._files.open(self._path, create=True)) as file:
-                file.write(0, data + crc32(data).to_bytes(4, "big"))
-                file.truncate(len(data) + 4)
+                file.write(0, data)
+                file.truncate(len(data))
         except OSError as error:
             _log.debug("cannot write %s: %s", self._path, error)

@@ -142,14 +142,19 @@ def write_checked(files: FileSystem, path: str, data: bytes) -> None:
 
     Use this for small records that a node depends on, such as its vote.
     """
-    write_atomically(files, path, data + crc32(data).to_bytes(4, "big"))
+    write_atomically(files, path, with_checksum(data))
+
+
+def with_checksum(data: bytes) -> bytes:
+    """Return the content of a file from which ``read_checked`` reads ``data``."""
+    return data + crc32(data).to_bytes(4, "big")
 
 
 def read_checked(files: FileSystem, path: str) -> bytes:
     """Read a file written by ``write_checked``. Raise ``ValueError`` if its checksum does not match."""
     whole = read_whole(files, path)
     data = whole[:-4]
-    if whole[-4:] != crc32(data).to_bytes(4, "big"):
+    if whole != with_checksum(data):
         raise ValueError("the file's checksum does not match its content")
     return data
 
