@@ -116,4 +116,4 @@ def _versions() -> Iterator[tuple[str, str]]:
 
 
 def _json(value: Any) -> str:
-    return json.dumps(value, indent=2)
+    return json.dumps(to_json(value), indent=2)

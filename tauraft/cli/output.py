@@ -6,6 +6,7 @@ import base64
 import dataclasses
 import json
 import logging
+import math
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -23,7 +24,8 @@ def to_json(value: Any) -> Any:
     """Convert a result, a row or an SQL value to the types that ``json.dumps`` accepts.
 
     Dataclasses become objects, enums their values, and datetimes ISO 8601 strings. Bytes become text, or base64 if
-    they are not UTF-8. Any other type that JSON lacks, such as Decimal or UUID, becomes a string.
+    they are not UTF-8. Any other type that JSON lacks, such as Decimal or UUID, becomes a string. So do the floats
+    that JSON lacks: "NaN", "Infinity" and "-Infinity".
     """
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: to_json(getattr(value, field.name)) for field in dataclasses.fields(value)}
@@ -42,6 +44,8 @@ def to_json(value: Any) -> Any:
         return sorted(map(to_json, value), key=json.dumps)
     if isinstance(value, Mapping):
         return {str(to_json(key)): to_json(item) for key, item in value.items()}
+    if isinstance(value, float) and not math.isfinite(value):
+        return json.dumps(value)
     if value is None or isinstance(value, (bool, int, float, str)):
         return value
     from decimal import Decimal
