@@ -12,6 +12,7 @@ from tauraft.administration.quorum_safety import Standing, Standings, objection_
 from tauraft.administration.reservations import RESERVATION_NS, Reservations
 from tauraft.core import Member, Membership, MembershipChange, Step, StepKind, apply_change
 from tauraft.errors import Refused
+from tauraft.facade.findings import examination
 from tauraft.facade.status import status_of
 from tauraft.replica import health
 from tauraft.simulator.world import SimulatedNode, World, run_world
@@ -332,5 +333,19 @@ def test_a_member_with_a_full_disk_can_be_stopped_but_no_other() -> None:
         assert list((await can_stop(other))["away"]) == [full.peer_id], "an idle cluster has not noticed it yet"
         for asked in (leader, other):
             assert (await can_stop(asked, full, reserve=True))["can_stop"]
+
+    run_world(1, story)
+
+
+def test_doctor_does_not_repeat_the_warning_about_a_missing_leader() -> None:
+    async def story(world: World) -> None:
+        first, second, survivor = await started(world)
+        await first.kill()
+        await second.kill()
+        await trio.sleep(10)
+        told = await survivor.administration.call("examine_all", {})
+        assert any("1 of 3" in text for one in told for text in one.get("warnings", ()))
+        [text] = [one.text for one in examination(told).findings if "1 of 3" in one.text]
+        assert text.startswith("no member leads")
 
     run_world(1, story)
