@@ -8,8 +8,8 @@ asks again and the answer is read from the applied state.
 
 The service tracks four kinds of work, all bounded. Unanswered commands are in ``_pending``, or in ``_tickets`` once
 they wait for something such as a lock. Pending commands are proposed again when a leader is elected, and also
-periodically. The other three kinds are sessions being opened or closed, keepalives (batched for 50 ms into one
-command), and queries that no leader has confirmed yet. When a limit is reached, the client gets ``Overloaded``; a
+periodically. The other three kinds are sessions being opened or closed, keepalives (which ``keepalives``
+batches), and queries that no leader has confirmed yet. When a limit is reached, the client gets ``Overloaded``; a
 request is never accepted and then dropped.
 
 When a client on this host disconnects and its process is proven to have exited, its sessions are closed at once (see
@@ -82,6 +82,7 @@ from tauraft.protocol.delegation import split_watcher
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
 from tauraft.service.client_ends import ClientEnd, LocalEnd, StreamEnd
 from tauraft.service.dead_processes import DeadProcesses
+from tauraft.service.keepalives import KeepAlives
 from tauraft.service.reason_teller import ReasonTeller
 from tauraft.service.relay import Relay
 from tauraft.service.relay_calls import RELAY_CALLS
@@ -100,8 +101,6 @@ SWEEP_NS: Final = 100 * MILLISECOND_NS  # how often unanswered submissions are c
 SWEPT_AT_ONCE: Final = 500  # checking this many takes about 2 ms
 OVERDUE_AFTER_TRIES: Final = 3  # a command is checked for the third time after 0.7 s
 RETRY_NS: Final = 2000 * MILLISECOND_NS  # a forwarded command may have been lost
-GATHER_NS: Final = 50 * MILLISECOND_NS  # keepalives within this time share one command
-DEFAULT_TTL_NS: Final = 10_000 * MILLISECOND_NS
 # Up to this much input from one client is handled directly in the task that received it. Larger bursts are left to the
 # client's own task.
 FRAMES_AT_ONCE: Final = 16
@@ -192,13 +191,17 @@ class CommandService:
         self._opens: dict[bytes, _Changing] = {}
         self._closes: dict[int, _Changing] = {}
         self._to_propose: list[Item] = []
-        self._keepalives: dict[int, int] = {}
         self._rests = rests
-        self._has_renewed = True  # whether a keepalive was proposed since the clients were last asked to renew
-        self._keepalive_at = self._sweep_at = self._renew_at = NEVER
+        self._keepalives = KeepAlives(
+            clock,
+            self._by_session,
+            rests,
+            propose=self._propose_now,
+            reschedule=lambda: self._timer.set(),
+            on_unanswered=self._suspect_trouble,
+        )
+        self._sweep_at = NEVER
         self._unavailable_reason = ReasonTeller(replica, clock, self._ends, self._relayed)
-        self._is_renewal_unanswered = False
-        self._shortest_ttl_ns = DEFAULT_TTL_NS
         self._wake = trio.Event()
         self._is_in_turn = False
         self._speaker: ClientEnd | None = None  # the client that sent the latest message
@@ -461,6 +464,10 @@ class CommandService:
         if self._watches.is_confirming or (self._requests.asked and self._sweep_at == NEVER):
             self._sweep_soon()
 
+    def _propose_now(self, items: list[Item]) -> None:
+        self._to_propose += items
+        self._flush()
+
     def _propose(self, items: list[Item]) -> None:
         try:
             self._replica.propose(items)
@@ -500,33 +507,23 @@ class CommandService:
                     self._refuse_session(opening.end, error)
 
     async def _keep_time(self) -> None:
+        keepalives = self._keepalives
         while True:
-            due = min(self._sweep_at, self._keepalive_at, self._renew_at, self._unavailable_reason.due_ns)
+            due = min(self._sweep_at, keepalives.send_at_ns, keepalives.ask_at_ns, self._unavailable_reason.due_ns)
             with trio.move_on_after(max(0.0, (due - self._clock()) / 1e9)):
                 await self._timer.wait()
             if self._timer.is_set():
                 self._timer = trio.Event()
             now = self._clock()
-            if now >= self._keepalive_at:
-                self._send_keepalives()
-            if now >= self._renew_at:
-                self._renew_at = self._next_renewal_ns(now) if self._by_session else NEVER
-                for end in dict.fromkeys(self._by_session.values()):
-                    end.deliver(RenewNow())
+            if now >= keepalives.send_at_ns:
+                keepalives.send()
+            if now >= keepalives.ask_at_ns:
+                keepalives.ask_clients(now)
                 self._watches.bookmark()
             if now >= self._unavailable_reason.due_ns:
                 self._unavailable_reason.look()
             if now >= self._sweep_at:
                 self._sweep(now)
-
-    def _next_renewal_ns(self, now: int) -> int:
-        """Return when to ask the clients for their next keepalives.
-
-        Namespaces whose sessions are all idle use the same moments, so that the node wakes once for all of them. Other
-        namespaces are spread out, because their disk syncs would otherwise come in bursts.
-        """
-        interval_ns, has_renewed, self._has_renewed = self._shortest_ttl_ns // 3, self._has_renewed, False
-        return now + interval_ns if has_renewed or self._rests is None else (now // interval_ns + 1) * interval_ns
 
     def _sweep_soon(self) -> None:
         if self._sweep_at == NEVER:
@@ -637,7 +634,7 @@ class CommandService:
             end.presence, end.rank,
         )  # fmt: skip
         opening = self._opens[message.nonce] = _Changing(end, _system_item(command), NEVER)
-        self._shortest_ttl_ns = min(self._shortest_ttl_ns, max(message.ttl_ns, 300 * MILLISECOND_NS))
+        self._keepalives.session_opens(message.ttl_ns)
         if end.is_of_host:
             self._dead_processes.when_over(lambda: self._propose_open(message.nonce, opening))
         else:
@@ -674,9 +671,7 @@ class CommandService:
             return  # a delayed message: the client has since moved to a newer connection
         end.sessions.add(message.session)
         self._by_session[message.session] = end
-        if self._renew_at == NEVER:
-            self._renew_at = self._clock() + self._shortest_ttl_ns // 3
-            self._timer.set()
+        self._keepalives.session_attached()
         end.deliver(Attached(message.session, self._replica.applied_index))
 
     def _is_attached(self, end: ClientEnd, session: int) -> bool:
@@ -789,26 +784,8 @@ class CommandService:
         rests, is_busy = self._rests, bool(self._pending)
         if rests is not None and rests.answers_here(message.session, message.serial, self._ends[end], is_busy=is_busy):
             end.deliver(Alive(message.session, message.serial))
-            return
-        self._keepalives[message.session] = max(message.serial, self._keepalives.get(message.session, 0))
-        if len(self._keepalives) == len(self._by_session):
-            self._send_keepalives()  # all sessions attached here have sent one
-        elif self._keepalive_at == NEVER:
-            self._keepalive_at = self._clock() + GATHER_NS
-            self._timer.set()
-
-    def _send_keepalives(self) -> None:
-        renewed, self._keepalives = self._keepalives, {}
-        self._keepalive_at = NEVER
-        if renewed:
-            if self._is_renewal_unanswered:
-                self._suspect_trouble()
-            self._is_renewal_unanswered = True
-            self._has_renewed = True
-            rests = self._rests
-            commands = [system.KeepAlive(tuple(sorted(renewed.items())))] if rests is None else rests.commands(renewed)
-            self._to_propose += [_system_item(command, wait_ns=self._shortest_ttl_ns // 20) for command in commands]
-            self._flush()  # if it is lost, the client sends another
+        else:
+            self._keepalives.add(message)
 
     def _close(self, end: ClientEnd, message: Close) -> None:
         if self._is_attached(end, message.session):
@@ -894,7 +871,7 @@ class CommandService:
         end = self._by_session.get(event.session)
         if event.kind == "renewed":
             if end is not None:
-                self._is_renewal_unanswered = False
+                self._keepalives.is_unanswered = False
                 end.deliver(Alive(event.session, event.serial))
         elif event.kind == "rest-ended":
             if end is not None:
@@ -964,5 +941,5 @@ def _is_served(message: ToReplica, suspension: Suspension) -> bool:
     return False
 
 
-def _system_item(command: Any, wait_ns: int = 0) -> Item:
-    return Item(0, 0, 0, wait_ns, encode_message(command))
+def _system_item(command: Any) -> Item:
+    return Item(0, 0, 0, 0, encode_message(command))
