@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Any, Final
 
 import msgpack
@@ -60,17 +61,17 @@ def is_listening(directory: str) -> bool:
 
 
 def _ask(sock: socket.socket, namespace: str, method: str, label: str, on_waiting: Callable[[str], object]) -> Any:
-    splitter = FrameSplitter()
+    splitter, early = FrameSplitter(), list[bytes]()
     sock.sendall(packed(msgpack.packb([PROTOCOLS[0], namespace, {}, ""]), Kind.HELLO))
     while not splitter.control:
         if not (data := sock.recv(4096)):
             return None
-        splitter.feed(data)
+        early += splitter.feed(data)  # A node that waits says so right after its handshake.
     if msgpack.unpackb(splitter.control[0][1])[0] != SERVED:
         return None
     sock.sendall(packed(encode(Hello(PROTOCOLS[0], label, socket.gethostname(), os.getpid()))))
     is_welcomed = False
-    for frame in _frames(sock, splitter):
+    for frame in chain(early, _frames(sock, splitter)):
         match decode_to_client(frame):
             case Welcome():
                 is_welcomed = True

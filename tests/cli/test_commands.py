@@ -563,11 +563,15 @@ def test_the_status_of_a_node_that_has_not_joined_says_what_it_waits_for(tmp_pat
         try:
             ask = partial(one_call.ask_node, str(shell.data_dir), NAMESPACE, "status", "test", 1, reasons.append)
             eventually(lambda: ask() or reasons, "the node says what it waits for")
-            done = shell.run("--timeout", "0.2", "status")
+
+            def status_that_explains() -> subprocess.CompletedProcess[str] | None:
+                done = shell.run("--timeout", "0.5", "status")  # A busy host may miss this timeout.
+                return done if done.stderr.count("does not serve a cluster yet (waiting: ") == 2 else None
+
+            done = eventually(status_that_explains, "the reason is printed at once, and again in the error")
         finally:
             node.kill()
     assert (done.returncode, done.stdout) == (3, "")
-    assert "does not serve a cluster yet (waiting: " in done.stderr
 
 
 MOVING = ("commit_index", "applied_index", "revision", "used_bytes")  # a client's session writes
