@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
 import sys
 import tomllib
 from importlib.metadata import packages_distributions
@@ -86,3 +87,24 @@ def test_rooms_that_may_use_clocks_and_threads_are_there() -> None:
     rooms = [room for room, rules in exempt.items() if "TID251" in rules and room.endswith(".py") and "*" not in room]
     assert rooms
     assert [room for room in rooms if not (ROOT / room).exists()] == []
+
+
+@pytest.mark.middle
+def test_the_wheel_check_lists_exactly_the_modules_that_need_an_extra() -> None:
+    extras = {normal(one) for extra in PROJECT["project"]["optional-dependencies"].values() for one in extra}
+    extras -= {normal(one) for one in PROJECT["project"]["dependencies"]} | {"tauraft"}
+    hidden = [name for name, found in DISTRIBUTIONS.items() if extras & set(map(normal, found))]
+    program = f"""
+import importlib, sys
+sys.modules.update(dict.fromkeys({hidden}))
+from tests.project import wheel_check
+wheel_check.import_everything()
+for name in wheel_check.NEED_AN_EXTRA:
+    try:
+        importlib.import_module(name)
+    except ImportError:
+        continue
+    sys.exit(name + " needs no extra")
+"""
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr

@@ -27,6 +27,7 @@ NEED_AN_EXTRA = frozenset(
         "tauraft.console.application",
         "tauraft.console.frame",
         "tauraft.console.html",
+        "tauraft.http.api",
         "tauraft.http.connections",
         "tauraft.http.server",
     }
