@@ -61,7 +61,8 @@ def member_identity(host: Any, directory: DataDirectory | None) -> bytes:
             f"{directory.path} belongs to the peer {peer_id_of(stored)}, but the libp2p host is {host.get_id()}. "
             "Nothing was started or changed. Create the host with the same key pair at every start, or pass another "
             "data_dir to join as a new member. To use the node of another process, use "
-            "tauraft.Client(..., data_dir=...)",
+            "tauraft.Client(..., data_dir=...). To restore a backup, restore it into a directory that this host has "
+            "used before",
             path=directory.path,
         )
     return identity
