@@ -73,9 +73,13 @@ def _loop_of_task(task: trio.lowlevel.Task) -> TrioToken | None:
 
 
 class HostLoop:
-    """The engine's handle on a running ``host``. Create it in the engine's loop, and then call ``open``."""
+    """The engine's handle on a running ``host``. Create it in the engine's loop, and then call ``open``.
 
-    def __init__(self, host: Any) -> None:
+    A tunnel calls ``on_authenticated`` in the engine's loop, with its remote address, when its peer has authenticated.
+    """
+
+    def __init__(self, host: Any, on_authenticated: Callable[[Any], object] | None = None) -> None:
+        self.on_authenticated = on_authenticated
         self.host, self.network = host, host.get_network()
         self.peer_id = str(host.get_id())
         self.places: tuple[str, ...] = ()  # the addresses that the host advertises, without its peer id

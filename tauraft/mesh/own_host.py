@@ -7,13 +7,14 @@ It is a stock host that answers identify and ping, with no bootstrap peers, mDNS
 - tauraft accepts its TCP connections (``guarded_tcp``), so handshakes are rate-limited, the port is not shared with
   another process, and a peer that stops reading cannot block a writer. py-libp2p's own listener would also refuse all
   connections after the 250th of its lifetime.
-- Peers that have not proven a key share a limited number of connections, and cannot lock out members.
+- Peers that have not proven a key share a limited number of connections, streams and bytes (``strangers``), so they
+  cannot lock out members or exhaust the node's memory.
 - An exception in a stream handler ends only that stream.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
@@ -34,11 +35,16 @@ from multiaddr import Multiaddr
 
 from tauraft.addresses import end_point, place_at, reachable
 from tauraft.engine.resolver import interface_ips
+from tauraft.limits import KIB, MIB
 from tauraft.mesh.host_loop import contained
+from tauraft.mesh.strangers import StrangerTraffic
 from tauraft.transport.libp2p.guarded_tcp import ConnectionBroken, GuardedStream, dial
 from tauraft.transport.sockets import Unauthenticated, origin_of
 
 MAX_STRANGERS: Final = 256  # connections of peers that have not proven a key
+STRANGERS_BYTES: Final = 64 * MIB  # what those connections may receive together
+# What a stream counts for. Strangers can thus open 4,096 of the 10,000 streams that py-libp2p allows.
+STREAM_BYTES: Final = 16 * KIB
 MAX_HOST_CONNECTIONS: Final = 1_000  # the limit of py-libp2p's default resource manager
 STOP_TIMEOUT_S: Final = 2.0
 
@@ -48,7 +54,8 @@ class OwnHost:
 
     def __init__(self, private_key: bytes, listening: Callable[[], Sequence[str]]) -> None:
         keys = ed25519.create_new_key_pair(private_key)
-        self._tcp = _GuardedTcp()
+        self.traffic = StrangerTraffic(STRANGERS_BYTES)
+        self._tcp = _GuardedTcp(self.traffic)
         self._strangers = Unauthenticated(MAX_STRANGERS)
         self.host = new_host(
             key_pair=keys,
@@ -70,7 +77,11 @@ class OwnHost:
         )
         self._network = self.host.get_network()
         self._network.retry_config = RetryConfig(max_retries=0)  # the transport has its own backoff
-        self._network.set_stream_handler(partial(contained, self._network.common_stream_handler))
+        self._network.set_stream_handler(partial(contained, self._handle_stream, self._network.common_stream_handler))
+
+    async def _handle_stream(self, handler: Callable[[Any], Awaitable[None]], stream: Any) -> None:
+        self.traffic.charge_address(stream.get_remote_address(), STREAM_BYTES)
+        await handler(stream)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -99,7 +110,7 @@ class OwnHost:
         address = stream.remote_address
         if address is None:
             return  # the peer has already disconnected
-        raw = RawConnection(_Stream(stream), False)
+        raw = RawConnection(_Stream(stream, self.traffic), False)
         peer = (await self.host.upgrade_inbound_connection(raw, Multiaddr(place_at(*address)))).peer_id
 
         def evict() -> None:
@@ -117,27 +128,31 @@ class OwnHost:
 class _GuardedTcp(TCP):
     """Dials the host's connections as ``GuardedStream`` objects."""
 
-    def __init__(self) -> None:
+    def __init__(self, traffic: StrangerTraffic) -> None:
         super().__init__()
+        self._traffic = traffic
         self.streams: WeakSet[GuardedStream] = WeakSet()
 
     async def dial(self, maddr: Any) -> Any:
         stream = await dial(*end_point(str(maddr)))
         self.streams.add(stream)
-        return RawConnection(_Stream(stream), True)
+        return RawConnection(_Stream(stream, self._traffic), True)
 
 
 class _Stream(ReadWriteCloser):
     """Presents a ``GuardedStream`` to py-libp2p, and raises the errors that py-libp2p expects."""
 
-    def __init__(self, stream: GuardedStream) -> None:
-        self._stream = stream
+    def __init__(self, stream: GuardedStream, traffic: StrangerTraffic) -> None:
+        self._stream, self._traffic = stream, traffic
+        traffic.add(stream)
 
     async def read(self, n: int | None = None) -> bytes:
         try:
-            return b"" if n == 0 else await self._stream.read(n)
+            data = b"" if n == 0 else await self._stream.read(n)
         except ConnectionBroken as error:
             raise ConnectionClosedError(str(error)) from error
+        self._traffic.charge(self._stream, len(data))
+        return data
 
     async def write(self, data: bytes) -> None:
         try:

@@ -88,7 +88,7 @@ class TunnelHost(PeerHost):
                 await stack.enter_async_context(self._own_host.running())
             await super().start()
             stack.push_async_callback(super().stop)
-            self.loop = HostLoop(self._host)
+            self.loop = HostLoop(self._host, None if self._own_host is None else self._own_host.traffic.exempt)
             stack.callback(self.loop.close)
             self.dialer, self.handlers = Dialer(self._host), Handlers(self.loop)
             await self.loop.open()

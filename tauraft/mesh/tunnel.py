@@ -66,6 +66,8 @@ class Tunnel(GuardedStream):
         if self._tag is None and not self.closed.is_set():
             self._tag = f"tauraft-{id(self):x}"
             self._loop.call(_protect, self._loop.network.protect, self.peer_id, self._tag)
+            if self._loop.on_authenticated is not None:
+                self._loop.on_authenticated(self.remote_address)
 
     def close_now(self) -> None:
         if self._tag is not None and not self.closed.is_set():
@@ -92,7 +94,7 @@ async def tunnel_ends(stream: Any) -> tuple[TunnelEnd, socket.socket]:
     connection = stream.muxed_conn
     try:
         _refuse_mplex(connection)
-        address = _ip_and_port(stream.get_remote_address())
+        address = ip_and_port(stream.get_remote_address())
         engines, pumps = socket_pair()
     except Exception:
         await reset(stream)
@@ -111,7 +113,7 @@ def _refuse_mplex(connection: Any) -> None:
         raise PeerUnreachable(text)
 
 
-def _ip_and_port(address: Any) -> tuple[str, int] | None:
+def ip_and_port(address: Any) -> tuple[str, int] | None:
     """Return a stream's remote (IP address, port), or None if it has none, as may happen with a relayed stream."""
     try:
         return str(ip_address(address[0])), int(address[1])

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -49,9 +50,10 @@ async def offered(serve: Any, **options: Any) -> AsyncIterator[tuple[Any, Any]]:
 
 
 async def test_a_stranger_is_cut_off_after_its_allowance_and_still_gets_the_last_answer() -> None:
-    received = []
+    tunnels, received = [], []
 
     async def read_all(tunnel: Any) -> None:
+        tunnels.append(tunnel)
         await tunnel.write(b"hello")
         while True:
             received.append(len(await tunnel.read(1_000)))
@@ -60,6 +62,7 @@ async def test_a_stranger_is_cut_off_after_its_allowance_and_still_gets_the_last
         stream = await b.new_stream(a.get_id(), [PROTOCOL])
         await stream.write(bytes(4 * UNAUTHENTICATED_BYTES))
         assert await read_exactly(stream, 5) == b"hello"
+        await wait_until(lambda: tunnels[0].closed.is_set(), "the stream is cut off")
         assert UNAUTHENTICATED_BYTES - 1_000 <= sum(received) <= UNAUTHENTICATED_BYTES
 
 
@@ -179,3 +182,62 @@ async def test_a_nodes_own_host_does_not_count_connections_that_have_closed(monk
         for _ in range(8):
             connection = await b.get_network().dial_addr(Multiaddr(node.addresses[0]), ID.from_base58(node.peer_id))
             await connection.close()
+
+
+@pytest.mark.parametrize("excess", ["bytes", "streams"])
+@pytest.mark.parametrize("dialler", ["peers", pytest.param("node", marks=pytest.mark.slow)])
+async def test_a_nodes_own_host_disconnects_a_stranger_who_sends_too_much_but_not_a_member(
+    excess: str, dialler: str, monkeypatch
+) -> None:
+    allowance_bytes = 512 << 10
+    monkeypatch.setattr("tauraft.mesh.own_host.STRANGERS_BYTES", allowance_bytes)
+    async with (
+        transport_on(None, "a", listen=[LOOPBACK]) as node,
+        stock_host("b") as b,
+        transport_on(b, "b") as member,
+        stock_host("c") as stranger,
+    ):
+        host = node._host.loop.host
+        if dialler == "node":
+            await connect(host, stranger)
+            member.serve(NAMESPACE, echo)
+            stream = await node.connect(NAMESPACE, addresses=member.addresses)
+        else:
+            await connect(stranger, host)
+            node.serve(NAMESPACE, echo)
+            stream = await member.connect(NAMESPACE, addresses=node.addresses)
+        host.set_stream_handler(PROTOCOL, lambda stream: trio.sleep_forever())
+        await wait_until(lambda: stranger.get_network().get_connections(), "the stranger is connected")
+        (connection,) = stranger.get_network().get_connections()
+        unread = await stranger.new_stream(host.get_id(), [PROTOCOL])
+        unread.muxed_stream.send_window = 1 << 30  # py-libp2p's receiver does not enforce the window
+        with suppress(Exception):  # the connection may close at any point
+            if excess == "bytes":
+                await unread.write(bytes(2 * allowance_bytes))
+            else:
+                for _ in range(64):
+                    await connection.new_stream()
+        await wait_until(lambda: connection.is_closed, "the stranger is disconnected")
+        stream.send(bytes(2 * allowance_bytes))
+        assert await receive_count(stream, 1) == [bytes(2 * allowance_bytes)]
+
+
+async def test_the_machine_that_has_sent_the_most_loses_a_connection_and_closed_ones_do_not_count() -> None:
+    from tauraft.mesh.strangers import StrangerTraffic
+
+    traffic = StrangerTraffic(100)
+
+    def received(ip: str, size_bytes: int) -> Any:
+        connection = Mock(remote_address=(ip, size_bytes), closed=trio.Event())
+        connection.close_now = connection.closed.set
+        traffic.add(connection)
+        traffic.charge(connection, size_bytes)
+        return connection
+
+    small, medium, gone = received("127.0.0.2", 30), received("127.0.0.2", 35), received("127.0.0.3", 34)
+    newcomer = received("127.0.0.4", 1)
+    gone.close_now()
+    traffic.charge(newcomer, 34)
+    assert not any(one.closed.is_set() for one in (small, medium, newcomer))
+    traffic.charge(newcomer, 10)
+    assert [one.closed.is_set() for one in (small, medium, newcomer)] == [False, True, False]

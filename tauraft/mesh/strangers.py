@@ -1,0 +1,80 @@
+"""Limits the memory that peers without a key can make a node's own py-libp2p host use. It does no I/O of its own.
+
+py-libp2p buffers whatever a peer sends, even beyond the stream's window, and all peers share one limit on streams. The
+host does not report when it has freed a buffer or a stream. ``StrangerTraffic`` therefore counts everything that a
+connection has received, until a tunnel on that connection authenticates.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from tauraft.mesh.tunnel import ip_and_port
+from tauraft.records import dataclass
+from tauraft.transport.libp2p.guarded_tcp import GuardedStream
+from tauraft.transport.sockets import origin_of
+
+
+@dataclass(slots=True)
+class _Account:
+    address: tuple[str, int]
+    origin: bytes
+    used_bytes: int = 0
+
+
+class StrangerTraffic:
+    """Lets the unauthenticated TCP connections of a host receive ``limit_bytes`` together.
+
+    Beyond the limit, it closes the connection that has used the most, among those from the machine that has used the
+    most. A peer that authenticates promptly thus always gets in.
+    """
+
+    def __init__(self, limit_bytes: int) -> None:
+        self._limit_bytes = limit_bytes
+        self._accounts: dict[GuardedStream, _Account] = {}
+
+    def add(self, connection: GuardedStream) -> None:
+        self._forget_closed()
+        address = ip_and_port(connection.remote_address)
+        if address is None:
+            connection.close_now()  # the peer has already disconnected
+        else:
+            self._accounts[connection] = _Account(address, origin_of(address[0]))
+
+    def charge(self, connection: GuardedStream, size_bytes: int) -> None:
+        """Count ``size_bytes`` against ``connection`` if it is unauthenticated. This may close any such connection."""
+        if connection not in self._accounts:
+            return
+        self._accounts[connection].used_bytes += size_bytes
+        while sum(account.used_bytes for account in self._accounts.values()) > self._limit_bytes:
+            if not self._forget_closed():
+                self._heaviest().close_now()
+
+    def charge_address(self, address: Any, size_bytes: int) -> None:
+        """Charge the connection with this remote address, which is all that a libp2p stream reveals about it."""
+        for connection in self._at(address):
+            self.charge(connection, size_bytes)
+
+    def exempt(self, address: Any) -> None:
+        """Stop counting for the connection with this remote address, because its peer has authenticated."""
+        for connection in self._at(address):
+            del self._accounts[connection]
+
+    def _at(self, address: Any) -> list[GuardedStream]:
+        wanted = ip_and_port(address)
+        return [connection for connection, account in self._accounts.items() if account.address == wanted]
+
+    def _forget_closed(self) -> bool:
+        """Drop the accounts of closed connections, and return whether there were any."""
+        closed = [connection for connection in self._accounts if connection.closed.is_set()]
+        for connection in closed:
+            del self._accounts[connection]
+        return bool(closed)
+
+    def _heaviest(self) -> GuardedStream:
+        of_origin = Counter[bytes]()
+        for account in self._accounts.values():
+            of_origin[account.origin] += account.used_bytes
+        weights = {one: (of_origin[account.origin], account.used_bytes) for one, account in self._accounts.items()}
+        return max(weights, key=weights.__getitem__)
