@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import Any
+import re
+from importlib import import_module, metadata
+from typing import Any, Final
 
 from libp2p.abc import IHost
 from libp2p.crypto.keys import KeyType
 
 from tauraft.errors import DataDirectoryError, InvalidOption
-from tauraft.mesh.discovery import check_discovery
 from tauraft.mesh.host_loop import nursery_of, remember_loop
 from tauraft.storage.data_dir import DataDirectory
 from tauraft.transport.libp2p.identity import peer_id_of
+
+OLDEST_LIBP2P: Final = (0, 8, 1)  # as in the extra
 
 
 def prepare(host: Any, discovery: Any) -> None:
     """Check the types of ``host=`` and ``host_discovery=``, and import what the engine will need.
 
-    Call this in the thread that creates the cluster object. Raises ``TypeError``.
+    Call this in the thread that creates the cluster object. Raises ``TypeError`` or ``InvalidOption``.
     """
+    _check_version("libp2p" if host is None else "host")
+    from tauraft.mesh.discovery import check_discovery  # an older py-libp2p may lack what this imports
+
     import_module("tauraft.mesh.transport")
     if host is None:
         return
@@ -27,6 +32,20 @@ def prepare(host: Any, discovery: Any) -> None:
         raise TypeError(f"host must be a py-libp2p host, as libp2p.new_host() returns it, got {type(host).__name__}")
     check_discovery(discovery)
     remember_loop(host)
+
+
+def _check_version(option: str) -> None:
+    """Refuse a py-libp2p that is too old. An application that installs it without our extra may have any version."""
+    try:
+        version = metadata.version("libp2p")
+    except metadata.PackageNotFoundError:  # a frozen application may have no metadata
+        return
+    if tuple(map(int, re.findall(r"\d+", version)[:3])) < OLDEST_LIBP2P:
+        raise InvalidOption(
+            f"{option}= needs py-libp2p {'.'.join(map(str, OLDEST_LIBP2P))} or later, found {version}; run "
+            "`pip install 'tauraft[libp2p]'`",
+            option=option,
+        )
 
 
 def listen_addresses(host: Any) -> tuple[str, ...]:

@@ -375,3 +375,13 @@ def test_objects_of_other_types_are_refused() -> None:
         tauraft.Cluster(NAMESPACE, host="localhost")
     with pytest.raises(TypeError, match="host_discovery must have"):
         tauraft.Client(NAMESPACE, host=new_host(), host_discovery="dht")
+
+
+@pytest.mark.parametrize("version", ["0.4.0", "0.8.0", "0.8.0rc1"])
+def test_an_application_with_an_older_py_libp2p_is_told_to_upgrade(version: str, monkeypatch) -> None:
+    from libp2p import new_host
+
+    host = new_host()
+    monkeypatch.setattr("importlib.metadata.version", lambda name: version)
+    with pytest.raises(InvalidOption, match=rf"0\.8\.1 or later, found {version}.*tauraft\[libp2p\]"):
+        tauraft.Client(NAMESPACE, host=host)
