@@ -49,6 +49,7 @@ DIGEST_BITS: Final = 128
 # ``TableSet.on_progress`` is called after this many rows are written or hashed, which takes about 10 ms.
 PROGRESS_ROWS: Final = 1_000
 BYTES_LIKE_A_ROW: Final = 4_096  # hashing this much of a large row counts as one more row
+FEW_CHANGES: Final = 8
 MANY_ROWS: Final = 32  # from this many on, rows are checked and encoded faster together than one by one
 MODULUS = 1 << DIGEST_BITS
 _HASHER: Final = blake2b(digest_size=DIGEST_BITS // 8)  # copying a hasher is faster than creating one
@@ -252,6 +253,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
         For example, ``waiters.under(name)`` yields the rows whose keys are ``(name, ...)``.
         """
+        if not self.rows:
+            return iter(())
         low: Any = first
         high: Any = (*first, BEYOND)
         return self.range(low, high)
@@ -511,6 +514,19 @@ class TableSet:
         self.fold(self.stale_rows)
         return sum([table.size_bytes for table in self._tables.values()])
 
+    def size_unless_below(self, threshold_bytes: int) -> int:
+        """Return ``size_bytes()``, or an upper bound of it that is below ``threshold_bytes``.
+
+        The bound costs nothing. For the exact size, every changed row is encoded and hashed now, even if it is about to
+        change again.
+        """
+        if self.size_bound < threshold_bytes:
+            return self.size_bound
+        size_bytes = self.size_bytes()
+        if not self.marks:
+            self.size_bound = size_bytes
+        return size_bytes
+
     def growth(self) -> Growth:
         """Return how much the uncommitted changes would grow the state."""
         size = added = changed = 0
@@ -590,8 +606,11 @@ def _bounded(rows: Iterable[bytes]) -> Iterator[tuple[list[bytes], int]]:
 
 def _first_changes(journal: Sequence[Any]) -> Iterable[Sequence[Any]]:
     """Return (table, key, original row) for each key in the journal, in the order of each key's first change."""
+    parts = iter(journal)
+    if len(journal) <= 3 * FEW_CHANGES and 3 * len(set(map(id, journal[::3]))) == len(journal):
+        return zip(parts, parts, parts, strict=True)  # no table has changed twice, as is usual for a small command
     seen: defaultdict[str, set[Any]] = defaultdict(set)
-    parts, found = iter(journal), []
+    found = []
     for table, key, old in zip(parts, parts, parts, strict=True):
         keys = seen[table.name]
         if key not in keys:

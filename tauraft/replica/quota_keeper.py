@@ -144,7 +144,7 @@ class QuotaKeeper:
         the cluster works without it.
         """
         quota, learners = self._machine.system.quota, self._raft.membership.learners
-        needed_bytes = 0 if quota is None else min(quota.size_bytes, self._machine.tables.size_bytes())
+        needed_bytes = 0 if quota is None or not learners else min(quota.size_bytes, self._machine.tables.size_bytes())
         counted = [size for member, size in self.capacities().items() if member not in learners or size >= needed_bytes]
         return min(*counted, MAX_AUTOMATIC_BYTES) if counted else 0
 
@@ -155,7 +155,7 @@ class QuotaKeeper:
         if not limits:
             return
         limit_bytes, what = min(limits)
-        percent = 100 * self._machine.tables.size_bytes() // limit_bytes
+        percent = 100 * self._machine.tables.size_unless_below(limit_bytes * CALM_PERCENT // 100) // limit_bytes
         if any(self._logged_percent < step <= percent for step in (QUOTA_WARN_PERCENT, QUOTA_URGENT_PERCENT)):
             self._logged_percent = percent
             _log.warning(

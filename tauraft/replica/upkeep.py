@@ -245,7 +245,8 @@ class Upkeep:
         if machine.level < levels.KEEPS_SCHEMAS or checked_at == self._none_to_describe_at:
             return []
         # Most entries change neither table, and comparing their rows is much cheaper than comparing the schemas.
-        looked_at = self._raft.is_leader, [*system.manifest.rows.values(), *system.schemas.rows.values()]
+        # The rows' own ``values`` would be sorted, which takes ten times as long.
+        looked_at = self._raft.is_leader, [*dict.values(system.manifest.rows), *dict.values(system.schemas.rows)]
         if looked_at == self._all_described_at:
             self._none_to_describe_at = checked_at
             return []

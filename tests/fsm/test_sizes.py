@@ -72,6 +72,15 @@ def test_the_size_follows_commits_and_rollbacks_and_survives_a_snapshot(
     assert restored.size_bytes() == restored.size_bound == tables.size_bytes() == counted(table) > 0
 
 
+def test_a_size_is_measured_only_when_its_bound_reaches_the_threshold() -> None:
+    tables, table = make(str, bytes)
+    for number in range(3):
+        write(tables, table, {"k": bytes([number])})
+    bound = tables.size_bound
+    assert (tables.size_unless_below(bound + 1), tables.stale_rows) == (bound, 1)
+    assert tables.size_unless_below(bound) == tables.size_bound == counted(table) < bound
+
+
 def test_sizes_are_those_of_level_3() -> None:
     tables, table = make(str, tuple[int, ...])
     write(tables, table, {"k": (1,) * 8})
