@@ -27,7 +27,7 @@ from tauraft.facade.delegate import Delegate
 from tauraft.facade.served_keys import served_keys
 from tauraft.http import failures
 from tauraft.http.calls import HttpCall
-from tauraft.http.connections import IS_AUTHENTICATED, IS_LONG
+from tauraft.http.connections import HAS_ARRIVED, IS_AUTHENTICATED, IS_LONG
 from tauraft.http.contributions import endpoints_of
 from tauraft.http.endpoints import MAX_BODY_BYTES, Endpoint, encode
 from tauraft.http.keyring import Keyring
@@ -129,15 +129,17 @@ class Api:
             **endpoint.parse_headers(headers),
         )
         with self._requests:
-            body = await _read_body(headers, receive)
+            body = await (_read_body if HAS_ARRIVED in scope else _read_body_in_time)(headers, receive)
             arguments |= endpoint.parse_body(body)
+            if not (route.streams or route.waits):
+                return await _run(endpoint, call, arguments)
             with (
                 self._waits if route.streams or call.wait else nullcontext(),
                 self._waiting_with(len(body)) if call.wait else nullcontext(),
-                _until_disconnect(scope, receive) if route.streams or route.waits else nullcontext(),
+                _until_disconnect(scope, receive),
             ):
                 if not route.streams:
-                    return _json_response(encode(endpoint.answer.write(await route.function(call, **arguments))))
+                    return await _run(endpoint, call, arguments)
                 await self._stream(endpoint, call, arguments, keyring, scope, send)
         return None
 
@@ -257,20 +259,28 @@ async def _read_body(headers: Mapping[bytes, bytes], receive: Receive) -> bytes:
     """Read the body, whatever its content type: `curl -d` labels JSON as a form."""
     declared = int(headers.get(b"content-length", 0))
     body: bytes = b""
+    while declared <= MAX_BODY_BYTES and len(body) <= MAX_BODY_BYTES:
+        message = await receive()
+        if message["type"] == "http.disconnect":
+            raise ClientDisconnect
+        body += message["body"]
+        if not message["more_body"] and len(body) <= MAX_BODY_BYTES:
+            return body
+    raise TooLarge(f"the body must have at most {MAX_BODY_BYTES} bytes; nothing was sent")
+
+
+async def _read_body_in_time(headers: Mapping[bytes, bytes], receive: Receive) -> bytes:
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
-            while max(declared, len(body)) <= MAX_BODY_BYTES:
-                message = await receive()
-                if message["type"] == "http.disconnect":
-                    raise ClientDisconnect
-                body += message["body"]
-                if not message["more_body"] and len(body) <= MAX_BODY_BYTES:
-                    return body
+            return await _read_body(headers, receive)
     except TimeoutError:
         raise Refused(
             "body-timeout", f"the body did not arrive within {BODY_TIMEOUT_S:g} s; nothing was sent"
         ) from None
-    raise TooLarge(f"the body must have at most {MAX_BODY_BYTES} bytes; nothing was sent")
+
+
+async def _run(endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any]) -> Response:
+    return _json_response(encode(endpoint.answer.write(await endpoint.route.function(call, **arguments))))
 
 
 def _event_text(endpoint: Endpoint, event: Event[Any]) -> str:

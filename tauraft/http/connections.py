@@ -22,6 +22,8 @@ HANDSHAKE_TIMEOUT_S: Final = 10.0
 # The keys that the JSON API sets in a request's ASGI scope.
 IS_AUTHENTICATED: Final = "tauraft.is_authenticated"
 IS_LONG: Final = "tauraft.is_long"  # the request waits or streams, and is cancelled if its connection is closed
+# The key that a connection sets there once the whole request has arrived, so that reading it cannot block.
+HAS_ARRIVED: Final = "tauraft.has_arrived"
 
 
 class Connection(H11Protocol):
@@ -43,6 +45,12 @@ class Connection(H11Protocol):
             evicted = min(everyone, key=lambda one: one._claim(spares_callers))
             self.connections.discard(evicted)
             evicted.transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        if self.cycle is not None and not self.cycle.more_body:
+            scope: Any = self.cycle.scope
+            scope[HAS_ARRIVED] = True
 
     def shutdown(self) -> None:
         """Shut this connection down. If its request is a long wait or a stream, close it without waiting.
