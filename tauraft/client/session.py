@@ -813,7 +813,8 @@ class Session:
     def _response(self, response: Response) -> None:
         if response.index > self.seen_index:
             self.seen_index = response.index
-        self._seen_now_ns = max(self._seen_now_ns, response.now_ns)
+        if response.now_ns > self._seen_now_ns:
+            self._seen_now_ns = response.now_ns
         request = self._requests.take(response.request)
         if request is not None:
             request.finish(response.data, None)

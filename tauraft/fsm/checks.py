@@ -41,6 +41,8 @@ class Checked:
             value = getattr(self, field)
             if check is check_name and type(value) is str and value.isascii() and 0 < len(value) <= MAX_NAME_BYTES:
                 continue  # a fast path, because most fields are names and every replica checks them
+            if check is check_value and type(value) is bytes and len(value) <= MAX_VALUE_BYTES:
+                continue
             if value is not None or not may_be_none:
                 checked = check(value, option)
                 if is_float and isinstance(value, timedelta) and type(checked) is float:
@@ -94,6 +96,8 @@ def check_text(text: str, option: str, most: int) -> str:
 
     Subclasses of str, such as the members of a ``StrEnum``, are accepted.
     """
+    if type(text) is str and text.isascii() and len(text) <= most:
+        return text
     text = plain(text)
     if type(text) is not str:
         raise TypeError(f"{option} must be str, not {type(text).__name__}")
@@ -156,6 +160,8 @@ def check_rate(rate: float, option: str, least: float, most: float) -> float:
 
 def check_seconds(seconds: float | timedelta, option: str, least: float) -> float:
     """Check that a duration, in seconds or as a ``timedelta``, is within its limits, and return it in seconds."""
+    if type(seconds) is float and least <= seconds <= MAX_DURATION_S:
+        return seconds
     if isinstance(seconds, timedelta):
         seconds = as_seconds(seconds)
     elif isinstance(seconds, bool) or not isinstance(seconds, int | float):

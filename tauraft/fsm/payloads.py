@@ -16,7 +16,7 @@ from tauraft.fsm import Message, answer_schema
 from tauraft.fsm.checks import plain
 from tauraft.fsm.codec import BAD_VALUE, ValueCodec, codec_of, message_codec, message_schema
 from tauraft.fsm.legacy import BELOW_LEVEL_3
-from tauraft.fsm.packing import is_same, pack_bytes
+from tauraft.fsm.packing import is_same, pack_bytes, unpack_bytes
 from tauraft.fsm.schema import HAS_CUSTOM, HAS_ENUM, MAY_ALTER
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES
 
@@ -120,4 +120,4 @@ def check_answer(data: bytes) -> bytes:
 def decode_answer(message: Message[Any], data: bytes) -> Any:
     """Decode an answer. Raises ``CodecError`` if another version of the plugin answered with another type."""
     kind: Any = type(message)
-    return _answers(kind).decode(data)
+    return _answers(kind).unpack(unpack_bytes(data))

@@ -88,18 +88,16 @@ def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool)
         return packed
 
     def unpack(packed: Any) -> Any:
-        if type(packed) is not list or not least <= len(packed) <= count:
+        if type(packed) is not list or not least <= (length := len(packed)) <= count:
             raise CodecError(f"expected the fields of {name}")
-        values = packed.copy()
-        for place, unconverted, unpack_field in unpackers[: len(packed)]:
+        values = packed + shared[length:]
+        for place, unconverted, unpack_field in unpackers[:length]:
             item = packed[place]
             cls = type(item)
             if cls not in unconverted or (cls is int and item > INT_MAX):
                 values[place] = unpack_field(item)
-        if len(packed) >= last_made:
-            return create(*values, *shared[len(packed) :])
-        for make, default in makers[len(packed) :]:
-            values.append(default if make is None else make())
+        if length < last_made:
+            values[length:] = [default if make is None else make() for make, default in makers[length:]]
         return create(*values)
 
     pack = _verified(schema, _packer(schema, codecs, trailing), unpack, pack_accepted)
@@ -130,14 +128,11 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
         if (default is REQUIRED) == is_required
     ]
     unpackers = [
-        (field.name, unconverted_classes(codec.schema), codec.unpack, *_default_maker(field, codec, default))
-        for field, codec, default in zip(schema.fields, codecs, defaults, strict=True)
+        (place, field.name, unconverted_classes(codec.schema), codec.unpack, *_default_maker(field, codec, default))
+        for place, (field, codec, default) in enumerate(zip(schema.fields, codecs, defaults, strict=True))
     ]
-
     shared = [default for *_, default in unpackers]
-    last_unshared = max(
-        (place for place, (*_, make, default) in enumerate(unpackers, 1) if make or default is REQUIRED), default=0
-    )
+    last_unshared = max((place for place, *_, make, default in unpackers if make or default is REQUIRED), default=0)
 
     def pack(value: Any) -> dict[str, Any]:
         if type(value) is not kind:
@@ -164,19 +159,21 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
     def unpack(packed: Any) -> Any:
         if type(packed) is not dict:
             raise CodecError("expected a map of fields")
-        values, unread = [], len(packed)
-        for field, unconverted, unpack_field, make, default in unpackers:
+        values, unread = shared.copy(), len(packed)
+        for place, field, unconverted, unpack_field, make, default in unpackers:
             if field in packed:
                 item = packed[field]
                 unread -= 1
                 cls = type(item)
-                values.append(unpack_field(item) if cls not in unconverted or (cls is int and item > INT_MAX) else item)
-                if not unread and len(values) >= last_unshared:
-                    return create(*values, *shared[len(values) :])
+                values[place] = (
+                    unpack_field(item) if cls not in unconverted or (cls is int and item > INT_MAX) else item
+                )
+                if not unread and place >= last_unshared:
+                    break
             elif default is REQUIRED:
                 raise CodecError(f"{name} lacks its field {field!r}")
-            else:
-                values.append(default if make is None else make())
+            elif make is not None:
+                values[place] = make()
         if unread:
             raise CodecError(f"{name} has unknown fields")
         return create(*values)

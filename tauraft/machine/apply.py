@@ -208,8 +208,10 @@ class Machine(DelegationRunner):
                 self._must_have_plugins(batch)
                 break
         messages = [self._read(item[4]) for item in batch.items] if decoded is None else decoded
-        self.now_ns = max(self.now_ns, batch.now_ns)
-        self.wall_ns = max(self.wall_ns, batch.wall_ns)
+        if batch.now_ns > self.now_ns:
+            self.now_ns = batch.now_ns
+        if batch.wall_ns > self.wall_ns:
+            self.wall_ns = batch.wall_ns
         context = self._context
         context.index, context.now_ns, context.wall_ns = entry.index, self.now_ns, self.wall_ns
         context.proposer = batch.proposer

@@ -172,9 +172,7 @@ class DelegationRunner(SessionRunner):
                     "nothing changed",
                     retry_after=1.0,
                 )
-        if (inactive := self._why_inactive(payload)) is not None:
-            raise inactive
-        message = self.registry.decode(payload)
+        message = self._decode_part(payload)
         if session is None:
             return self._run_sessionless(message, request)
         assert session.shared_waits is not None

@@ -126,7 +126,8 @@ class Runner:
             )
 
     def _reading(self, fsm: str, now_ns: int) -> AnswerContext:
-        now_ns = max(now_ns, self.now_ns)
+        if now_ns < self.now_ns:
+            now_ns = self.now_ns
         # Advance the wall clock from the last entry's timestamp by as much as the cluster time has advanced.
         wall_ns = _unless_due(self.wall_ns, self.wall_ns + now_ns - self.now_ns, self.timers.next_deadlines_ns()[1])
         return AnswerContext(self, fsm, now_ns, wall_ns)
@@ -337,12 +338,7 @@ class Runner:
                     max_part_depth=MAX_PART_DEPTH,
                 )
             )
-        message = self._read_parts.pop(payload, None)  # A handler may modify its lists, so it is used only once.
-        inactive = self._why_inactive(payload, message)
-        if inactive is not None:
-            raise inactive
-        if message is None:
-            message = self.registry.decode(payload)
+        message = self._decode_part(payload)
         if isinstance(message, Query):
             return self._counted(encode_answer(message, self.answer(message)))
         if self._withdraw_handler(message) is not None:
@@ -376,6 +372,14 @@ class Runner:
             self._depth -= 1
         self.tables.commit()
         return answer
+
+    def _decode_part(self, payload: bytes) -> Message[Any]:
+        """Return a message that is nested in a command, or raise the error that keeps it from running."""
+        message = self._read_parts.pop(payload, None)  # A handler may modify its lists, so it is used only once.
+        inactive = self._why_inactive(payload, message)
+        if inactive is not None:
+            raise inactive
+        return self.registry.decode(payload) if message is None else message
 
     def _counted(self, answer: bytes) -> bytes:
         """Add a part's answer to the command's total size, or raise ``TooLarge``.
@@ -552,7 +556,9 @@ def _vouches(issuer: IssuesTokens, token: int) -> bool:
 
 
 def _unless_due(stamp_ns: int, clock_ns: int, deadline_ns: int | None) -> int:
-    return max(stamp_ns, clock_ns if deadline_ns is None else min(clock_ns, deadline_ns - 1))
+    if deadline_ns is not None and clock_ns >= deadline_ns:
+        clock_ns = deadline_ns - 1
+    return clock_ns if clock_ns > stamp_ns else stamp_ns
 
 
 _BYTES_TUPLE = compile_codec(tuple[bytes, ...])

@@ -80,7 +80,7 @@ class StoredAnswer:
 
     @property
     def size_bytes(self) -> int:
-        return len(self.data) + len(self.undo or b"")
+        return len(self.data) if self.undo is None else len(self.data) + len(self.undo)
 
 
 @dataclass(slots=True)
@@ -148,7 +148,10 @@ class Session:
         The tickets of waiting commands stay until they are answered or withdrawn.
         """
         acknowledged, answers = self.acknowledged, self.answers
-        floor, kept_before, kept_count = acknowledged.floor, acknowledged.kept, len(acknowledged.kept)
+        floor, kept_before = acknowledged.floor, acknowledged.kept
+        if acked_below <= floor and not kept_before:
+            return  # usual for concurrent commands, which all acknowledge the same answers
+        kept_count = len(kept_before)
         if not acknowledged.add(acked_below, kept):
             return
         gone: Sequence[int] = range(floor, acknowledged.floor)

@@ -56,6 +56,11 @@ def median(values: Iterable[int]) -> int:
     return ordered[(len(ordered) - 1) // 2]
 
 
+def _clamp(value: int, low: int, high: int) -> int:
+    # Every read calls this, and on Python 3.11 ``min`` and ``max`` take several times as long as a comparison.
+    return low if value < low else high if value > high else value
+
+
 class ClusterClock:
     """Computes the timestamps of a leader's log entries. On a follower, it only tracks the greatest timestamp seen."""
 
@@ -118,17 +123,22 @@ class ClusterClock:
         self._wall_median = median(self._walls)
 
     def _now_at(self, reading: int) -> int:
-        return self._anchor_now + max(0, min(reading - self._anchor_monotonic, self._election_timeout_ns))
+        return self._anchor_now + _clamp(reading - self._anchor_monotonic, 0, self._election_timeout_ns)
 
     def stamp(self) -> tuple[int, int]:
         """Return the timestamps (now_ns, wall_ns) for an entry that is appended now. Call this only on the leader."""
         reading_ns, wall_ns = self._now_at(self._clock.monotonic_ns()), self._greatest_wall
         if self._wall_median is not None or not wall_ns:
-            wall_ns = max(wall_ns, self._clamped_wall())
+            clamped_ns = self._clamped_wall()
+            if clamped_ns > wall_ns:
+                wall_ns = clamped_ns
         held_ns = self.hold_back(reading_ns, wall_ns)
         self.is_held_back = held_ns != (reading_ns, wall_ns)
         now_ns, wall_ns = held_ns
-        self._greatest_now, self._greatest_wall = max(self._greatest_now, now_ns), max(self._greatest_wall, wall_ns)
+        if now_ns > self._greatest_now:
+            self._greatest_now = now_ns
+        if wall_ns > self._greatest_wall:
+            self._greatest_wall = wall_ns
         not_counted_ns = reading_ns - self._greatest_now
         if not_counted_ns > 0:
             self._lead_now -= not_counted_ns
@@ -144,7 +154,7 @@ class ClusterClock:
         # request.
         now_ns = self.stamp()[0] if is_leading else self._greatest_now
         # A new leader's clock may be slightly behind the time that the previous leader gave to readers.
-        return max(now_ns, seen_now_ns) if seen_now_ns < now_ns + MAX_LEAD_NS else now_ns
+        return seen_now_ns if now_ns < seen_now_ns < now_ns + MAX_LEAD_NS else now_ns
 
     def set_wall_back(self, wall_ns: int) -> int | None:
         """Set the cluster's wall clock, now at ``wall_ns``, back if a majority of the voters are far behind it.
@@ -161,7 +171,7 @@ class ClusterClock:
 
     def _clamped_wall(self) -> int:
         wall, voters = self._clock.wall_ns(), self._wall_median
-        return wall if voters is None else min(max(wall, voters - WALL_BOUND_NS), voters + WALL_BOUND_NS)
+        return wall if voters is None else _clamp(wall, voters - WALL_BOUND_NS, voters + WALL_BOUND_NS)
 
     def until_now_ns(self, deadline_ns: int) -> int | None:
         """Return the local time remaining until the cluster time reaches ``deadline_ns``.

@@ -110,7 +110,10 @@ class SimulatedClock:
         self.busy_until_s = max(self._world_s(), self.busy_until_s) + duration_s
 
     def monotonic_ns(self) -> int:
-        return int((max(self._world_s(), self.busy_until_s) - self._started_s) * self.rate * SECOND_NS)
+        now_s = self._world_s()
+        if now_s < self.busy_until_s:
+            now_s = self.busy_until_s
+        return int((now_s - self._started_s) * self.rate * SECOND_NS)
 
     def boottime_ns(self) -> int:
         return self.monotonic_ns()

@@ -39,7 +39,7 @@ def locking(client: Any) -> Operation:
     return take_and_give_back
 
 
-@pytest.mark.parametrize(("begin", "most"), [(putting, 595), (getting, 320), (locking, 1360)])
+@pytest.mark.parametrize(("begin", "most"), [(putting, 590), (getting, 312), (locking, 1335)])
 def test_an_operation_enters_few_functions(begin: Callable[[Any], Operation], most: int) -> None:
     """``most`` is hardly above what it takes, which is some calls more in a process that has run other tests. Lower it with each change that makes the way shorter; raise it only for a reason."""
     with SimulatedCluster() as cluster:

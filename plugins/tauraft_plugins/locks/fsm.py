@@ -301,7 +301,8 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
     # ---- queueing, granting and freeing ----
 
     def _ask(self, request: Request, is_a_try: bool, context: Context) -> Grant | Ticket[Grant]:
-        if self._are_free(request.names) and all(self._head(name) is None for name in request.names):
+        names = request.names
+        if self._are_free(names) and (not self.queues or all(self._head(name) is None for name in names)):
             return self._grant(request, context)
         if is_a_try:
             raise WouldWait("would-wait", worded("the lock is not available, and this call does not wait"))
@@ -359,8 +360,8 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
             until = context.now_ns + hold.request.delay_ns
             self.cooling[name] = until
             context.schedule(f"delay/{name}", until, DelayEnds(name))
-            return
-        self._settle(context, name)
+        elif self.queues:
+            self._settle(context, name)
 
     # ---- handovers and deadlock detection ----
 
