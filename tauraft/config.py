@@ -234,8 +234,8 @@ def _check_mesh(options: ClusterOptions | NodeOptions) -> None:
     chosen = [name for name in ("listen", "libp2p", "host") if getattr(options, name) not in (None, ())]
     if len(chosen) > 1:
         raise InvalidOption(
-            f"{chosen[0]}= and {chosen[1]}= cannot be used together, because each of them says where the node is "
-            "reached; set only one of them",
+            f"{chosen[0]}= and {chosen[1]}= cannot be used together, because both set the node's network address; set "
+            "only one of them",
             option=chosen[0],
         )
     if chosen in ([], ["listen"]):

@@ -52,7 +52,8 @@ class FencedResource:
                 self._greatest = token
                 return
         raise StaleToken(
-            f"token {token} is stale: {greatest} was seen; another process holds the lock now, so stop the work",
+            f"token {token} is stale, because the newer token {greatest} was already used; another process has "
+            "acquired the lock, so stop working",
             greatest=greatest,
         )
 

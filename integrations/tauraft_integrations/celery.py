@@ -57,7 +57,7 @@ class TauraftScheduler(Scheduler):
     def _cluster(self) -> AnyCluster:
         address = self.app.conf.get("tauraft")
         if not address:
-            raise ImproperlyConfigured('the scheduler tauraft needs the setting app.conf.tauraft = "tauraft:///name"')
+            raise ImproperlyConfigured('the tauraft scheduler needs the setting app.conf.tauraft = "tauraft:///name"')
         return cluster_at(address)
 
     def tick(self, *arguments: Any, **options: Any) -> float:

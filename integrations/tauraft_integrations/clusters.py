@@ -100,7 +100,7 @@ class Address:
                 raise tauraft.InvalidOption(f"{uri}: {name} cannot be {text!r}{why}", option=name) from None
         if parts.path in ("", "/"):
             raise tauraft.InvalidNamespace(
-                f"{uri} names no cluster: write it like tauraft:///app, which is the cluster /raft/app",
+                f"{uri} names no cluster; add the cluster's name, for example tauraft:///app for /raft/app",
                 option="namespace",
             )
         own = {name: options.pop(name) for name in others if name in options}

@@ -344,7 +344,8 @@ class Administration:
         readers = [reader for reader, fsm in active.items() if any(read.fsm_name == name for read in type(fsm).reads)]
         if readers:
             raise Refused(
-                "is-read", f"{', '.join(readers)} reads the tables of {name}: retire that first; nothing was done"
+                "is-read",
+                f"{', '.join(readers)} reads the tables of {name}, and must be retired first; nothing was done",
             )
         self._replica.propose_system(Retire(name))
         await wait_or_raise(

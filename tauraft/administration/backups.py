@@ -132,7 +132,8 @@ class Backups:
         if found is None:
             raise Refused(
                 "backup-gone",
-                "this node no longer has the snapshot that was being copied: the copy is incomplete, begin again",
+                "the backup is incomplete, because this node no longer has the snapshot that was being copied; start "
+                "the backup again",
             )
         self._open[identifier] = found[0], self._replica.clock_ns()
         return found[0]

@@ -55,7 +55,9 @@ def browse(
     try:
         under = [from_wire(part) for part in under]
     except (ArithmeticError, AttributeError, KeyError, TypeError, ValueError) as error:
-        raise InvalidArgument(f"under must list parts of a key, got {under!r:.200}", option="under") from error
+        raise InvalidArgument(
+            f"under= must list the first parts of a key, got {under!r:.200}", option="under"
+        ) from error
     if under and not shape.has_key_parts:
         return _the_one(table, shape, under, longest), None
     low, high = _bounds(under, prefix, shape.has_key_parts)

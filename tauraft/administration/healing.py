@@ -81,7 +81,7 @@ class Healing:
         """
         cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
         if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:
-            raise InvalidArgument("number and floor must be ints within the range of revisions", option="number")
+            raise InvalidArgument("a heal decision's number and floor must be ints in the valid range", option="number")
         if cluster_id != self._replica.cluster_id.hex():
             raise Refused(
                 "another-cluster", f"this node is in cluster {self._replica.cluster_id.hex()}; nothing was done"
@@ -108,8 +108,8 @@ class Healing:
         if len(found) != 1:
             raise Refused(
                 "no-such-cluster",
-                f"{said!r} is not the id of a cluster that this node knows ({', '.join(one.hex() for one in known)}); nothing was done: "
-                "`tauraft status` on a node of the other cluster has its id",
+                f"{said!r} is not the id of a cluster that this node knows ({', '.join(one.hex() for one in known)}); "
+                "nothing was done. To see the other cluster's id, run `tauraft status` on one of its nodes",
             )
         return found[0]
 
@@ -163,7 +163,7 @@ class Healing:
 
         await self._commit(command, lambda: newest() >= wanted)
         if newest() != wanted:
-            raise Refused("overtaken", "another `tauraft heal` is under way; nothing was dissolved by this one")
+            raise Refused("overtaken", "another `tauraft heal` is in progress, so this command dissolved no cluster")
 
     async def _commit(self, command: Message[Any], is_done: Callable[[], bool]) -> None:
         replica = self._replica
@@ -175,7 +175,7 @@ class Healing:
                 await wait_until(replica, is_done, PROPOSE_AGAIN_S)  # a leader change can lose the proposal
         if not is_done():
             raise Unavailable(
-                "the decision was proposed, but is not committed yet: check the status, and run this again"
+                "the choice of which cluster to keep is not committed yet; check `tauraft status`, and run this again"
             )
 
 

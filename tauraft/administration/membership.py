@@ -88,8 +88,9 @@ class MembershipChanges:
             while not has_answered():
                 await trio.sleep(timing.heartbeat_s)
             raise IdentityInUse(
-                f"a member with the identity {member.peer_id} is running already, and this node has a copy of it; nothing changed: "
-                "give this node a data directory that is empty, not one copied from another node or from an image"
+                f"a member with the identity {member.peer_id} is running already, and this node has the same "
+                "identity; nothing changed. Start this node with an empty data directory, not one copied from "
+                "another node or from an image"
             )
 
     async def _settle(self, timeout_s: float) -> None:
@@ -180,7 +181,8 @@ class MembershipChanges:
         if known is None:
             raise Refused(
                 "not-a-member",
-                f"{peer_id} is not a member, and nothing changed: start it with `peers` or `discovery`, or pass its address",
+                f"{peer_id} is not a member; nothing changed. Pass its address, or start that node with `peers` or "
+                "`discovery` so that it joins by itself",
             )
         await self._settle(SETTLE_TIMEOUT_S)
         if known in self._replica.raft.membership.voters:

@@ -63,8 +63,8 @@ def _import_missing_keys(target: Target, kept: str) -> int:
     if path is None:
         raise Refused(
             "no-archive",
-            f"{directory} has no archive of a dissolved cluster, so no key was added; all else is done: run "
-            "`tauraft heal --import-missing-keys` on a host of the dissolved cluster",
+            f"the other steps are complete, but no keys were imported, because {directory} has no archive of a "
+            "dissolved cluster. Run `tauraft heal --import-missing-keys` on a host of the dissolved cluster",
         )
     archive, imported, cursor = read_archive(path), 0, None
     with target.client() as client:

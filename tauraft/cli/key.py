@@ -97,8 +97,8 @@ def rotate(target: Target, file: str) -> None:
     keys = read_keys(file)
     if keys[0].rank is not Rank.MEMBER:
         raise click.UsageError(
-            f"{file} has keys of rank {keys[0].rank.word}, but only a member key can be rotated: rotate that, then "
-            "derive these keys from it again"
+            f"{file} has keys of rank {keys[0].rank.word}, but only a member key can be rotated; rotate the member "
+            "key, then derive new keys from it"
         )
     if len(keys) == 1:
         added = Key(Rank.MEMBER, os.urandom(KEY_BYTES))
@@ -113,7 +113,8 @@ def rotate(target: Target, file: str) -> None:
             f"{one.host or one.peer_id} accepts {' '.join(one.keys) or f'? ({one.problem})'}" for one in lacking
         )
         raise click.ClickException(
-            f"the old key is still needed, and nothing was changed: not all members accept those in {file}: {who}"
+            f"the old key is still needed, because not all members accept the keys in {file} ({who}); nothing was "
+            "changed"
         )
     _replace(file, keys[1:])
     target.show(

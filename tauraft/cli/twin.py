@@ -26,7 +26,7 @@ def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str
 
     destination = destination or source.with_name("_blocking.py")
     if destination.resolve() == source.resolve():
-        raise click.UsageError(f"{source} would be overwritten by its own twin; name another destination")
+        raise click.UsageError(f"the output would overwrite {source}; choose another destination")
     pairs = []
     for pair in imports:
         module, equals, own = pair.partition("=")

@@ -29,7 +29,9 @@ async def follow_key_file(path: str, keys: Sequence[Key], use: Callable[[tuple[K
         try:
             found = await run_in_thread(lambda: read_key_file(path), abandon_on_cancel=True)
             if found[0].rank is not used[0].rank:
-                raise ValueError(f"its keys are of rank {found[0].rank.word}, and not {used[0].rank.word} as before")
+                raise ValueError(
+                    f"the rank of the file's keys changed from {used[0].rank.word} to {found[0].rank.word}"
+                )
         except (OSError, ValueError) as error:
             if str(error) != complaint:
                 complaint = str(error)

@@ -360,8 +360,8 @@ def must_have_run(result: Any) -> Any:
         getattr(result, "gen", None)
     ):
         raise TypeError(
-            "the function returned a context manager whose body runs only when it is entered, as one from "
-            "@contextmanager does; to hold a lock in that body, put a `with` block inside the function"
+            "the function returned a context manager, so its body has not run yet; to hold a lock in a "
+            "@contextmanager function, put a `with` block inside the function"
         )
     return result
 
@@ -389,8 +389,8 @@ def _evaluated(result: Any) -> Any:
     items = list(islice(result, MAX_LAZY_ITEMS + 1))
     if len(items) > MAX_LAZY_ITEMS:
         raise TypeError(
-            f"the function returned a lazy iterator with more than {MAX_LAZY_ITEMS:,} items, and the rest would be "
-            "computed after the call has ended; consume it in the function, or return a list"
+            f"the function returned a lazy iterator with more than {MAX_LAZY_ITEMS:,} items, which cannot all be "
+            "computed before the call ends; consume it in the function, or return a list"
         )
     return (item for item in items)
 

@@ -222,7 +222,7 @@ class CallerCore(OfThisProcess):
                 raise errors.Shutdown(f"this object stopped: {self.failure}; nothing was sent") from self.failure
             raise errors.AlreadyClosed("this object was closed; nothing was sent: start it again, or make a new one")
         if self.phase == _NEW or self._engine is None:
-            raise errors.Shutdown("not started yet: use `with`, or call start(); nothing was sent")
+            raise errors.Shutdown("this object is not started yet: use `with`, or call start(); nothing was sent")
         self._engine.must_be_usable()
 
     @property
@@ -365,8 +365,8 @@ class CallerCore(OfThisProcess):
         try:
             if reply.blocks and any(tenure.binds(self) for tenure in reply.blocks):
                 raise errors.LockLost(
-                    "the hold that protects this block was lost with its session; nothing was sent: exit the block "
-                    "and acquire it again"
+                    "the session was lost, and with it the lock or other hold of this `with` block; nothing was "
+                    "sent. Exit the block, and acquire the hold again"
                 )
             reply.held = reply.ask(session, reply)
         except errors.TauraftError as error:
@@ -747,7 +747,7 @@ def transaction_of(commands: Sequence[Command[Any]]) -> Transaction:
     if len(commands) > MAX_PARTS:
         raise errors.TooLarge(
             f"got {len(commands):,} commands or items, but one transaction takes at most {MAX_PARTS:,}; nothing was "
-            "sent: send them in parts",
+            "sent. Split them into smaller batches",
             option="commands",
         )
     for command in commands:

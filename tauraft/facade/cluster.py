@@ -137,7 +137,8 @@ class AsyncAdministration(AsyncPrimitives):
         """
         if member is None and not self._has_own_node():
             raise errors.InvalidArgument(
-                "name the member to be stopped, because a client with addresses has no node of its own", option="member"
+                "pass member= to name the member to stop; this client connects by address and has no local node",
+                option="member",
             )
         name = None if member is None else check_name(member, "member")
         arguments = {"member": name, "reserve": _check_flag(reserve, "reserve")}
@@ -149,8 +150,8 @@ class AsyncAdministration(AsyncPrimitives):
             except errors.InvalidCommand as error:
                 raise errors.Refused(
                     "older-members",
-                    "this node runs release 0.3.0 or earlier, which cannot answer that; ask a node that has been "
-                    "upgraded, and name the member",
+                    "this node runs release 0.3.0 or earlier, which does not support can-stop; ask an upgraded node, "
+                    "and name the member to stop",
                 ) from error
             except errors.Unavailable:
                 if self._caller.now() >= until_s:
@@ -591,7 +592,9 @@ class AsyncNode:
 
     def _started(self) -> Any:
         if not self._keeper.is_open or self._keeper.kept is None:
-            raise errors.Shutdown("the node is not running: use `with`, or call start(), before its clusters start")
+            raise errors.Shutdown(
+                "the node is not running; start it with `with` or start() before starting its clusters"
+            )
         return self._keeper.kept
 
     def cluster(

@@ -711,7 +711,8 @@ class AsyncPrimitives(AsyncWith):
         for place, value in enumerate(parameters, 1):
             if isinstance(value, datetime) and value.tzinfo is None:
                 raise errors.InvalidArgument(
-                    f"parameter {place}, {value.isoformat()}, has no time zone: give one, for example tzinfo=UTC; nothing was sent",
+                    f"parameter {place} ({value.isoformat()}) has no time zone; add one, for example tzinfo=UTC; "
+                    "nothing was sent",
                     option="parameters",
                 )
         check_consistency(consistency, "consistency")

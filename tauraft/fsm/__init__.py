@@ -538,9 +538,9 @@ def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
             continue
         if ancestor.fsm_name != name:
             raise TypeError(
-                f"{cls.__name__}: it inherits from {ancestor.__name__}, which is {ancestor.fsm_name!r} and not "
-                f"{name!r}, but a command belongs to only one state machine. Move the shared code into a mixin that "
-                "is not an FSM, or keep the name"
+                f"{cls.__name__}: its name is {name!r}, but its base class {ancestor.__name__} is named "
+                f"{ancestor.fsm_name!r}, and a command belongs to only one state machine. Use the same name, or move "
+                "the shared code into a mixin that is not an FSM"
             )
         if "upgrade" in vars(ancestor) and "upgrade" not in vars(cls) and ancestor.version != version:
             raise TypeError(
@@ -599,9 +599,10 @@ def _table_schemas(where: str, key_hint: Any, row_hint: Any) -> tuple[Schema, Sc
     key, row = found
     if key is not NONE and not has_order(key):
         raise TypeError(
-            f"{where}: its keys have no order; use int, str, bytes, bool, UUID, date, time, datetime, timedelta, IntEnum "
-            "or StrEnum, tuples of these, or dataclasses with order=True which compare all their fields. Floats, "
-            "Decimals and unions cannot be keys, because two of them may not compare, or be equal with different bytes"
+            f"{where}: its keys have no order; use int, str, bytes, bool, UUID, date, time, datetime, timedelta, "
+            "IntEnum or StrEnum, tuples of these, or dataclasses with order=True which compare all their fields. "
+            "Floats, Decimals and unions cannot be keys, because some of their values cannot be sorted, or are equal "
+            "but encoded differently"
         )
     return key, row
 

@@ -262,8 +262,8 @@ def _record(kind: Any, arguments: tuple[Any, ...]) -> Record:
     declared = dataclasses.fields(kind)
     if not set(parameters_of(kind.__init__)[1:]) <= {field.name for field in declared}:
         raise TypeError(
-            f"{kind.__name__} takes more than its fields as arguments, so it cannot be rebuilt from them; replace the "
-            "InitVar or the extra argument with a classmethod that creates the instance"
+            f"{kind.__name__}.__init__ has a parameter that is not a field, so the object cannot be rebuilt from its "
+            "fields; replace the InitVar or the extra argument with a classmethod that creates the instance"
         )
     bindings = _bindings(kind, arguments)
     fields = tuple([_field(kind, field, bindings) for field in declared])
@@ -281,8 +281,8 @@ def _field(kind: type, field: dataclasses.Field[Any], bindings: Mapping[Any, Any
         raise TypeError(f"{where}: a field with init=False cannot be restored when it is read; make it a property")
     if not _is_constant(field.default_factory):
         raise TypeError(
-            f"{where}: its default_factory may make another value in each process, and a field that has its default "
-            "is not sent; use default=, or pass the value explicitly"
+            f"{where}: its default_factory may return a different value in each process, but all replicas must "
+            "compute the same default; use default=, or pass the value explicitly"
         )
     try:
         hint = hint_of(kind, field.name)

@@ -635,8 +635,8 @@ class AsyncHoldDecorator(DecoratorOnly):
             """Decorate ``function`` so that the lock with the computed name is held during each call."""
             if args or kwargs or not callable(function):
                 raise TypeError(
-                    f"expected one function to decorate. @cluster.{self._accessor} needs a name, or a function that "
-                    "computes one, in parentheses"
+                    f"expected one function to decorate; write @cluster.{self._accessor}(NAME), where NAME is a str "
+                    "or a function that returns one"
                 )
             return self._decorate(function)
 

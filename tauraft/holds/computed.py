@@ -45,8 +45,9 @@ class NameFunction:
                 wanted.bind(*example.args, **example.kwargs)
             except TypeError:
                 raise TypeError(
-                    f"the name function takes ({', '.join(wanted.parameters)}), but it must take either all parameters "
-                    f"of {self.called}({', '.join(given.parameters)}), or some of them by the same names"
+                    f"the name function takes ({', '.join(wanted.parameters)}), which does not match "
+                    f"{self.called}({', '.join(given.parameters)}); it must take either all of those parameters, or a "
+                    "subset with the same names"
                 ) from None
 
     def __call__(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> object:

@@ -169,7 +169,7 @@ class Api:
                 allowed.append(endpoint.route.method)
         if allowed:
             allow = ", ".join(dict.fromkeys(allowed))
-            raise Refused("method-not-allowed", f"this path has the methods {allow}", allow=allow)
+            raise Refused("method-not-allowed", f"this path accepts only {allow}", allow=allow)
         if candidates:
             similar = ", ".join(f"{one.route.method} {ROOT}{one.route.path}" for _, one in candidates)
             advice = f"similar ones are {similar}. Write / in a name as %2F"

@@ -64,10 +64,12 @@ class Verifier:
         if match is None:
             if token.startswith(f"{Rank.GUEST.word}:"):
                 raise Refused("not-authorized", f"a join token has the rank guest, which is too low; {_REMEDY}")
-            raise unauthenticated("expected the header `Authorization: Bearer TOKEN` with a token, which is not a key")
+            raise unauthenticated(
+                "expected `Authorization: Bearer TOKEN` with a token from `tauraft key token`, not a key"
+            )
         terms, rank, name, expires_s, signature = match.groups()
         if not any(hmac.compare_digest(_signature(secret, terms), signature) for secret in self._secrets[rank]):
-            raise unauthenticated("the token was not made from a key that this server has")
+            raise unauthenticated("the token was not signed with any of this server's keys")
         return Bearer(Rank[rank.upper()], name, int(expires_s))
 
 

@@ -368,13 +368,14 @@ class Machine(DelegationRunner):
                 return None
             if unknown.__cause__ is not None and not isinstance(unknown.__cause__, CodecError):
                 raise PluginMissing(
-                    f"this process cannot read a command in the log: {unknown}. A message's own code "
-                    "must always accept what it has accepted once, so it cannot depend on a clock or become "
-                    "stricter; remove the check and start again. Put such checks in the handle or the handler"
+                    f"this process cannot read a command in the log: {unknown}. The message class now rejects a "
+                    "command that it once accepted. Its validation must not depend on a clock or become stricter. "
+                    "Move that check to the handle or the handler, and start again"
                 ) from unknown
             raise PluginMissing(
-                f"this process cannot read a command in the log: {unknown}; if other members run a newer release of the plugin, or of tauraft, "
-                "install it here too; if fields of the command were renamed, removed or changed here, put them back; then start again",
+                f"this process cannot read a command in the log: {unknown}. If other members run a newer release of "
+                "the plugin or of tauraft, install it here too. If the command's fields were edited here, put them "
+                "back. Then start again",
             ) from unknown
         if depth < MAX_PART_DEPTH:  # a command that is nested deeper is refused later
             for field in message.encoded_parts:

@@ -98,8 +98,8 @@ class DelegationRunner(SessionRunner):
             opened = self.sessions.opened_by(nonce)
             if opened is None:
                 raise Overloaded(
-                    f"too many sessions: the cluster allows {MAX_SESSIONS}, and the detached sessions of one rank may "
-                    "be only as many as remain free; no session was opened",
+                    f"too many sessions: the cluster allows {MAX_SESSIONS}, and callers of this rank have used their "
+                    "share; no session was opened",
                     retry_after=1.0,
                 )
             opened.shared_waits = {}
@@ -168,8 +168,7 @@ class DelegationRunner(SessionRunner):
             if not self.requests.has_capacity(request, self._quota_bytes):
                 raise Overloaded(
                     f"too many request ids: with its quota, the cluster stores {most_ids(self._quota_bytes)} for "
-                    f"{REQUEST_ID_NS // SECOND_NS} s, and one session or rank may have only as many as remain free; "
-                    "nothing changed",
+                    f"{REQUEST_ID_NS // SECOND_NS} s, and this session or rank has used its share; nothing changed",
                     retry_after=1.0,
                 )
         message = self._decode_part(payload)
@@ -179,8 +178,8 @@ class DelegationRunner(SessionRunner):
         is_full = len(session.tickets) >= MAX_DETACHED_WAITS or session.kept_bytes >= MAX_SESSION_BYTES
         if is_full and wait_ns != TRY_NS:
             raise errors.TooManyOutstanding(
-                f"{MAX_DETACHED_WAITS} commands of this session, or {MAX_SESSION_BYTES >> 20} MiB of them, are "
-                "waiting already; nothing changed"
+                f"this session has reached its limit of {MAX_DETACHED_WAITS} waiting commands or "
+                f"{MAX_SESSION_BYTES >> 20} MiB; nothing changed"
             )
         own_sequence = self.revision + 1  # any command that waits takes this revision, so the number is unique
         session.shared_waits[own_sequence] = SharedWait(request, [])

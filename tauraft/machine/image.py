@@ -233,8 +233,8 @@ class ImageReader:
             if fsm is None:
                 raise SnapshotCorrupt(f"a row of a system table in the snapshot cannot be decoded: {error}") from error
             raise PluginMissing(
-                f"a stored row of {table} is refused by its class in this process ({type(error).__name__}: {error}); "
-                f"put the class back as it was, make the change a version {fsm.version + 1}, and start again",
+                f"the row class of {table} in this process rejects a stored row ({type(error).__name__}: {error}). "
+                f"Undo the edit to that class, move the edit into a new version {fsm.version + 1}, and start again",
                 package=self._registry.package_of(fsm.fsm_name, fsm.version),
             ) from error
 

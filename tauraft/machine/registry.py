@@ -81,7 +81,7 @@ class Registry:
             other = self._views.setdefault(view_name(full).lower(), full)
             if other != full:
                 raise InvalidOption(
-                    f"the tables {other} and {full} would both be {view_name(full)} in SQL: give one another name",
+                    f"the tables {other} and {full} would both be {view_name(full)} in SQL; rename one of them",
                     option="plugins",
                 )
         for kind in fsm.messages():
@@ -182,23 +182,24 @@ class Registry:
         if self.has(name, version):
             raise PluginMissing(
                 f"this cluster runs {name} version {version}, but in this process that version's tables or commands "
-                f"were changed; put them back as they were, make the change a version {version + 1}, and start again",
+                f"were changed. Undo that edit, move it into a new version {version + 1}, and start again",
                 package=package,
             )
         others = [str(brought) for fsm, brought, _ in self.supported() if fsm == name]
         if others:
             raise PluginMissing(
                 f"this cluster runs {name} version {version}, and this process has only version {', '.join(others)}; "
-                f"provide version {version} too until the cluster runs a newer one, and start again",
+                f"provide version {version} too, and start again. It is needed until the cluster has been upgraded",
                 package=package,
             )
         # A plugin that a script gave by ``plugins=`` belongs to no package.
-        cure = "give its class in plugins= or by `--plugin`"
+        cure = "pass its class in plugins= or with `--plugin`"
         if package not in ("", "__main__"):
             cure = f"install {package}, or {cure}"
         raise PluginMissing(
-            f"this cluster runs {name} version {version}, which this process lacks; {cure}, and start again; or drop it with all its data: "
-            f"`tauraft retire-plugin {name}` where a member runs, else `tauraft recover --without {name}`",
+            f"this cluster runs {name} version {version}, which this process lacks; {cure}, and start again. To "
+            f"delete the plugin and all its data instead, run `tauraft retire-plugin {name}` on a running member. If "
+            f"no member is running, use `tauraft recover --without {name}`",
             package=package,
         )
 

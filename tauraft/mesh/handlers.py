@@ -31,8 +31,8 @@ class Handlers:
         """Call ``take`` for each stream that a peer opens for ``protocol``. It must not block, and must close it."""
         if protocol in self._takers:
             raise InvalidOption(
-                f"another node of this process already serves {protocol} on this libp2p host, and a host can be only "
-                "one member of a cluster; pass the same data_dir to share that node, or use tauraft.Client",
+                f"another node of this process already serves {protocol} on this libp2p host, and a host can run only "
+                "one node per cluster; pass the same data_dir to share that node, or use tauraft.Client",
                 option="host",
             )
         self._takers[protocol] = take

@@ -94,7 +94,8 @@ def stopped_node(options: ClusterOptions) -> Iterator[NodeHost]:
     """
     if options.snapshot_dir is not None:
         raise InvalidOption(
-            "this command does not support snapshot_dir, and nothing was done: run both it and the node without that option",
+            "this command does not support snapshot_dir; nothing was done. Run this command and the node without "
+            "that option",
             option="snapshot_dir",
         )
     engine = Engine()
@@ -145,8 +146,8 @@ async def read_disk(
         index, term = (0, 0) if meta is None else (meta.index, meta.term)
         if index < recovered.first_index - 1:
             raise DataDirectoryError(
-                f"the log of {paths.path} starts at entry {recovered.first_index}, and no snapshot that reaches it is intact; nothing "
-                "was done: use another member's disk or a backup",
+                f"the log of {paths.path} starts at entry {recovered.first_index}, and no intact snapshot covers the "
+                "earlier entries; nothing was done. Use another member's disk or a backup",
                 path=paths.path,
             )
         # If the log differs from the snapshot, it is older: the snapshot came from the leader.
@@ -160,7 +161,7 @@ async def read_disk(
                         progress.advance(index - first, recovered.last_index - first)
     except PluginMissing as missing:
         raise PluginMissing(
-            f"{missing}. Nothing was done: name the module that has the plugin with --plugin MODULE, or leave it out with --without NAME",
+            f"{missing}. Nothing was done: load the plugin with --plugin MODULE, or drop it with --without NAME",
             package=missing.package,
         ) from missing
     finally:
@@ -243,8 +244,8 @@ async def read_backup(
     directory_swap.finish(_files, path)
     if _files.exists(path):
         raise DataDirectoryError(
-            f"{node.data_dir} has a member of {options.namespace} already, and nothing was touched: give another data directory, or set "
-            f"the old one aside with `tauraft -n {options.namespace} set-aside`",
+            f"{node.data_dir} has a member of {options.namespace} already; nothing was touched. Use another data "
+            f"directory, or move the old data away with `tauraft -n {options.namespace} set-aside`",
             path=path,
         )
     machine = _machine(node, without)

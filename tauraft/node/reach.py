@@ -64,9 +64,9 @@ def refuse_to_hide(data_dir: str, options: NodeOptions) -> None:
     network = [listen] * was_open + ["host= or libp2p=, with which the node ran before"] * before.is_on_mesh
     lacking = " and ".join(network + ["the node's encryption_key or key_file"] * lost_its_key)
     raise DataDirectoryError(
-        f"other hosts connect to the node of {data_dir}, and could no longer do so if this program ran it: it was not "
-        f"given {lacking}. Nothing was started. Pass that too, or use tauraft.Client(..., data_dir=...), which never "
-        "runs a node. To restrict the node to this host on purpose, pass listen=['127.0.0.1:0']",
+        f"this program was not given {lacking}. If it ran the node of {data_dir}, other hosts could no longer connect "
+        "to that node. Nothing was started. Pass the missing options, or use tauraft.Client(..., data_dir=...), "
+        "which never runs a node. To restrict the node to this host on purpose, pass listen=['127.0.0.1:0']",
         path=data_dir,
     )
 

@@ -68,8 +68,8 @@ class Records:
             return decode(read_checked(self._files, path))
         except ValueError as error:  # damaged, or of another version
             raise DataDirectoryError(
-                f"{path} cannot be read ({error}); nothing was touched: put a copy of it back, or use the version that "
-                "wrote it",
+                f"{path} cannot be read ({error}); nothing was touched. Restore the file from a copy, or use the "
+                "version of tauraft that wrote it",
                 path=path,
             ) from error
 

@@ -90,8 +90,9 @@ def open_replica(
         store.reset_at(snapshot, hard_state)
     if recovered.is_tail_suspect and snapshot.membership.voters == {record.me} and not _has_changes(store):
         raise DataDirectoryError(
-            "the last record of the log is damaged, may have been acknowledged, and no other voter has it; nothing was "
-            "touched: keep this data_dir, whose snapshots are readable Parquet files, and start with a new data_dir"
+            "the last record of the log is damaged. It may hold an acknowledged write, and no other voter has a "
+            "copy; nothing was touched. Start with a new data_dir, and keep this one: its snapshots are readable "
+            "Parquet files"
         )
     log = StoredLog(store, snapshot)
     config = RaftConfig(

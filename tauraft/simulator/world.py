@@ -611,7 +611,9 @@ class _LivelockWatch(trio.abc.Instrument):
 
     def check(self) -> None:
         if self._passes >= self.LIMIT:
-            raise Livelock(f"time stands still at {self._since_s:.3f} s while these run: {self._steps.most_common(3)}")
+            raise Livelock(
+                f"simulated time is stuck at {self._since_s:.3f} s; the busiest tasks are {self._steps.most_common(3)}"
+            )
 
 
 class _StepCounter(trio.abc.Instrument):

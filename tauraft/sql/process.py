@@ -140,8 +140,8 @@ def interpreter() -> str:
     if getattr(sys, "frozen", False):
         raise errors.Refused(
             "sql",
-            "SQL runs in a child process, which a frozen program has no Python interpreter to start; send the query to "
-            "a member that runs on a regular Python installation",
+            "SQL needs a Python child process, but this frozen program has no interpreter to start; send the query "
+            "to a member that runs on a regular Python installation",
         )
     if os.path.basename(named).lower().startswith(("python", "pypy")):
         return named

@@ -712,7 +712,7 @@ class _Recovery:
             raise LogCorrupt(
                 self._path(number),
                 start,
-                f"a later log record (at byte {claim.offset}) proves that a synced record is damaged",
+                f"a synced record is damaged (the later record at byte {claim.offset} shows that it was synced)",
             ) from None
 
     def _take_first_frame(self, number: int, data: bytes) -> int:

@@ -116,7 +116,7 @@ def test_a_break_says_that_it_waits_for_a_holder_that_cannot_be_told(
     )
     try:
         assert breaks.stderr is not None
-        assert "its holder has not answered yet" in breaks.stderr.readline()
+        assert "its holder has not released it yet" in breaks.stderr.readline()
         command.process.send_signal(signal.SIGCONT)
         assert breaks.wait(30) == 0
     finally:

@@ -163,7 +163,7 @@ def test_one_name_is_not_mistaken_for_several(cluster):
 
 
 def test_mistakes_are_reported_when_the_function_is_decorated(cluster):
-    with pytest.raises(TypeError, match=r"takes \(usr\), but it must take either all parameters of .*\(self, user\)"):
+    with pytest.raises(TypeError, match=r"takes \(usr\), which does not match .*\(self, user\)"):
         cluster.lock(lambda usr: usr)(lambda self, user: None)
     with pytest.raises(TypeError, match="name function must be a plain function"):
         cluster.lock(later)
@@ -194,5 +194,5 @@ def test_a_decorator_without_parentheses_is_explained(cluster, arguments):
     def work(*arguments):
         pass
 
-    with pytest.raises(TypeError, match=r"@cluster.lock needs a name"):
+    with pytest.raises(TypeError, match=r"write @cluster.lock\(NAME\)"):
         work(*arguments)

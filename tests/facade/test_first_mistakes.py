@@ -61,5 +61,5 @@ def test_too_much_at_once_is_told_with_what_was_given_and_the_limit() -> None:
     made = tauraft.Cluster("/raft/x")
     for number in range(1_000):
         made.cron(None, name=f"job/{number}")(print)
-    with pytest.raises(tauraft.TooLarge, match=r"number 1,001 .* at most"):
+    with pytest.raises(tauraft.TooLarge, match=r"cannot add job .one more.* 1,000 jobs at most"):
         made.cron("@daily", name="one more")(print)

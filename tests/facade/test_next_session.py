@@ -95,7 +95,7 @@ def test_a_block_whose_lock_is_lost_cannot_write_and_the_thread_can_afterwards(
         end_session(host, cluster)
         assert hold.lost.wait(5)
         for call in (lambda: cluster.kv.put("a", b""), lambda: cluster.kv.get("a"), cluster.lock("y").acquire):
-            with pytest.raises(errors.LockLost, match="exit the block"):
+            with pytest.raises(errors.LockLost, match="Exit the block"):
                 call()
         InThread(lambda: cluster.kv.put("from another thread", b"")).value()
     cluster.kv.put("a", b"")

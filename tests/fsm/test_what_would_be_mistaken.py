@@ -112,7 +112,9 @@ def test_a_default_that_each_process_makes_anew_is_refused() -> None:
     class Shuffle(Command[int], fsm=NAME):
         side: int = field(default_factory=lambda: random.randrange(3))
 
-    with pytest.raises(TypeError, match=r"Shuffle\.side: its default_factory may make another value in each process"):
+    with pytest.raises(
+        TypeError, match=r"Shuffle\.side: its default_factory may return a different value in each process"
+    ):
         message_codec(Shuffle)
 
 
@@ -182,7 +184,7 @@ class Scaled:
 
 def test_a_class_that_takes_more_than_its_fields_is_refused() -> None:
     """It was stored, and then no snapshot could be read again."""
-    with pytest.raises(TypeError, match="Scaled takes more than its fields"):
+    with pytest.raises(TypeError, match=r"Scaled\.__init__ has a parameter that is not a field"):
         compile_codec(Scaled)
 
 

@@ -278,10 +278,10 @@ def test_a_task_that_is_not_in_the_workers_code_is_left_to_others_and_fails_in_t
         older.setattr("tauraft_integrations.django.tasks.UNKNOWN_CLAIMS", 2)
         tauraft_cluster.advance(11)
         work()
-        with pytest.raises(InvalidTask, match=r"there is no task .*\.note in this code"):
+        with pytest.raises(InvalidTask, match=r"the task .*\.note cannot be imported"):
             backend.get_result(result.id)
     result.refresh()
-    assert result.status == "FAILED" and "there is no task" in result.errors[0].traceback
+    assert result.status == "FAILED" and "cannot be imported" in result.errors[0].traceback
 
 
 @pytest.mark.parametrize(

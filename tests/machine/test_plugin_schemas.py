@@ -133,7 +133,7 @@ def test_a_message_that_refuses_what_is_in_the_log_is_named_as_the_cause():
     replica = Harness(type("Loans", (FSM,), {"lend": applies(Lend)(lambda self, command, context: None)}, name=NAME))
     entry = [Item(replica.open().id, 1, 0, 0, replica.registry.encode(Lend()), None)]
     is_late.append(True)
-    with pytest.raises(PluginMissing, match=r"acme\.things/Lend: .* cannot depend on a clock"):
+    with pytest.raises(PluginMissing, match=r"acme\.things/Lend: .* must not depend on a clock"):
         replica.commit(entry)
 
 

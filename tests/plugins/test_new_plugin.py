@@ -114,6 +114,6 @@ def test_what_has_no_twin_is_told(tmp_path: Path, text: bytes, why: str) -> None
 def test_a_twin_is_not_written_over_its_source(tmp_path: Path) -> None:
     source = tmp_path / "handle.py"
     source.write_text(HANDLE, encoding="utf-8")
-    assert "overwritten" in str(tauraft("twin", source, source).exception)
+    assert "would overwrite" in str(tauraft("twin", source, source).exception)
     assert "MODULE=TWIN" in str(tauraft("twin", source, "--imports", "acme.base").exception)
     assert source.read_text(encoding="utf-8") == HANDLE

@@ -341,6 +341,6 @@ def test_a_lone_voter_whose_tail_may_be_lost_refuses_and_names_the_way_out() -> 
         error: BaseException | None = node.stopped_by
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
-        assert isinstance(error, DataDirectoryError) and "start with a new data_dir" in str(error)
+        assert isinstance(error, DataDirectoryError) and "Start with a new data_dir" in str(error)
 
     a_story(story, replicas=1)

@@ -21,7 +21,7 @@ def test_a_world_in_which_time_stands_still_is_reported_with_its_seed() -> None:
         while True:
             await trio.lowlevel.checkpoint()
 
-    with pytest.raises(SeedFailed, match=r"seed 5: Livelock.*time stands still"):
+    with pytest.raises(SeedFailed, match=r"seed 5: Livelock.*simulated time is stuck"):
         run_world(5, story)
 
 

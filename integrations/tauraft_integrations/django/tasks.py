@@ -144,7 +144,7 @@ class Record:
         try:
             task = import_string(self.path)
         except ImportError as error:
-            raise InvalidTask(f"there is no task {self.path} in this code: {error}") from error
+            raise InvalidTask(f"the task {self.path} cannot be imported: {error}") from error
         if not isinstance(task, Task):
             raise InvalidTask(f"{self.path} must be a function decorated with @task, got {type(task).__name__}")
         result = TaskResult(

@@ -258,7 +258,8 @@ class AsyncCron(AsyncBackgroundWork):
         name = check_name(name)
         if spec is None and (policy != Policy() or timezone != "UTC"):
             raise errors.InvalidArgument(
-                f"job {name!r} has spec=None, so its options are declared elsewhere; remove the options or pass a spec",
+                f"job {name!r} has options but no schedule (spec=None); pass a spec, or remove the options to use "
+                "those that were declared with the schedule",
                 option="spec",
             )
         declare = None if spec is None else Declare(name, read_spec(spec, timezone), policy)
@@ -271,9 +272,8 @@ class AsyncCron(AsyncBackgroundWork):
                 )
             if len(self._functions) == MAX_JOBS:
                 raise errors.TooLarge(
-                    f"job {name!r} would be number {MAX_JOBS + 1:,} in this cluster object, which can run "
-                    f"{MAX_JOBS:,} jobs at most; let one function do "
-                    "the work of several jobs, or run some in another process",
+                    f"cannot add job {name!r}, because a cluster object can run {MAX_JOBS:,} jobs at most; combine "
+                    "several jobs into one, or run some in another process",
                     option="name",
                 )
             self._functions[name] = function

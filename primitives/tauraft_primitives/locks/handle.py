@@ -137,9 +137,8 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
             await self._holder.submit(AwaitEnd(self.name, token), timeout=wait_timeout)
         except errors.WaitTimeout:
             raise errors.WaitTimeout(
-                f"the lock {self.name!r} is broken, but its holder has not answered yet; the next waiter gets the "
-                "lock when the holder releases it, "
-                "or when the holder's ttl or session expires"
+                f"the lock {self.name!r} was revoked, but its holder has not released it yet; the next waiter gets "
+                "the lock when the holder releases it, or when the holder's ttl or session expires"
             ) from None
         return True
 

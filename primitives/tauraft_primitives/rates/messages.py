@@ -28,8 +28,8 @@ def check_bucket(rate: float, burst: int) -> None:
     check_count(burst, "burst", MAX_BURST)
     if burst / rate > MAX_DURATION_S:
         raise InvalidArgument(
-            f"burst={burst} at rate={rate:g} takes {burst / rate:g} s to fill, at most {MAX_DURATION_S:g} are allowed; "
-            "nothing was sent",
+            f"refilling burst={burst} tokens at rate={rate:g} would take {burst / rate:g} s, but the limit is "
+            f"{MAX_DURATION_S:g} s; raise rate or lower burst; nothing was sent",
             option="burst",
         )
 

@@ -81,7 +81,7 @@ class Commands:
     async def _delete(self, body: Body) -> Body:
         # The seal does not cover the command's name, so anybody who sees a sealed body can send it under another one.
         if "value" in body or "barrier" in body:
-            raise errors.InvalidCommand("delete takes no value and no barrier; this body belongs to another command")
+            raise errors.InvalidCommand("the body of a delete request must not contain a value or a barrier")
         await self._caller.submit(Delete(_text(body, "key")), timeout=_timeout_s(body))
         return {"success": True}
 

@@ -127,8 +127,8 @@ def replay(log: str, snapshots: str, founders: Iterable[Sequence[Any]], registry
     index = machine.applied_index
     if index < recovered.first_index - 1:
         raise import_module("tauraft.storage.log_store").StorageError(
-            f"its log starts at entry {recovered.first_index}, and {snapshots} has no intact snapshot that reaches it (if the cluster ran "
-            "with snapshot_dir, pass --snapshot-dir)"
+            f"its log starts at entry {recovered.first_index}, and {snapshots} has no intact snapshot of the earlier "
+            "entries (if the cluster ran with snapshot_dir, pass --snapshot-dir)"
         )
     # If the log differs from the snapshot, it is older: the snapshot came from the leader.
     if index <= recovered.last_index and store.term(index) == machine.applied_term:

@@ -231,7 +231,7 @@ class Muxer:
         if asked not in MUXERS:
             spoken = " or ".join(MUXERS)
             await answer(session, f"this is a tauraft node, which accepts only tauraft nodes and clients with {spoken}")
-            raise self._refuse(session, [asked], f"asks for {asked[:100]!r} and not for {spoken}")
+            raise self._refuse(session, [asked], f"asks for {asked[:100]!r} instead of {spoken}")
         await answer(session, asked)
         return asked
 
