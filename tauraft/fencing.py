@@ -31,7 +31,7 @@ class FencedResource:
     >>> resource.check(6)
     Traceback (most recent call last):
     ...
-    tauraft.errors.StaleToken: token 6 is stale: 7 was seen; another process holds the lock now, so stop the work
+    tauraft.errors.StaleToken: token 6 is stale, because token 7 is newer; the lock was lost, so stop working
     """
 
     def __init__(self, greatest: int = 0) -> None:
@@ -52,8 +52,7 @@ class FencedResource:
                 self._greatest = token
                 return
         raise StaleToken(
-            f"token {token} is stale, because the newer token {greatest} was already used; another process has "
-            "acquired the lock, so stop working",
+            f"token {token} is stale, because token {greatest} is newer; the lock was lost, so stop working",
             greatest=greatest,
         )
 
