@@ -43,7 +43,10 @@ class Endpoint:
         self._required = [one.name for one in (*self.in_query, *self.options) if one.is_required]
 
     def parse_url(self, path: Mapping[str, str], query: bytes) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the route's arguments, and the options that the server reads itself. Both inputs are still quoted."""
+        """Return the route's arguments, and the options that the server reads itself.
+
+        Both inputs are still percent-encoded.
+        """
         try:
             texts = {name: unquote(text, errors="strict") for name, text in path.items()}
             pairs = parse_qsl(query.decode(), True, errors="strict", max_num_fields=MAX_QUERY_FIELDS) if query else []

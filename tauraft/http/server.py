@@ -170,7 +170,10 @@ def _tls_context(
 
 
 def _with_api(api: Api, others: ASGIApp) -> ASGIApp:
-    """Send ``/v1`` to the API. A ``Mount`` would match the unquoted path, and fail on a key that contains a newline."""
+    """Route ``/v1`` to the API.
+
+    Starlette's ``Mount`` is unsuitable: it matches the decoded path, and fails on a key that contains a newline.
+    """
 
     async def dispatch(scope: Scope, receive: Receive, send: Send) -> None:
         is_api = scope["type"] == "http" and f"{scope['path']}/".startswith(f"{API_ROOT}/")
@@ -182,8 +185,8 @@ def _with_api(api: Api, others: ASGIApp) -> ASGIApp:
 def _bound(address: str) -> socket.socket:
     """Return a socket that is already listening on ``address``.
 
-    Binding before the server thread starts reports an address in use to the caller, and ensures that no request arrives
-    too early.
+    The socket is bound before the server thread starts. The caller therefore gets the error if the address is in use,
+    and early requests wait instead of being refused.
     """
     try:
         _, _, host, _, port, *_ = normal(address).split("/")

@@ -82,7 +82,9 @@ async def check_lock_token(call: Call, name: str, token: int) -> Validity:
 
 @route("POST", "/locks/{name}/break", rank="operator")
 async def break_lock(call: Call, name: str, reason: str, token: int | None = None) -> Broken:
-    """Invalidate the holder's token, and return it. The lock is free once the holder releases it or its session ends.
+    """Invalidate the holder's token, and return that token.
+
+    The lock is free once the holder releases it or the holder's session ends.
 
     With `token`, this fails with `not-holder` if the lock has changed hands.
     """
