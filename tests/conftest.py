@@ -10,6 +10,7 @@ import sys
 import tempfile
 from collections.abc import Generator, Iterator
 
+import hypothesis
 import pytest
 
 # A shell starts what is to run in the background with Ctrl-C ignored, and so would all that is started here.
@@ -17,6 +18,10 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Nodes without a data directory, and all that find each other on this host, do so here: not in the user's home, nor beside another worker's.
 STATE_HOME = os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="state-")
+
+# Every property test draws the same examples in each run, and none depends on the machine's speed. Hypothesis must be
+# imported before the collector is frozen, because it asks the collector who refers to a random number generator.
+hypothesis.settings.load_profile("ci")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -35,8 +40,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def pytest_collection_finish() -> None:
     """All that was imported and collected stays to the end: no full pass of Python's collector need look at it again."""
-    import hypothesis  # noqa: F401  # it asks the collector who refers to a random number generator, and is told of nothing frozen
-
     gc.collect()
     gc.freeze()
 
