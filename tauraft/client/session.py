@@ -103,6 +103,8 @@ SETTLE_NS: Final = SECOND_NS // 20
 # How long ``close`` waits for callers to take or abandon the answers that have arrived, and how often it checks.
 TAKE_WITHIN_NS: Final = SECOND_NS // 2
 TAKE_POLL_NS: Final = SECOND_NS // 200
+# How long ``close`` waits for the answers to commands that no caller waits for. This allows for an election.
+DELIVER_WITHIN_NS: Final = 2 * SECOND_NS
 
 
 class State(Enum):
@@ -164,7 +166,7 @@ class Session:
         self._to_acknowledge: tuple[int, tuple[int, ...]] = (0, ())  # That command's ``acked_below`` and ``kept``.
         # What the next such command will cover: the sequences below a number, except those in a set.
         self._finished: tuple[int, frozenset[int]] | None = None
-        self._take_by_ns = NEVER
+        self._closing_since_ns = NEVER
         self._is_close_due = False  # Everything is acknowledged, so ``Close`` may be sent.
         self._post = post
         self._outstanding: dict[int, Submission] = {}
@@ -369,10 +371,10 @@ class Session:
         self.state = State.CLOSING
         self._renewals.stop()
         self._close_done = done
-        self._take_by_ns = self._clock() + TAKE_WITHIN_NS
-        for submission in self._unsent if self._attached else ():
-            # These commands report results and release holds, and their callers rely on their being sent.
-            if submission.is_unwatched and submission.step is Step.UNSENT and submission.after:
+        self._closing_since_ns = self._clock()
+        for submission in self._unsent if self.id else ():
+            # These commands report results and release holds, and nobody would learn that they were dropped.
+            if submission.is_unwatched and submission.step is Step.UNSENT:
                 self._send_first(submission)
         self._fail_callers(errors.AlreadyClosed, "the cluster was closed")
         if self.id == 0 and self._open_sent_ns is None:
@@ -672,6 +674,8 @@ class Session:
     def _waiting(self, waiting: Waiting) -> None:
         self.seen_index = max(self.seen_index, waiting.index)
         submission = self._outstanding.get(waiting.sequence)
+        if submission is not None:
+            submission.is_queued = True
         if submission is not None and submission.remind is not None and not submission.is_reminded:
             submission.is_reminded = True  # Remind only once, even if the replica repeats that the command waits.
             self._push_deadline(Reminding(submission, self._clock() + submission.remind[0]))
@@ -754,7 +758,7 @@ class Session:
                 self._acknowledge_in(SETTLE_NS)
             elif has_untaken:
                 self._acknowledge_in(ACKNOWLEDGE_AFTER_NS)
-        elif has_untaken and self._clock() < self._take_by_ns:
+        elif self._must_delay_close(has_untaken):
             self._acknowledge_in(TAKE_POLL_NS)
         elif has_news:
             self._send_acknowledgement(self._next_sequence, frozenset())
@@ -765,6 +769,15 @@ class Session:
                     submission.step = Step.DONE  # It is too late to withdraw it; the end of the session does that.
             if self._attached and self._link is not None:
                 self._link.send(Close(self.id))
+
+    def _must_delay_close(self, has_untaken: bool) -> bool:
+        """Return whether to keep waiting for callers to take their answers, or for unwatched commands to be applied."""
+        waited_ns = self._clock() - self._closing_since_ns
+        if has_untaken and waited_ns < TAKE_WITHIN_NS:
+            return True
+        return waited_ns < DELIVER_WITHIN_NS and any(
+            one.is_unwatched and not one.is_queued for one in self._outstanding.values()
+        )
 
     def _send_acknowledgement(self, end: int, unfinished: frozenset[int]) -> None:
         """Acknowledge the sequences below ``end``, except those in ``unfinished`` and those that are outstanding."""
@@ -809,6 +822,8 @@ class Session:
     def _unwatched_answered(self, mark: int, done: Done, data: bytes | None, error: BaseException | None) -> None:
         self._requests.command_answered(mark)
         done(data, error)
+        if self.state is State.CLOSING:
+            self._acknowledge()
 
     def _response(self, response: Response) -> None:
         if response.index > self.seen_index:
@@ -955,7 +970,7 @@ class Session:
         requests = self._requests.take_all()
         unsent, self._unsent, self._unsent_count = self._unsent, deque(), 0
         for submission in list(self._outstanding.values()):
-            if submission is self._acknowledgement:
+            if submission is self._acknowledgement or (submission.is_unwatched and self.state is State.CLOSING):
                 continue
             if submission.step is Step.SENT:
                 submission.step = Step.DONE

@@ -32,8 +32,8 @@ class Submission:
     """A submitted command. ``waits`` says whether it waits in the cluster, and is None until that is known."""
 
     __slots__ = (
-        "after", "deadline_ns", "declares", "done", "is_overdue", "is_reminded", "is_unwatched", "payload", "remind",
-        "sequence", "step", "times_sent", "wait_ns", "waits",
+        "after", "deadline_ns", "declares", "done", "is_overdue", "is_queued", "is_reminded", "is_unwatched", "payload",
+        "remind", "sequence", "step", "times_sent", "wait_ns", "waits",
     )  # fmt: skip
 
     def __init__(self, payload: bytes, waits: bool | None, wait_ns: int, deadline_ns: int, done: Done | None) -> None:
@@ -47,6 +47,7 @@ class Submission:
         self.times_sent = 0
         self.after = 0  # It is not sent before the withdrawals up to this mark are confirmed.
         self.is_overdue = False  # True if its timeout expired while it waited for them.
+        self.is_queued = False  # True once the cluster has reported that it waits there.
         self.is_unwatched = False  # True if no caller waits for the answer.
         self.declares = False  # See ``fsm.Message.declares``.
         self.remind: tuple[int, Callable[[], object]] | None = None  # A delay in ns, and the function to call after it.

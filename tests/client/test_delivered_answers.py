@@ -14,6 +14,7 @@ import trio
 from tauraft import errors
 from tauraft.client.acknowledging import FEW_OUTSTANDING
 from tauraft.client.session import State
+from tauraft.client.waiters import NEVER
 from tauraft.fsm.payloads import encode_answer, encode_message
 from tauraft.limits import MAX_OUTSTANDING
 from tauraft.machine.batch import Item
@@ -270,5 +271,47 @@ def test_a_caller_that_is_interrupted_right_after_taking_its_answer_can_still_wi
             shop.session.abandon(result.submission)
             await trio.sleep(1)
         assert shop.seats == dict.fromkeys(range(30), GAVE_UP)
+
+    play(story)
+
+
+def submit_soon(shop: Shop, command: Any) -> None:
+    shop.session.submit(
+        encode_message(command), waits=False, timeout_ns=NEVER // 2, plain_timeout_ns=0, done=Result().done,
+        is_unwatched=True,
+    )  # fmt: skip
+
+
+def test_close_does_not_overtake_a_command_that_no_caller_waits_for_whichever_message_is_lost() -> None:
+    async def story(shop: Shop) -> None:
+        while not shop.session.is_attached:
+            await trio.sleep(0.01)
+        submit_soon(shop, BookNow(1))
+        await shop.close()
+        assert shop.seats == {1: ""}
+
+    for break_at in range(play(story).dialer.passed):
+        play(story, break_at=break_at)
+
+
+def test_a_command_that_no_caller_waits_for_is_sent_if_the_session_closes_while_it_reconnects() -> None:
+    async def story(shop: Shop) -> None:
+        await shop.do(BookNow(1))
+        shop.dialer.cut()
+        while shop.session.is_attached:
+            await trio.lowlevel.checkpoint()
+        submit_soon(shop, BookNow(2))
+        await shop.close()
+        assert shop.seats == {1: "", 2: ""}
+
+    play(story)
+
+
+def test_close_does_not_wait_for_a_command_that_waits_in_the_cluster() -> None:
+    async def story(shop: Shop) -> None:
+        await shop.do(BookNow(1))
+        submit_soon(shop, WaitForEver())
+        with trio.fail_after(1):
+            await shop.close()
 
     play(story)
