@@ -20,8 +20,9 @@ from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, closing
 from datetime import timedelta
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, islice, starmap
+from types import GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 
 from tauraft.engine.failures import AsException
@@ -38,9 +39,8 @@ _log: Final = get_logger("tauraft.background")
 
 Work = Callable[..., Coroutine[Any, Any, object]]
 
-# Like generator expressions, these iterators run the user's code only when they are consumed.
-_LAZY_ITERATORS: Final = frozenset({map, filter, zip, enumerate, chain, islice, starmap})
-MAX_LAZY_ITEMS: Final = 1_000_000  # a lazy iterator may be endless, so evaluating one stops here
+# These iterators run the user's code only when they are consumed.
+_LAZY_ITERATORS: Final = frozenset({GeneratorType, map, filter, zip, enumerate, chain, islice, starmap})
 
 
 def asyncio_loop_here() -> asyncio.AbstractEventLoop | None:
@@ -269,7 +269,7 @@ class AsyncCalls:
     @staticmethod
     async def of(function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         """Call ``function`` in the current task, await the result if it is awaitable, and return it."""
-        return await _result_of(function(*arguments, **options))
+        return _handed_back(await _result_of(function(*arguments, **options)), function)
 
     @staticmethod
     async def in_background(function: Callable[..., Any], *arguments: Any) -> None:
@@ -280,7 +280,7 @@ class AsyncCalls:
         """
         if _is(function, inspect.iscoroutinefunction):
             with AsException():
-                await _result_of(function(*arguments))
+                _discard(await _result_of(function(*arguments)), function)
             return
         import anyio.to_thread
 
@@ -292,13 +292,13 @@ class AsyncCalls:
         def call() -> tuple[Any]:
             try:
                 with AsException(in_worker_thread=True):
-                    return (_evaluated(function(*arguments)),)  # trio refuses a bare coroutine as a thread's result
+                    return (function(*arguments),)  # trio refuses a bare coroutine as a thread's result
             finally:
                 close_connections()
 
         (result,) = await run_in_thread(call, abandon_on_cancel=True, limiter=limiter, library=anyio)
         with AsException():
-            await _result_of(result)
+            _discard(await _result_of(result), function)
 
 
 async def _result_of(returned: Any) -> Any:
@@ -311,7 +311,7 @@ async def _result_of(returned: Any) -> Any:
             returned = await run_in_thread(returned.result, abandon_on_cancel=True, library=anyio)
         else:
             returned = await returned
-    return _evaluated(must_have_run(returned))
+    return returned
 
 
 class Calls:
@@ -328,15 +328,44 @@ class Calls:
 
     @staticmethod
     def of(function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        returned = function(*arguments, **options)
-        while isinstance(returned, Future):  # the function has submitted its work to an executor
-            returned = returned.result()
-        return _evaluated(must_have_run(returned))
+        return _handed_back(_sync_result_of(function(*arguments, **options)), function)
 
     @staticmethod
     def in_background(function: Callable[..., Any], *arguments: Any) -> None:
         with AsException(in_worker_thread=True):
-            Calls.of(function, *arguments)
+            _discard(_sync_result_of(function(*arguments)), function)
+
+
+def _sync_result_of(returned: Any) -> Any:
+    while isinstance(returned, Future):  # the function has submitted its work to an executor
+        returned = returned.result()
+    return returned
+
+
+def _discard(result: object, function: Callable[..., object]) -> None:
+    _handed_back(must_have_run(result), function)
+
+
+def _handed_back(result: Any, function: Callable[..., object]) -> Any:
+    """Return the result of ``function`` unchanged, or raise ``TypeError`` if the function's own body has not run.
+
+    A function that has run may return something lazy. That may be deliberate, and consuming it here could block for ever
+    or have side effects, so it only causes a warning.
+    """
+    if _is_lazy_context_manager(result) and not _is(function, _wraps_generator):
+        _warn_once(_name_of(function), "context manager")
+    elif type(must_have_run(result)) in _LAZY_ITERATORS:
+        _warn_once(_name_of(function), "lazy iterator")
+    return result
+
+
+@lru_cache(maxsize=1_024)
+def _warn_once(function_name: str, kind: str) -> None:
+    _log.warning(
+        "%s returned a %s, whose code does not run during the call, so no lock or other hold of that call protects it",
+        function_name,
+        kind,
+    )
 
 
 def must_have_run(result: Any) -> Any:
@@ -352,13 +381,11 @@ def must_have_run(result: Any) -> Any:
             f"the function returned a {type(result).__name__}, which is never awaited here, so its work was not done; "
             "pass a plain function, or use an AsyncCluster to run async functions on its event loop"
         )
-    if _is_generator(getattr(result, "thing", None) if isinstance(result, closing | aclosing) else result):
+    if _is_generator(result):
         raise TypeError(
             "the function returned a generator, so its body has not run; pass a function that does not use yield"
         )
-    if isinstance(result, AbstractContextManager | AbstractAsyncContextManager) and _is_unstarted(
-        getattr(result, "gen", None)
-    ):
+    if _is_lazy_context_manager(result):
         raise TypeError(
             "the function returned a context manager, so its body has not run yet; to hold a lock in a "
             "@contextmanager function, put a `with` block inside the function"
@@ -371,28 +398,24 @@ def _is_generator(value: object) -> bool:
     return (inspect.isgenerator(value) and value.gi_code.co_name != "<genexpr>") or inspect.isasyncgen(value)
 
 
+def _wraps_generator(function: Any) -> bool:
+    """Return whether ``function`` is a decorated generator function, such as one with ``@contextmanager``."""
+    inner = inspect.unwrap(function)
+    return inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
+
+
+def _is_lazy_context_manager(value: object) -> bool:
+    """Return whether ``value`` is a context manager around a generator whose body has not begun."""
+    return isinstance(value, AbstractContextManager | AbstractAsyncContextManager) and _is_unstarted(
+        getattr(value, "thing" if isinstance(value, closing | aclosing) else "gen", None)
+    )
+
+
 def _is_unstarted(value: object) -> bool:
     """Return whether ``value`` is a generator whose body has not begun. Python 3.11 cannot tell for an async one."""
     if inspect.isgenerator(value):
         return _is_generator(value) and inspect.getgeneratorstate(value) == inspect.GEN_CREATED
     return inspect.isasyncgen(value) and not getattr(value, "ag_suspended", False)
-
-
-def _evaluated(result: Any) -> Any:
-    """Consume a generator expression or a lazy iterator such as ``map``, and return a generator of its items.
-
-    Its code then runs during the call, under the hold that protects the call. Any other result is returned unchanged.
-    """
-    is_expression = inspect.isgenerator(result) and result.gi_code.co_name == "<genexpr>"
-    if not is_expression and type(result) not in _LAZY_ITERATORS:
-        return result
-    items = list(islice(result, MAX_LAZY_ITEMS + 1))
-    if len(items) > MAX_LAZY_ITEMS:
-        raise TypeError(
-            f"the function returned a lazy iterator with more than {MAX_LAZY_ITEMS:,} items, which cannot all be "
-            "computed before the call ends; consume it in the function, or return a list"
-        )
-    return (item for item in items)
 
 
 def close_connections() -> None:

@@ -127,8 +127,15 @@ async def managed_in_a_loop(*given: Any) -> AsyncIterator[None]:
     yield
 
 
+class Ledger:
+    @contextlib.contextmanager
+    def __call__(self, *given: Any) -> Iterator[None]:
+        yield
+
+
 @pytest.mark.parametrize(
-    "function", [managed, managed_in_a_loop, lambda *given: contextlib.closing(Work().generator())]
+    "function",
+    [managed, managed_in_a_loop, partial(managed, 1), Ledger(), Ledger().__call__, wraps(managed)(partial(managed))],
 )
 def test_a_context_manager_whose_body_has_not_run_is_refused(function: Callable[..., Any]) -> None:
     async def story() -> None:
@@ -145,14 +152,30 @@ def test_a_context_manager_whose_body_has_not_run_is_refused(function: Callable[
         assert not cluster.lock("l").locked()
 
 
-def test_a_lazy_iterator_is_evaluated_under_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tauraft.engine.background.MAX_LAZY_ITEMS", 2)
+def test_a_function_that_has_run_may_return_a_context_manager(caplog: pytest.LogCaptureFixture) -> None:
     with MemoryCluster() as cluster:
-        lock = cluster.lock("l")
-        assert list(lock(lambda: (lock.locked() for _ in range(2)))()) == [True, True]
-        assert next(lock(lambda: map(tauraft.Lock.locked, [lock]))()) is True
-        with pytest.raises(TypeError, match="more than 2 items"):
-            lock(lambda: map(str, itertools.count()))()
+
+        @cluster.lock("l")
+        def connect() -> Any:
+            return managed(cluster.lock("l").locked())
+
+        with connect(), connect():
+            pass
+    assert caplog.text.count("connect returned a context manager") == 1
+
+
+def test_a_lazy_iterator_is_returned_unconsumed_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    with MemoryCluster() as cluster:
+        queue = cluster.queue("q")
+        queue.put_many([b"1", b"2", b"3"])
+
+        @cluster.lock("l")
+        def items() -> Iterator[bytes]:
+            return (queue.pop().body for _ in range(queue.len()))
+
+        assert [next(items()), next(items()), queue.len()] == [b"1", b"2", 1]
+        assert next(cluster.lock("l")(lambda: map(str, itertools.count()))()) == "0"
+    assert caplog.text.count("items returned a lazy iterator") == 1
 
 
 def test_a_finished_result_is_returned_even_if_it_can_be_entered_or_iterated() -> None:
