@@ -29,7 +29,20 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    Protocol,
+    Self,
+    TypeAlias,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from tauraft import errors
 from tauraft.client.watch import Frame, RowChange, State, Subscription, WatchRequest, decode_arrived
@@ -37,7 +50,7 @@ from tauraft.engine import bridge
 from tauraft.engine.background import AsyncCalls, AsyncTasks, Calls, Tasks, check_callback, must_have_run
 from tauraft.engine.bridge import Work
 from tauraft.engine.failures import in_words
-from tauraft.engine.ownership import Acquisitions
+from tauraft.engine.ownership import Acquisitions, RemembersCaller
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_name
 from tauraft.fsm.payloads import decode_answer as decode_part, encode_message as encode_part
@@ -67,6 +80,7 @@ A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 AsyncW = TypeVar("AsyncW", bound="AsyncBackgroundWork")
 W = TypeVar("W", bound="BackgroundWork")
 
@@ -335,7 +349,8 @@ class _TenureMaker(Protocol):
     def submit_soon(self, command: Command[Any]) -> None:
         """Submit ``command`` without waiting. The engine resends it until the cluster accepts it or the session ends.
 
-        The command is ordered before anything that this process submits or queries afterwards.
+        The command is ordered before anything that this process submits or queries afterwards. ``close()`` waits up to
+        2 s for it to be applied.
         """
 
 
@@ -835,6 +850,11 @@ class AsyncHere:
         return bridge.task_number()
 
     @staticmethod
+    def remembers_caller(method: F) -> F:
+        """Decorate an async method so that ``Acquisitions`` knows which task called it, even if another one runs it."""
+        return cast(F, RemembersCaller(method))
+
+    @staticmethod
     async def raise_if_cancelled() -> None:
         """Raise if the task is in a cancelled scope, so that a wait that is already cancelled is not sent."""
         await bridge.raise_if_cancelled()
@@ -846,6 +866,11 @@ class Here:
     @staticmethod
     def scope() -> int:
         return bridge.thread_number()
+
+    @staticmethod
+    def remembers_caller(method: F) -> F:
+        """Return ``method``, because it runs in the thread that calls it."""
+        return method
 
     @staticmethod
     def raise_if_cancelled() -> None:

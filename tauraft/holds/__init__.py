@@ -585,6 +585,7 @@ class AsyncAcquirable(AsyncSingleHoldBlock[H], Generic[H]):
         """
         raise NotImplementedError
 
+    @AsyncHere.remembers_caller
     async def try_acquire(self) -> H | None:
         """Return the hold if it is available at once, and None otherwise."""
         try:

@@ -586,6 +586,7 @@ class Acquirable(SingleHoldBlock[H], Generic[H]):
         """
         raise NotImplementedError
 
+    @Here.remembers_caller
     def try_acquire(self) -> H | None:
         """Return the hold if it is available at once, and None otherwise."""
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -98,11 +99,65 @@ async def test_the_hold_of_a_running_task_is_not_released_by_another(cluster: As
 
 
 @in_both_loops
+async def test_a_task_does_not_release_the_hold_of_the_task_that_started_it(cluster: AsyncMemoryCluster) -> None:
+    async def clean_up() -> None:
+        with pytest.raises(errors.NotHolder):
+            await lock.release()
+
+    for lock in (cluster.lock("x"), cluster.lock("x", reentrant="task")):
+        async with lock:
+            await in_a_helper_task(clean_up)
+            assert await lock.locked()
+
+
+@pytest.mark.parametrize("method", ["acquire", "try_acquire"])
+def test_a_task_whose_wait_failed_does_not_release_what_another_acquired_in_wait_for(method: str) -> None:
+    async def main() -> None:
+        async with AsyncMemoryCluster() as cluster:
+            lock = cluster.lock("x")
+
+            async def rival() -> None:
+                assert await asyncio.shield(lock.try_acquire()) is None
+                with pytest.raises(errors.NotHolder):
+                    await lock.release()
+
+            await asyncio.wait_for(asyncio.shield(getattr(lock, method)()), 60)
+            await asyncio.create_task(rival())
+            await lock.release()
+
+    asyncio.run(main())
+
+
+@in_both_loops
+async def test_a_task_releases_what_it_awaited_even_if_another_made_the_call(cluster: AsyncMemoryCluster) -> None:
+    lock = cluster.lock("x")
+    acquiring = lock.acquire()
+
+    async def work() -> None:
+        await acquiring
+        await lock.release()
+
+    await in_a_helper_task(work)
+    assert not await lock.locked()
+
+
+@in_both_loops
+async def test_methods_that_remember_their_caller_are_still_coroutine_functions(cluster: AsyncMemoryCluster) -> None:
+    lock = cluster.lock("x")
+    assert inspect.iscoroutinefunction(lock.acquire) and inspect.iscoroutinefunction(type(lock).release)
+    assert list(inspect.signature(lock.acquire).parameters) == ["timeout", "blocking"]
+
+
+@in_both_loops
 async def test_the_late_release_of_a_lost_hold_leaves_the_next_one_alone(cluster: AsyncMemoryCluster) -> None:
     lock = cluster.lock("x", ttl=5, renew=False)
-    await in_a_helper_task(lock.acquire)
+
+    async def acquire_and_finish() -> None:
+        await lock.acquire()
+
+    await in_a_helper_task(acquire_and_finish)
     cluster.advance(6)
-    await in_a_helper_task(lock.acquire)
+    await in_a_helper_task(acquire_and_finish)
     with pytest.raises(errors.NotHolder):
         await lock.release()
     assert await lock.locked()

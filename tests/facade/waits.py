@@ -160,9 +160,13 @@ async def leaving_a_double_barrier(mine: AsyncPrimitives, other: AsyncPrimitives
     """Each wait needs a place of its own. The other party stays inside, so no wait to leave may succeed."""
     parties = 40
     barrier, theirs = mine.double_barrier("x", parties), other.double_barrier("x", parties)
+
+    async def enter_and_finish(handle: Any) -> None:
+        await handle.enter()  # any task may then leave in the place of this one
+
     async with anyio.create_task_group() as tasks:
-        for enter in [theirs.enter] + [barrier.enter] * (parties - 1):
-            tasks.start_soon(enter)
+        for handle in [theirs] + [barrier] * (parties - 1):
+            tasks.start_soon(enter_and_finish, handle)
 
     async def check() -> None:
         while (await barrier.info()).arrived > 1:

@@ -156,6 +156,7 @@ class AsyncDoubleBarrier:
         self._places: Acquisitions[int] = Acquisitions()  # the place of each party that is inside
         self._blocks: dict[FrameType, int] = {}  # the place of each ``with`` block, by its stack frame
 
+    @AsyncHere.remembers_caller
     async def enter(self, timeout: float | timedelta | None = None) -> None:
         """Enter the barrier, and wait until all parties have entered.
 
@@ -168,25 +169,25 @@ class AsyncDoubleBarrier:
 
     async def _enter(self, wait_timeout: float | None, note: Callable[[int], object]) -> None:
         attempt = next_attempt()
-        scope = AsyncHere.scope()
-        self._places.begin(scope)
+        here = AsyncHere.scope()
+        caller = self._places.caller(here)
         command = Enter(self.name, self._parties, self._on_loss, self._holder.whoami(), wait_timeout, attempt)
 
         def entered(found: Entered) -> None:
             note(found.place)
-            self._places.add(found.place, scope)
+            self._places.add(found.place, caller, here)
 
         await wait_for(self._holder, command, wait_timeout, GiveBackPlace(self.name, attempt), entered)
 
+    @AsyncHere.remembers_caller
     async def leave(self, timeout: float | timedelta | None = None) -> None:
         """Leave the barrier, and wait until all parties inside are leaving too.
 
         Raises ``BrokenBarrier`` if one of them was lost, and ``NotHolder`` if this task or thread has not entered.
         Whether the call returns or raises, this party has left and the others no longer wait for it.
 
-        ``enter`` and ``leave`` may be wrapped in ``asyncio.wait_for``, which can run them in another task. To allow
-        this, a task may leave on behalf of the task that started it. It may also leave on behalf of a finished task or
-        thread that entered through this handle.
+        Either call may be passed to ``asyncio.wait_for`` or ``shield``. If the task or thread that entered through this
+        handle has finished, any other may leave in its place.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
@@ -255,7 +256,7 @@ class AsyncDoubleBarrier:
             self._places.discard(place)
 
     def _mine(self) -> int | None:
-        return self._places.own(AsyncHere.scope()) or self._places.orphan()
+        return self._places.own(self._places.caller(AsyncHere.scope())) or self._places.orphan()
 
 
 class AsyncCyclicBarrier:

@@ -79,6 +79,7 @@ class Lock(Acquirable[Hold]):
         self._reentrant = reentrant
         self._held: Acquisitions[Hold] = Acquisitions()
 
+    @Here.remembers_caller
     def acquire(self, timeout: float | timedelta | None = None, blocking: bool = True) -> Hold:
         """Acquire the lock, and return the hold, which has the fencing token.
 
@@ -91,18 +92,18 @@ class Lock(Acquirable[Hold]):
         """
         wait_timeout = self._wait_timeout(timeout)
         here = Here.scope()
-        self._held.begin(here)
         return self._enter_again(here) or self._enter_anew(wait_timeout if blocking else 0.0, here)
 
+    @Here.remembers_caller
     def release(self) -> None:
         """Release the hold that the current task or thread most recently acquired through this handle.
 
-        Either call may be wrapped in ``asyncio.wait_for`` or ``shield``: a task may also release the hold of the task
-        that started it, or of a task or thread that has finished. A reentrant lock may be released through any
-        reentrant handle for its name. Raises ``NotHolder`` if there is no such hold.
+        Either call may be passed to ``asyncio.wait_for`` or ``shield``. If the task or thread that acquired the lock has
+        finished, any other may release it. A reentrant lock may be released through any reentrant handle for its name.
+        Raises ``NotHolder`` if there is no such hold.
         """
-        here = Here.scope()
-        hold = self._held.own(here) or self._shared_hold(*self._held.owners(here)) or self._held.orphan()
+        caller = self._held.caller(Here.scope())
+        hold = self._held.own(caller) or self._shared_hold(caller) or self._held.orphan()
         if hold is not None:
             hold.release()
             return
@@ -144,7 +145,7 @@ class Lock(Acquirable[Hold]):
         return True
 
     def _enter_anew(self, wait_timeout: float | None, here: int) -> Hold:
-        attempt = next_attempt()
+        attempt, caller = next_attempt(), self._held.caller(here)
         command = replace(self._command, who=self._holder.whoami(), patience=wait_timeout, party=here, attempt=attempt)
 
         def ended(hold: Hold) -> None:
@@ -154,7 +155,7 @@ class Lock(Acquirable[Hold]):
 
         def build(grant: Grant, started: float) -> Hold:
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, ended)
-            self._held.add(hold, here)
+            self._held.add(hold, caller, here)
             if self._reentrant is not None:
                 _reentrant.setdefault(self._holder, {})[self._key(here)] = hold
             return hold
@@ -175,13 +176,9 @@ class Lock(Acquirable[Hold]):
         kind = self._reentrant or ""
         return self.name, kind, None if kind == "session" else scope
 
-    def _shared_hold(self, *scopes: int) -> Hold | None:
-        """Find a reentrant hold on this lock that one of the tasks or threads in ``scopes`` has acquired.
-
-        The scopes are searched in order, and the hold may have been acquired through any handle.
-        """
-        known = _reentrant.get(self._holder, {})
-        return next(filter(None, (known.get(self._key(scope)) for scope in scopes)), None)
+    def _shared_hold(self, scope: int) -> Hold | None:
+        """Return the reentrant hold on this lock that ``scope`` has acquired through any handle, or None."""
+        return _reentrant.get(self._holder, {}).get(self._key(scope))
 
     def _enter_again(self, here: int) -> Hold | None:
         if self._reentrant is None:

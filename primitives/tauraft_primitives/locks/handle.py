@@ -78,6 +78,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         self._reentrant = reentrant
         self._held: Acquisitions[AsyncHold] = Acquisitions()
 
+    @AsyncHere.remembers_caller
     async def acquire(self, timeout: float | timedelta | None = None, blocking: bool = True) -> AsyncHold:
         """Acquire the lock, and return the hold, which has the fencing token.
 
@@ -90,18 +91,18 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         """
         wait_timeout = self._wait_timeout(timeout)
         here = AsyncHere.scope()
-        self._held.begin(here)
         return self._enter_again(here) or await self._enter_anew(wait_timeout if blocking else 0.0, here)
 
+    @AsyncHere.remembers_caller
     async def release(self) -> None:
         """Release the hold that the current task or thread most recently acquired through this handle.
 
-        Either call may be wrapped in ``asyncio.wait_for`` or ``shield``: a task may also release the hold of the task
-        that started it, or of a task or thread that has finished. A reentrant lock may be released through any
-        reentrant handle for its name. Raises ``NotHolder`` if there is no such hold.
+        Either call may be passed to ``asyncio.wait_for`` or ``shield``. If the task or thread that acquired the lock has
+        finished, any other may release it. A reentrant lock may be released through any reentrant handle for its name.
+        Raises ``NotHolder`` if there is no such hold.
         """
-        here = AsyncHere.scope()
-        hold = self._held.own(here) or self._shared_hold(*self._held.owners(here)) or self._held.orphan()
+        caller = self._held.caller(AsyncHere.scope())
+        hold = self._held.own(caller) or self._shared_hold(caller) or self._held.orphan()
         if hold is not None:
             await hold.release()
             return
@@ -143,7 +144,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         return True
 
     async def _enter_anew(self, wait_timeout: float | None, here: int) -> AsyncHold:
-        attempt = next_attempt()
+        attempt, caller = next_attempt(), self._held.caller(here)
         command = replace(self._command, who=self._holder.whoami(), patience=wait_timeout, party=here, attempt=attempt)
 
         def ended(hold: AsyncHold) -> None:
@@ -153,7 +154,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
 
         def build(grant: Grant, started: float) -> AsyncHold:
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, ended)
-            self._held.add(hold, here)
+            self._held.add(hold, caller, here)
             if self._reentrant is not None:
                 _reentrant.setdefault(self._holder, {})[self._key(here)] = hold
             return hold
@@ -174,13 +175,9 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         kind = self._reentrant or ""
         return self.name, kind, None if kind == "session" else scope
 
-    def _shared_hold(self, *scopes: int) -> AsyncHold | None:
-        """Find a reentrant hold on this lock that one of the tasks or threads in ``scopes`` has acquired.
-
-        The scopes are searched in order, and the hold may have been acquired through any handle.
-        """
-        known = _reentrant.get(self._holder, {})
-        return next(filter(None, (known.get(self._key(scope)) for scope in scopes)), None)
+    def _shared_hold(self, scope: int) -> AsyncHold | None:
+        """Return the reentrant hold on this lock that ``scope`` has acquired through any handle, or None."""
+        return _reentrant.get(self._holder, {}).get(self._key(scope))
 
     def _enter_again(self, here: int) -> AsyncHold | None:
         if self._reentrant is None:
