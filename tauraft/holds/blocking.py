@@ -5,9 +5,9 @@ The bundled primitives are built from these, and a plugin's handle can be too. `
 helpers for the state machine.
 
 - ``acquire_hold`` waits for a grant. If a cancellation, Ctrl-C or an error ends it early, nothing stays held.
-- ``Hold`` is what the caller gets. Its tenure (``tauraft.handle.Tenure``) declares the hold lost in this process
-  before the cluster grants it to anybody else (SAFETY 2). A lost hold is not released, because the state machine may
-  treat a loss differently from a release, as locks do with ``lock_delay``.
+- ``Hold`` is what the caller gets. It keeps a local deadline (``tauraft.handle.Tenure``), so that this process
+  treats the hold as lost before the cluster grants it to anybody else (SAFETY 2). A lost hold is not released, because
+  the state machine may treat a loss differently from a release, as locks do with ``lock_delay``.
 - ``Acquirable`` is the base class of a handle with ``acquire``, ``try_acquire`` and ``with``.
   ``HoldBlock`` provides only the block. Both also decorate functions, and ``HoldDecorator`` does so with a
   name that is computed for each call.
@@ -15,11 +15,12 @@ helpers for the state machine.
 Leaving a block does not wait for the cluster. The engine sends the release until it is accepted, ahead of anything else
 that this process submits (docs/internals/commands.md). ``release()`` does wait.
 
-Members whose names begin with an underscore are hidden from the users of a handle. Those that a class's docstring lists
-are a stable interface for subclasses.
+Members whose names begin with an underscore are hidden from the users of a handle. If a class's docstring lists such a
+member, subclasses can rely on it.
 
-``tauraft.holds.blocking`` is the sync version, generated from ``tauraft.holds``. ``tauraft twin`` switches a handle
-over to it, provided that the handle imports names from the module and not the module itself.
+``tauraft.holds.blocking`` is the sync version, generated from ``tauraft.holds``. When ``tauraft twin`` generates a sync
+handle, it rewrites the imports to that module. For this to work, write ``from tauraft.holds.blocking import ...``, and do not
+import the module itself.
 """
 
 from __future__ import annotations
@@ -96,8 +97,8 @@ def acquire_hold(
 ) -> H:
     """Submit ``command``, wait for its grant, and return the hold that ``build`` makes of it.
 
-    Whatever this raises, nothing stays held. If the session is lost during the wait, the command is submitted again in
-    the next session, at the end of the queue.
+    If this function raises, the caller holds nothing. If the session is lost during the wait, the command is submitted
+    again in the next session, at the end of the queue.
 
     - ``command`` is answered with a ``Grant``, at once or after a wait. Its state machine needs a ``@withdraws``
       handler. If it refuses with ``WouldWait``, this raises ``WaitTimeout``.
@@ -108,8 +109,8 @@ def acquire_hold(
     - ``what`` names the resource in errors and in the log, such as ``"lock 'reports'"``.
     - ``ask(session)`` makes a query for this attempt's place in the queue. If it is passed, a long wait logs who is
       ahead.
-    - ``ttl`` is the hold's time to live, if it has one. A grant that arrives late is then confirmed with the commands
-      that ``renewals(grant)`` returns, so that the ttl counts from a moment that this process knows.
+    - ``ttl`` is the hold's time to live, if it has one. If the grant arrives late, this process cannot tell when the
+      ttl started. It then renews the hold first, with the commands that ``renewals(grant)`` returns.
     """
     wait_timeout = None if wait_timeout is None else as_seconds(wait_timeout)
     ttl = None if ttl is None else as_seconds(ttl)
@@ -187,7 +188,7 @@ def wait_for(
     """Submit a command that may wait, and return what ``build`` makes of its answer.
 
     Use this where the answer is not a ``Grant``, or where the loss of the session should raise ``SessionLost`` instead
-    of being retried. Whatever this raises, the command no longer waits. If the command may have been granted something
+    of being retried. If this function raises, the command is withdrawn. If the command may have been granted something
     by then, ``undo`` is submitted to release it. ``WouldWait`` is raised as ``WaitTimeout``.
     """
     is_answered = False
@@ -213,7 +214,10 @@ def _name_owner(error: errors.Refused) -> None:
 
 
 def reminder_of(what: str, ask: Callable[[int], Query[QueuePosition | None]]) -> Reminder:
-    """Make a reminder that logs who holds ``what`` and how many are ahead, once a wait has lasted ``REMIND_AFTER_S``."""
+    """Return a reminder for waits that last ``REMIND_AFTER_S``.
+
+    It logs the holder of ``what`` and the number of waiters ahead of the caller.
+    """
 
     def tell(position: QueuePosition | None) -> str | None:
         return None if position is None else f"still waiting for {what}: {position_in_words(position)}"
@@ -238,9 +242,9 @@ class Hold:
     """Something that this process holds, such as a lock. Pass its fencing ``token`` to the resource that it protects.
 
     A handle makes one in the ``build`` function of ``acquire_hold``. ``what`` and ``name`` describe it in errors, as in
-    "lock 'reports'". ``release`` is the command that releases it, and must refuse with ``NotHolder`` if the token holds
-    nothing. ``holds`` is the query behind ``verify``. ``ended(hold)`` is called when the hold is over, possibly more
-    than once.
+    "lock 'reports'". ``release`` is the command that releases it, and must be refused with ``NotHolder`` if the token
+    is no longer valid. ``holds`` is the query that ``verify`` sends. ``ended(hold)`` is called when the hold is over,
+    possibly more than once.
 
     ``with hold:`` releases the hold on exit. Entering the block raises ``LockLost`` if the hold is already over.
 
@@ -283,8 +287,9 @@ class Hold:
 
     @property
     def deadline(self) -> float:
-        """When the hold is lost unless it is renewed, in seconds of CLOCK_BOOTTIME. The cluster keeps it at least until
-        then.
+        """The time at which the hold is lost unless it is renewed, in seconds of CLOCK_BOOTTIME.
+
+        The cluster does not expire the hold before that time.
         """
         return self._tenure.deadline
 
@@ -412,8 +417,8 @@ class HoldBlock(With, Generic[H]):
 
     Several tasks or threads may be inside the same object at once. If a hold is lost, the block raises ``LockLost``
     when it ends. With ``on_loss="cancel"``, a body that runs in an event loop is also cancelled at once. With
-    ``"signal"``, it goes on and can look at ``hold.lost``. If a hold is lost before the body begins, the body does not
-    run.
+    ``"signal"``, the body keeps running and can check ``hold.lost``. If a hold is lost before the body begins, the body
+    does not run.
 
     A subclass implements ``_take`` and ``_parts``. It may extend ``_exit`` to act after the release.
     """
@@ -540,8 +545,9 @@ class HoldBlock(With, Generic[H]):
         """Find the running block for which ``__aexit__`` was called.
 
         The block is identified by its frame, because a generator (a fixture, or a dependency in a web framework) may
-        end in another task or thread than it began in. An ``ExitStack`` enters and leaves from frames of its own. In
-        that case this returns the newest block of this task or thread, or else the newest of all.
+        end in another task or thread than it began in. With an ``ExitStack``, the frames of entry and exit do not
+        match. This method then returns the newest block of the current task or thread or, if there is none, the newest
+        block overall.
         """
         of_frame = self._entered.get(sys._getframe(2))
         if of_frame:
@@ -607,8 +613,9 @@ class HoldDecorator(DecoratorOnly):
     """A decorator that computes the name of a lock for each call. ``cluster.lock(function)`` returns one.
 
     ``compute`` takes the arguments of the decorated function, or some of them by name, and returns a name or, with
-    ``several``, a list of names. ``make`` turns that into a handle. It is also called once here with a placeholder, so
-    that invalid options are reported at once. ``accessor`` names the method that makes such decorators, for errors.
+    ``several``, a list of names. ``make`` builds a handle from the name. The constructor calls ``make`` once with a
+    placeholder, so that invalid options are reported early. ``accessor`` is the name of the cluster method, such as
+    ``lock``, for error messages.
     """
 
     def __init__(

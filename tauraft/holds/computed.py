@@ -2,7 +2,7 @@
 
 ``NameFunction`` decides which arguments the user's name function gets. Equivalent calls must produce the same name,
 whether an argument is passed by position, by keyword or not at all, so each call is first bound to the signature of the
-decorated function. ``DecoratorOnly`` explains the mistake of using such a decorator as a handle.
+decorated function. ``DecoratorOnly`` raises a helpful error if such a decorator is used like a lock object.
 
 The decorator itself is ``tauraft.holds.AsyncHoldDecorator``.
 """
@@ -102,7 +102,10 @@ def _named(signature: Signature) -> list[str]:
 
 
 def check_name_function(compute: Callable[..., object]) -> None:
-    """Raise ``TypeError`` unless ``compute`` is a plain function, which returns the name when it is called."""
+    """Raise ``TypeError`` unless ``compute`` is a synchronous function.
+
+    A name function must return the name directly, so it cannot be a coroutine function or a generator function.
+    """
     check_callback(compute, "the name function", None)
 
 
@@ -119,7 +122,10 @@ def check_computed(result: object, called: str, *, several: bool) -> None:
 
 
 class DecoratorOnly:
-    """The base class of what ``cluster.lock(function)`` returns. It refuses to be used like a handle."""
+    """The base class of the decorators that ``cluster.lock(function)`` returns.
+
+    Using one like a lock object, for example in a ``with`` statement, raises an error that explains the mistake.
+    """
 
     _accessor: str  # the method of the cluster object that made this
 

@@ -53,8 +53,8 @@ class Api:
 
     If ``why_off`` is not empty, every request is refused with that reason.
 
-    Of ``max_connections``, three quarters may wait or watch, and seven eighths may have any request in progress. Waits
-    therefore never crowd out the keepalives and releases that end them, and the API never crowds out health checks.
+    Long polls and watches may use three quarters of ``max_connections``, and all API requests together seven eighths.
+    This leaves connections free for keepalives and releases, and for health checks.
     """
 
     def __init__(
@@ -182,7 +182,10 @@ class Api:
     async def _stream(
         self, endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any], keyring: Keyring, scope: Scope, send: Send
     ) -> None:
-        """Send server-sent events. An error before the first one is raised, and a later one is the last event."""
+        """Send server-sent events.
+
+        An error before the first event is raised. A later error is sent to the client as the final event.
+        """
         events = endpoint.route.function(call, **arguments)
 
         async def write(text: str) -> None:

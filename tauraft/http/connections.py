@@ -74,7 +74,8 @@ class Connection(H11Protocol):
 class TlsConnection(Connection):
     """A connection that starts TLS itself, so that it is counted and can be evicted during the handshake.
 
-    If asyncio did the handshake, it would report a connection only afterwards, and silent peers could use up all files.
+    If asyncio did the handshake, we would learn of a connection only after it. Peers that never finish the handshake
+    could then use up all file descriptors.
     """
 
     tls: ssl.SSLContext
@@ -93,7 +94,7 @@ class TlsConnection(Connection):
             self._early.append(data)
 
     def shutdown(self) -> None:
-        """Do not wait for a peer to finish the handshake, or for an idle one to confirm the end of TLS."""
+        """Shut down without waiting for the peer to finish the handshake or to confirm the TLS shutdown."""
         if self.cycle is None or self.cycle.response_complete:
             self.transport.abort()
         else:

@@ -1,8 +1,8 @@
 """Creates and verifies the bearer tokens of the JSON API, without any I/O.
 
 A token is ``tauraft.RANK.NAME.EXPIRES.SIGNATURE``. The signature is an HMAC of the other parts under a secret that is
-derived from the key of that rank. A token therefore reveals no key, its terms cannot be altered, and every member can
-verify it without storing anything. Removing a key revokes all tokens that were made from it.
+derived from the key of that rank. A token therefore reveals no key, its rank, name and expiry cannot be altered, and
+every member can verify it without storing anything. Removing a key revokes all tokens that were made from it.
 """
 
 from __future__ import annotations

@@ -9,9 +9,9 @@ These invariants hold:
   state, byte for byte.
 - If a plugin's code raises, its command is rolled back on every replica, and the error becomes its answer
   (``runner.py``).
-- A command takes effect at most once. It only runs if its sequence number has not been acknowledged, and its session
-  has neither an answer nor a ticket for that number. The answer is stored after the command's rollback scope has closed
-  (SAFETY 5).
+- A command takes effect at most once. It is skipped if the client has acknowledged its sequence number, or if its
+  session already has an answer or a ticket for that number. The answer is stored after the command was committed or
+  rolled back, so a rollback never removes it (SAFETY 5).
 """
 
 from __future__ import annotations
@@ -146,7 +146,8 @@ class Machine(DelegationRunner):
     def is_pristine(self) -> bool:
         """Whether this cluster may automatically dissolve into another one with the same name.
 
-        It may if nothing was written to it and no operator has chosen between them (docs/internals/forming.md).
+        This is allowed if nothing was written to this cluster and no operator has chosen which of the two to keep
+        (docs/internals/forming.md).
         """
         return not self.has_data and self.system.decisions.get(0) is None
 
@@ -488,7 +489,10 @@ class Machine(DelegationRunner):
             self.system.forget_retired()
 
     def _set_quota(self, size_bytes: int, is_automatic: bool) -> None:
-        """Store the quota. If the state already exceeds it, put the reserve for locks above the state's actual size."""
+        """Store the quota.
+
+        If the state already exceeds the quota, the extra space reserved for locks starts at the state's current size.
+        """
         row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
         self._in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
         self._quota_bytes = size_bytes or NO_QUOTA

@@ -1,8 +1,9 @@
 """Applies the commands that a gateway sends for its callers: detached sessions, request ids and shared waits.
 
-Two sessions take part. The *gateway's* session carries an *attempt*, and receives its answer. The caller's command runs
-in the caller's *detached* session, or in none. One command may have several attempts, because its caller may retry it
-through any gateway. docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
+A *gateway* is a process, such as an HTTP server, that sends commands on behalf of callers. Each time that it sends one
+is an *attempt*, which is answered in the gateway's own session. The command itself runs in the caller's *detached*
+session, or without a session. One command may have several attempts, because its caller may retry it through any
+gateway. docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
 """
 
 from __future__ import annotations
@@ -325,7 +326,7 @@ def _is_unclaimed(session: Session, secret: bytes) -> bool:
 
 
 def _waiting_as(session: Session, request: Request) -> int | None:
-    """Return the sequence number under which ``request`` is waiting, if it is. Raises ``Refused`` for a reused id."""
+    """Return the sequence number of ``request`` if it is waiting. Raises ``Refused`` for a reused id."""
     assert session.shared_waits is not None
     for sequence, wait in session.shared_waits.items():
         if wait.request is not None and wait.request.key == request.key:

@@ -146,7 +146,7 @@ def hash_rows(rows: Iterable[tuple[str, bytes, bytes]]) -> int:
 
 
 def is_digest(total: int, digest: bytes) -> bool:
-    """Return whether ``total``, the sum of the hashes of all rows, is the ``digest`` in a snapshot's header."""
+    """Return whether ``total``, the sum of all row hashes, matches the ``digest`` in a snapshot's header."""
     return total % MODULUS == int.from_bytes(digest, "big")
 
 

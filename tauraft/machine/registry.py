@@ -113,7 +113,7 @@ class Registry:
     def fields(self) -> dict[bytes, tuple[str, str, str]]:
         """Return the optional fields of all known messages, as a map from digest to (FSM, tag, field name).
 
-        Newer releases add only optional fields, so this shows which of those additions this process can decode.
+        Any field that a newer release adds is optional, so the result shows which new fields this process can decode.
         """
         found = {}
         for (fsm, tag), kind in self._messages.items():

@@ -1,7 +1,8 @@
 """Registers stream handlers on a py-libp2p host, and passes their streams to the engine as tunnels.
 
-Several nodes and clients of one process may share a host. This module keeps two of them from serving the same protocol,
-and connects a client to a node on its own host, which the host itself cannot dial. It is called in the engine's loop.
+Several nodes and clients of one process may share a host. This module prevents two of them from serving the same
+protocol. It also connects a client to a node on the same host, because a host cannot dial itself. Its code runs in the
+engine's loop.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ class Handlers:
         self._takers = _of_hosts.setdefault(loop.host, {})
 
     def add(self, protocol: str, take: Callable[[Tunnel], object]) -> None:
-        """Call ``take`` for each stream that a peer opens for ``protocol``. It must not block, and must close it."""
+        """Call ``take`` for each stream that a peer opens for ``protocol``.
+
+        ``take`` must not block, and is responsible for closing the stream.
+        """
         if protocol in self._takers:
             raise InvalidOption(
                 f"another node of this process already serves {protocol} on this libp2p host, and a host can run only "

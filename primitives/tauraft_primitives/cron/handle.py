@@ -9,8 +9,8 @@ A function runs only after the cluster has confirmed ``Start``. Without that con
 
 Each run has a local deadline (``tauraft.handle.Tenure``). The run is marked as lost when the session is lost, when it
 times out, or when ``overlap="replace"`` replaces it, in each case before the cluster gives the tick to another process.
-``AsyncTick.lost`` is then set, and a coroutine is cancelled. A function may have returned early because of that signal,
-so a run that ends after it was lost is never reported as successful.
+``AsyncTick.lost`` is then set, and a coroutine is cancelled. A lost run is never reported as successful, because its
+function may have returned early on seeing ``lost``.
 
 When the cluster object closes, it stops accepting ticks (``on_closing``). Running functions may finish and report their
 outcome while the session lasts.
