@@ -223,8 +223,9 @@ def _check_keys(keys: Sequence[Key]) -> None:
     for key in keys:
         if key.rank is not Rank.MEMBER:
             raise InvalidOption(
-                f"a cluster member needs a member key, but this encryption key is of rank {key.rank.word}; use it "
-                "with tauraft.Client(namespace, addresses, encryption_key=...), or pass the member key to this node",
+                f"a cluster member needs a member key, but this encryption key is of rank {key.rank.word}; pass the "
+                "member key instead, or connect as a client with "
+                "tauraft.Client(namespace, addresses, encryption_key=...)",
                 option="encryption_key",
             )
 
@@ -242,7 +243,8 @@ def _check_mesh(options: ClusterOptions | NodeOptions) -> None:
         return
     if options.join_token is not None and options.storage == "memory":
         raise InvalidOption(
-            'join_token= cannot be used with storage="memory", because the node must store the key that it receives',
+            'join_token= cannot be used with storage="memory", because a node that joins with a token must save the '
+            "cluster's key on disk; remove storage=, or pass encryption_key= instead of the token",
             option="join_token",
         )
     if any(way.startswith("rendezvous:") for way in options.discovery):
@@ -276,7 +278,7 @@ def _check_network(options: ClusterOptions | NodeOptions) -> None:
     check_credentials(options, option, listen)
     # The addresses of an application's host are known only when the node starts, and are checked then.
     if options.host is None and all(map(is_loopback, listen)):
-        remedy = f'set {option}=["0.0.0.0:4001"], or another address and port of this host'
+        remedy = f'set {option}=["0.0.0.0:4001"], or another address and port of this machine'
         for way in filter(leads_elsewhere, options.discovery):
             raise InvalidOption(
                 f"discovery={way!r} finds nodes on other hosts, but they cannot reach this node because it listens "
@@ -309,8 +311,8 @@ def client_options(namespace: object, given: Mapping[str, Any]) -> ClientOptions
     checked = _gather(ClientOptions, given)
     if given.get("data_dir") is not None and given.get("host") is not None:
         raise InvalidOption(
-            "data_dir= and host= cannot be used together for a client, because data_dir= selects the node on this "
-            "machine; set only one of them",
+            "data_dir= and host= cannot be used together for a client, because data_dir= connects to a local node and "
+            "host= connects through libp2p; set only one of them",
             option="data_dir",
         )
     if given.get("data_dir") is not None and "addresses" not in given:
@@ -364,7 +366,7 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
     if checked.get("host") is not None and "discovery" in names:
         checked.setdefault("discovery", ())  # the host's peers take the place of the nodes on this machine
     if checked.get("host_discovery") is not None and checked.get("host") is None:
-        raise InvalidOption("host_discovery= needs host=, the libp2p host that it belongs to", option="host_discovery")
+        raise InvalidOption("host_discovery= needs host=; pass your libp2p host as host=", option="host_discovery")
     return checked
 
 
@@ -496,8 +498,7 @@ def _lease_reads(where: str, value: Any) -> bool:
     if _boolean(where, value):
         raise _refuse(
             where,
-            "lease reads are not implemented; remove this option (reads are linearizable without it, because the "
-            "leader checks with a majority)",
+            "lease reads are not implemented; remove this option (reads are linearizable without it)",
         )
     return False
 

@@ -1,7 +1,7 @@
-"""Defines what the callers of a session wait for: commands, requests, retries and reminders.
+"""Tracks a client session's pending commands and requests, and their retry and reminder timers.
 
-Each waiter has a step and a deadline. ``Deadlines`` yields the waiters that are due, earliest first. ``session.py``
-decides what is sent and what the answers mean.
+Each of these objects is a *waiter*, with a state (``Step``) and a deadline. ``Deadlines`` is a priority queue of
+waiters. This module does no I/O: ``session.py`` sends the messages and handles the answers.
 """
 
 from __future__ import annotations
@@ -29,7 +29,11 @@ class Step(Enum):
 
 
 class Submission:
-    """A submitted command. ``waits`` says whether it waits in the cluster, and is None until that is known."""
+    """A command that the session has accepted from a caller.
+
+    ``waits`` is True if the command may block until a resource is available, as acquiring a lock does. It is False if
+    the command never blocks, and None if that is not known yet.
+    """
 
     __slots__ = (
         "after", "deadline_ns", "declares", "done", "is_overdue", "is_queued", "is_reminded", "is_unwatched", "payload",
@@ -45,9 +49,9 @@ class Submission:
         self.sequence = 0
         self.step = Step.UNSENT
         self.times_sent = 0
-        self.after = 0  # It is not sent before the withdrawals up to this mark are confirmed.
-        self.is_overdue = False  # True if its timeout expired while it waited for them.
-        self.is_queued = False  # True once the cluster has reported that it waits there.
+        self.after = 0  # The serial number of the last cancellation that must be confirmed before this is sent.
+        self.is_overdue = False  # True if its timeout expired while those cancellations were unconfirmed.
+        self.is_queued = False  # True once the cluster has reported that the command is blocked.
         self.is_unwatched = False  # True if no caller waits for the answer.
         self.declares = False  # See ``fsm.Message.declares``.
         self.remind: tuple[int, Callable[[], object]] | None = None  # A delay in ns, and the function to call after it.
@@ -65,7 +69,7 @@ class Submission:
 
 
 def error_of(data: bytes) -> TauraftError:
-    """Decode an error that a replica sent. An unreadable one becomes ``Unavailable``."""
+    """Decode an error that a replica sent. Return ``Unavailable`` if it cannot be decoded."""
     try:
         return decode(data)
     except ValueError:
@@ -77,10 +81,13 @@ def timed_out() -> WaitTimeout:
 
 
 class Request:
-    """A query or an administrative call. It has no sequence number, and is resent on a new link if it is repeatable.
+    """A query or an administrative call.
 
-    A request that is ``in_order`` is sent only after earlier unwatched commands and withdrawals are answered, so it sees
-    their effects. ``after`` is the mark of the last of them.
+    The cluster does not deduplicate requests, so one is resent after a reconnection only if it is ``repeatable``
+    (idempotent).
+
+    If ``in_order`` is true, the request must see the effects of earlier cancellations and fire-and-forget commands. It
+    is therefore sent only after they are answered. ``after`` is the serial number of the last such operation.
     """
 
     __slots__ = ("after", "deadline_ns", "done", "in_order", "make", "number", "repeatable", "step")
@@ -111,7 +118,7 @@ class Request:
 
 
 class Retry:
-    """A timer for resending a submission that an overloaded replica refused."""
+    """A timer that resends a command after an overloaded replica has refused it."""
 
     __slots__ = ("deadline_ns", "submission")
 
@@ -125,7 +132,7 @@ class Retry:
 
 
 class Reminding:
-    """A timer for reminding a caller that its submission is still waiting."""
+    """A timer that calls a command's ``remind`` callback if the command is still blocked."""
 
     __slots__ = ("deadline_ns", "submission")
 
@@ -144,7 +151,7 @@ Waiter: TypeAlias = Submission | Request | Retry | Reminding
 class Deadlines:
     """A heap of waiters, ordered by ``deadline_ns``.
 
-    To move a deadline, change it and push the waiter again. Entries with an outdated deadline are ignored.
+    To reschedule a waiter, set its ``deadline_ns`` and push it again. Its old heap entry is then ignored.
     """
 
     def __init__(self) -> None:
@@ -170,7 +177,7 @@ class Deadlines:
         return heap[0][0] if heap else NEVER
 
     def due(self, now_ns: int) -> Iterator[Waiter]:
-        """Remove and yield the waiters that are due, earliest first. The caller may push others while it iterates."""
+        """Remove and yield the waiters whose deadline has passed, earliest first. ``push`` is safe during iteration."""
         while self._heap and self._heap[0][0] <= now_ns:
             deadline_ns, _, waiter = heapq.heappop(self._heap)
             if waiter.step is not Step.DONE and waiter.deadline_ns == deadline_ns:

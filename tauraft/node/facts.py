@@ -1,7 +1,7 @@
-"""Collects the facts about a node that `tauraft doctor` checks: its disk, clock, release and limits.
+"""Collects a node's diagnostics for `tauraft doctor`: disk, network, clock, versions and file descriptor limit.
 
-The probes run concurrently and within one deadline. A probe that fails or hangs is reported as a fact, because the
-node must still answer: otherwise a member with a bad disk would look like one that is gone.
+The disk and network tests run concurrently, with a timeout of ``PROBE_S``. A test that fails or hangs is reported in
+the result and does not raise. Otherwise a member with a bad disk would appear to be down.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ MAX_DISK_PROBES: Final = 4  # bounds the threads that a hanging disk can hold
 
 
 class NodeFacts:
-    """Probes one node on request."""
+    """Collects the local node's diagnostics when `tauraft doctor` asks for them."""
 
     def __init__(self, node: NodeHost) -> None:
         self._node = node
         self._disk_probes = trio.CapacityLimiter(MAX_DISK_PROBES)
 
     async def collect(self, others: Sequence[str]) -> dict[str, Any]:
-        """Return the facts about the node.
+        """Test the disk, try to connect to each address in ``others``, and return the diagnostics as a dict.
 
-        ``out_of_reach`` lists the addresses in ``others`` that accept no connection. ``sync_ms`` and ``free_bytes`` are
-        present if they could be measured. ``disk_problem`` says why the disk probe failed.
+        ``out_of_reach`` lists the addresses that could not be reached. ``sync_ms`` and ``free_bytes`` are present only
+        if they could be measured. If the disk test failed, ``disk_problem`` gives the reason.
         """
         node = self._node
         out_of_reach: list[str] = []
@@ -63,7 +63,7 @@ class NodeFacts:
 
 
 async def probe_disk(directory: str, clock: Clock, limiter: trio.CapacityLimiter) -> dict[str, Any]:
-    """Measure the disk that holds ``directory``, and return whatever results are available within ``PROBE_S``."""
+    """Measure free space and fsync latency in ``directory``. After ``PROBE_S``, return the results obtained so far."""
     facts: dict[str, Any] = {}
     try:
         with trio.fail_after(PROBE_S):
@@ -88,7 +88,7 @@ async def _try_out(address: str, out_of_reach: list[str]) -> None:
 
 
 def sync_ms(directory: str, clock: Clock) -> float:
-    """Measure the median time to write and sync a small block in a temporary file. Raises ``OSError``."""
+    """Return the median time in ms to write and fsync 4 KiB in ``directory``. Raises ``OSError`` if that fails."""
     taken_ns: list[int] = []
     with tempfile.TemporaryFile(dir=directory) as file:
         while len(taken_ns) < MAX_WRITES and sum(taken_ns) < ENOUGH_NS:
