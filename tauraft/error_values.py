@@ -81,7 +81,7 @@ def _pack(value: Any, pack: Callable[[Any], Any]) -> Any:
 
 
 def unpack_value(plain: Any) -> Any:
-    """Rebuild a value from the result of ``pack_value``. A tag from a later release gives None."""
+    """Rebuild a value from the result of ``pack_value``. An unknown tag, from a newer tauraft, gives None."""
     match plain:
         case [str(tag), str(text)] if tag in _AS_TEXT:
             return _AS_TEXT[tag][2](text)
@@ -115,8 +115,9 @@ def origin_of(kind: type) -> bytes:
 def best_match(candidates: list[type], origin: bytes) -> type | None:
     """Choose which of several classes with the same name a received value belongs to.
 
-    Prefer the newest class that is defined in the same place as the sender's. Otherwise accept a class only if there is
-    a single definition. That covers a class that has moved, or whose module is ``__main__`` on one side.
+    Prefer the newest class that has the same module and qualified name as the sender's class. If there is none, accept
+    a class only if all candidates have one module and qualified name. That covers a class that has moved, or whose
+    module is ``__main__`` on one side.
     """
     newest = {origin_of(kind): kind for kind in candidates}
     return newest.get(origin, candidates[-1] if len(newest) == 1 else None)

@@ -4,9 +4,10 @@
 in kebab-case and never changes. ``outcome`` is "not-applied" if the command certainly had no effect, and "unknown" if
 it may have had one.
 
-An error is sent as ``[code, message, outcome, {attribute: value}]``, which every release can read. A plugin's error
-also carries *details*: its class and all of its attributes. They are one more entry among the attributes, which
-earlier releases ignore. The receiver rebuilds the error from its state, so the constructor's signature does not matter.
+An error is sent as ``[code, message, outcome, {attribute: value}]``, which every tauraft version can read. A plugin's
+error also carries *details*: its class and all of its attributes. The details are sent as one extra attribute, which
+older versions ignore. The receiver rebuilds the error without calling its constructor, so the constructor's signature
+does not matter.
 
 Messages, plugins and the engine all import this module, so it imports almost nothing itself.
 """
@@ -30,7 +31,7 @@ _BY_NAME: dict[str, list[type]] = {}  # the classes that other modules define, i
 _IS_REFUSED = "is_refused"
 _DETAILS = ".details"  # not an identifier, so no attribute has this name
 _SENT_TEXT = "_sent_text"
-_LONGEST_TEXT = 10_000  # characters, for an error that would be too large
+_LONGEST_TEXT = 10_000  # the characters kept of the code and the message when an error is too large
 
 
 class TauraftError(Exception):
@@ -89,7 +90,7 @@ class InvalidTimeout(InvalidArgument):
 
 
 class InvalidBarrier(InvalidArgument):
-    """The timeout of ``cluster.barrier`` must be above 0 and at most 30 s."""
+    """The timeout passed to ``cluster.barrier`` is out of range. It must be above 0 and at most 30 s."""
 
 
 class InvalidSpec(InvalidArgument):
@@ -175,7 +176,7 @@ class Deadlock(_Coded):
 
 
 class NoCandidate(_Coded):
-    """Leadership cannot be transferred to a session that is not a candidate. The leader is unchanged."""
+    """The session that should become the election's leader is not a candidate, so the leader is unchanged."""
 
 
 class MemberExists(_Coded):
@@ -329,7 +330,7 @@ def to_wire(error: TauraftError) -> tuple[str, str, str, dict[str, Any]]:
 
 
 def from_wire(code: str, message: str, outcome: str, attributes: dict[str, Any]) -> TauraftError:
-    """Rebuild an error as its own class, or else as the nearest base class that this process knows."""
+    """Rebuild a received error. If this process does not know its class, use the nearest base class that it knows."""
     kind = Refused if _IS_REFUSED in attributes else _BY_CODE.get(code, Refused)
     error: TauraftError | None = None
     if _DETAILS in attributes:
@@ -352,8 +353,12 @@ def from_wire(code: str, message: str, outcome: str, attributes: dict[str, Any])
 def encode(error: TauraftError, *, with_details: bool = False) -> bytes:
     """Encode an error to be sent, or to be stored as an answer.
 
-    Without details, the result has only the ``wire_attributes``, and is the same in every release. Values that do not
-    fit are left out. This raises only what the error's own ``__str__`` or properties raise.
+    By default, only the attributes in ``wire_attributes`` are encoded, and every tauraft version produces the same
+    bytes. ``with_details`` adds the error's class and its other attributes.
+
+    Attributes are dropped if they cannot be encoded, or if the result would exceed ``MAX_ERROR_BYTES``. A very long
+    message is then truncated too. This function fails only if the error's own ``__str__`` or one of its properties
+    raises.
     """
     code, message, outcome, attributes = to_wire(error)
     plain = {name: _plain(value) for name, value in attributes.items()}
@@ -380,8 +385,9 @@ def decode(data: bytes) -> TauraftError:
 def without_details(data: bytes) -> bytes:
     """Return the part of an encoded error that replicas compare with each other.
 
-    The details are left out because they differ for harmless reasons: one member runs the plugin as ``__main__``, or a
-    new package has moved the class to another module. That must not suspend the plugin.
+    The details are left out because they can differ for harmless reasons. One member may run the plugin as
+    ``__main__``, or a newer package may have moved the class to another module. Such a difference must not count as
+    divergence, which would suspend the plugin.
     """
     if _DETAILS.encode() not in data:
         return data
@@ -468,7 +474,8 @@ def _definitions(kind: type) -> list[type]:
 def _from_code(kind: type[TauraftError], code: str, message: str) -> TauraftError:
     """Rebuild an error from its code and message alone.
 
-    The constructor is called if it accepts the standard arguments, because it may set attributes.
+    The constructor is tried first, because it may set attributes. If it fails or changes the message, the error is
+    created without it.
     """
     with suppress(Exception):
         error = kind(code, message) if issubclass(kind, Refused) and not issubclass(kind, _Coded) else kind(message)
@@ -491,7 +498,10 @@ def _restore(kind: type[TauraftError], args: tuple[Any, ...], state: dict[str, A
 
 
 def _let_python_raise(kind: Any) -> None:
-    """Let a frozen dataclass accept the attributes that ``contextlib`` and ``add_note`` assign to any exception."""
+    """Let an error that is a frozen dataclass accept attributes such as ``__traceback__`` and ``__notes__``.
+
+    ``contextlib`` and ``add_note`` assign these to any exception.
+    """
     if not getattr(getattr(kind, "__dataclass_params__", None), "frozen", False):
         return
     refuse = kind.__setattr__
@@ -531,7 +541,10 @@ def _has_text(error: TauraftError, text: str) -> bool:
 
 
 def _preferring_sent_text(own: Callable[[Any], str]) -> Callable[[Any], str]:
-    """Wrap a class's ``__str__``, so that a received error keeps its text even if an attribute could not be sent."""
+    """Wrap a class's ``__str__``, so that a received error shows the text that the sender saw.
+
+    The original ``__str__`` may need an attribute that could not be sent.
+    """
 
     def text_of(error: TauraftError) -> str:
         sent: str | None = vars(error).get(_SENT_TEXT)

@@ -229,7 +229,7 @@ class Tenure(Protocol):
         """Record that the hold was released. It is no longer renewed, and can no longer be lost."""
 
     def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
-        """Register a callback for when the application itself submits ``command`` while this hold is active.
+        """Call ``applied`` if the application submits ``command`` directly while this hold is active.
 
         This lets a handle learn that the application has ended the hold in a transaction. ``applied`` runs in the
         submitting thread after the command succeeds, and must neither block nor raise. A later call replaces the
@@ -840,7 +840,9 @@ class LossGuard:
 
 
 class AsyncHere:
-    """Identifies the calling task, for reentrant holds, for deadlock detection, and to match a block's exit to its
+    """Identifies the calling task.
+
+    Handles need this for reentrant holds, for deadlock detection, and to pair each exit from a ``with`` block with its
     entry.
     """
 
@@ -851,12 +853,15 @@ class AsyncHere:
 
     @staticmethod
     def remembers_caller(method: F) -> F:
-        """Decorate an async method so that ``Acquisitions`` knows which task called it, even if another one runs it."""
+        """Decorate an async method so that ``Acquisitions`` knows which task called it.
+
+        This matters when the coroutine runs in a different task, as it does with ``asyncio.gather``.
+        """
         return cast(F, RemembersCaller(method))
 
     @staticmethod
     async def raise_if_cancelled() -> None:
-        """Raise if the task is in a cancelled scope, so that a wait that is already cancelled is not sent."""
+        """Raise the cancellation if this task is already cancelled, so that it sends no command only to withdraw it."""
         await bridge.raise_if_cancelled()
 
 
@@ -869,7 +874,7 @@ class Here:
 
     @staticmethod
     def remembers_caller(method: F) -> F:
-        """Return ``method``, because it runs in the thread that calls it."""
+        """Return ``method`` unchanged. A sync method always runs in the thread that calls it."""
         return method
 
     @staticmethod

@@ -118,8 +118,8 @@ class Status:
     ``hosts`` and ``disks`` count the distinct hosts and disks that the voters use. ``plugins`` maps each state machine
     to its active version. ``level`` is the cluster's feature level, which determines how log entries are applied. It
     rises once all members run a release that supports a higher level. ``failures_tolerated`` is the number of voters
-    that can still fail while writes work, or None if the node runs release 0.3.0 or earlier. ``stop_reserved_s`` is
-    how much longer this node counts as stopped because of ``can_stop(reserve=True)``, or 0 if it has no reservation.
+    that can still fail while writes work, or None if the node runs version 0.3.0 or earlier. ``stop_reserved_s`` is how
+    much longer this node counts as stopped because of ``can_stop(reserve=True)``, or 0 if it has no reservation.
     """
 
     namespace: str

@@ -303,9 +303,11 @@ class Administration:
     async def _retire_plugin(self, arguments: dict[str, Any]) -> Any:
         """Remove a plugin from the cluster, and ask every member to take a snapshot.
 
-        Until a member has a newer snapshot, it still needs the plugin to replay its log. The result is a dict with
-        ``index``, ``writing`` and ``away``. While ``writing`` is not 0, the caller repeats the request with that
-        ``index``.
+        Until a member has a newer snapshot, it still needs the plugin to replay its log.
+
+        The result is a dict. ``index`` is the log index that the snapshots must include, ``writing`` counts the members
+        that are still writing one, and ``away`` lists those that did not answer. The caller repeats the request with
+        that ``index`` until ``writing`` is 0.
         """
         must_lead(self._replica)
         if arguments["name"] not in self._replica.machine.system.retired:

@@ -77,7 +77,8 @@ class Backups:
     async def snapshot(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Take a snapshot of everything applied so far, and return ``{"written": index}``.
 
-        If it is not ready, return ``{"index"}`` as ``begin`` does.
+        If the snapshot is not ready yet, return ``{"index": index}``. The caller then repeats the request with that
+        index.
         """
         found = await self._reader(arguments)
         if isinstance(found, int):
@@ -86,8 +87,9 @@ class Backups:
         return {"written": found.meta.index}
 
     async def _reader(self, arguments: dict[str, Any]) -> SnapshotReader | int:
-        """Open a snapshot that reaches ``index``, which defaults to the applied index. Return that index if none is
-        ready in time.
+        """Open a snapshot that includes the log entry ``index``, by default the last applied entry.
+
+        If no such snapshot is ready in time, return the index instead, so that the caller can ask again.
         """
         replica = self._replica
         index = arguments.get("index", replica.applied_index)

@@ -131,7 +131,8 @@ class Examination:
     async def _until_missed(self, member: Member) -> None:
         """Give the health model time to notice that ``member`` has stopped answering.
 
-        A request to a frozen member fails sooner than the model reacts, so the member would be reported as running.
+        A request to a frozen member fails before the model reacts. Without this wait, the member would be reported as
+        running.
         """
         health = self._replica.health
 

@@ -1,4 +1,4 @@
-"""Sends an administrative request to another member, usually the leader, and returns the answer. It sends it only once.
+"""Sends an administrative request to another member, usually the leader, and returns the answer. There are no retries.
 
 The request uses the namespace's command stream, as a client's does. A forwarded request is marked, so that two replicas
 that each take the other for the leader do not pass it back and forth. It also carries the original caller and its rank,
@@ -80,7 +80,10 @@ async def ask_member(
 
 
 async def _connect(transport: Transport, namespace: str, member: LeaderInfo) -> MessageStream:
-    """Open a stream to ``member``. After a timeout, try again if its connection still works, because it is only slow."""
+    """Open a stream to ``member``.
+
+    If the attempt times out but the member is still connected, it is merely slow, so try again.
+    """
     attempts = 0
     while True:
         began_s, attempts = trio.current_time(), attempts + 1

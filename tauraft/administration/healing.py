@@ -76,8 +76,9 @@ class Healing:
         return {"kept": keep.hex(), "dissolved": dissolved} | ({"warnings": warnings} if warnings else {})
 
     async def keep(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Commit the decision to keep this cluster, and return its number. A member of the discarded cluster sends this
-        request.
+        """Commit the decision that this cluster survives a split brain, and return the decision's number.
+
+        A member of the discarded cluster sends this request.
         """
         cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
         if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:

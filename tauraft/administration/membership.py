@@ -230,11 +230,10 @@ class MembershipChanges:
         return None
 
     async def _wait_until_known(self) -> None:
-        """Wait until a majority of the remaining voters have stored that the removal is committed, or raise
-        ``Unavailable``.
+        """Wait until a majority of the remaining voters know, durably, that the removal is committed.
 
-        If this leader failed earlier, they would still need the vote of the removed member, which may be switched off
-        by then.
+        If this leader failed before then, those voters would still need the vote of the removed member, which may
+        already be switched off. Raises ``Unavailable`` after the timeout.
         """
         term, said_at = self._replica.raft.term, 0
         with trio.move_on_after(KNOWN_TIMEOUT_S):

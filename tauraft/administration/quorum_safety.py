@@ -94,7 +94,8 @@ def _objection_to_election(membership: Membership, leader: Member, standings: St
     """Return an ``Objection`` unless the other voters could certainly elect a successor to ``leader``.
 
     An election needs more than replication does: the remaining voters must be connected to each other. A voter that
-    cannot lead does not count, because if its log is the longest, it votes for nobody.
+    cannot become the leader does not count. If its log is the longest, it refuses every other candidate and cannot win
+    itself.
     """
     remaining = _voters(membership) - {leader}
     fit = {member for member in remaining if not standings[member].problem}
@@ -149,7 +150,7 @@ def _commits(membership: Membership, standings: Standings) -> bool:
 
 
 def _are_lost(members: Collection[Member], standings: Standings) -> bool:
-    """Return whether all of ``members`` are dead or store nothing. A member that is only slow is not lost."""
+    """Return whether all of ``members`` are dead or have stopped storing entries. A slow member does not count."""
     return not any(
         standing.is_confirmed or standing.health.is_progressing or standing.health.state is HealthState.UNKNOWN
         for standing in (standings[member] for member in members)

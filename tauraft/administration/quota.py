@@ -52,9 +52,10 @@ def facts(replica: Replica) -> dict[str, Any]:
 
 
 def warnings(replica: Replica) -> dict[str, str]:
-    """Return warnings if the state is close to its quota, or to a member's memory capacity that is below the quota.
+    """Return warnings about the size of the state, keyed by topic (see ``report.topics``).
 
-    Each key is the topic of its warning (see ``report.topics``).
+    There is a warning if the state is close to the quota. There is also one for each member whose memory is nearly used
+    up, unless the quota is low enough to protect that member.
     """
     tables, limit_bytes = replica.machine.tables, quota_bytes(replica)
     used_bytes, said = tables.size_bytes(), {}

@@ -128,9 +128,10 @@ def warnings(replica: Replica) -> list[str]:
 
 
 def topics(replica: Replica) -> dict[str, str]:
-    """Return the topics of the warnings that `tauraft doctor` would otherwise repeat, by the text of each warning.
+    """Map the text of each warning that overlaps with a finding of `tauraft doctor` to its topic.
 
-    Doctor has findings of its own on these topics. A topic is a word, followed by a peer id if it concerns one member.
+    The doctor uses the topics to avoid reporting a problem twice. A topic is a word such as ``disk-full``, followed by
+    a peer id if it concerns one member.
     """
     found = {text: topic for topic, text in quota.warnings(replica).items()}
     for member in replica.raft.membership.all_members():
@@ -190,7 +191,7 @@ def _out_of_reach(replica: Replica) -> list[str]:
 
 
 def unreachable(replica: Replica) -> list[str]:
-    """Name the members that the leader cannot reach, and those that only this replica cannot."""
+    """Return a warning for each member that the leader cannot reach, or that only this replica cannot reach."""
     said = []
     for member, health in sorted(replica.health.members().items()):
         if member == replica.me:
@@ -203,8 +204,9 @@ def unreachable(replica: Replica) -> list[str]:
 
 
 def held_back(replica: Replica) -> str:
-    """Name the members that keep the cluster below the newest level that this member supports, or return an empty
-    string.
+    """Return a message that names the members which keep the cluster's feature level from rising.
+
+    Return an empty string if there are none, or if the cluster is at the newest level that this member supports.
     """
     machine = replica.machine
     newest = machine.registry.newest_level
@@ -267,7 +269,10 @@ def _pending_upgrades(replica: Replica) -> list[str]:
 
 
 def _of_trial(replica: Replica, name: str, trial: Trial) -> str:
-    """Explain why a plugin's next version is not active. Return an empty string if no voter has that version any more."""
+    """Explain why a plugin's new version is not active yet, from the results of its trial upgrade.
+
+    Return an empty string if no voter has that version installed any more.
+    """
     voters = sorted(replica.raft.membership.voters)
     rows = [replica.machine.system.replicas.get(voter.peer_id) for voter in voters]
     if not any(row is not None and (name, trial.version, trial.digest) in row.supported for row in rows):

@@ -15,7 +15,10 @@ RESERVATION_NS: Final = 60 * SECOND_NS  # ends a reservation whose operator neve
 
 
 class Reservations:
-    """The pending permissions to stop this replica. Each has its request's id, so only that request can release it."""
+    """The stop reservations of this replica: permissions to stop it that operators were given and may still use.
+
+    Each reservation has the id of the request that made it, so that only that request can release it.
+    """
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         self._clock_ns = clock_ns

@@ -28,7 +28,10 @@ ASK_AGAIN_S: Final = 0.2
 
 
 def own_answer(replica: Replica, reservations: Reservations) -> dict[str, Any]:
-    """Return this member's reply to a quorum check: its remaining stop reservation, and the members it cannot reach."""
+    """Return this member's reply to a quorum check.
+
+    The reply has the seconds left on its stop reservation, and the peer ids of the members that it cannot reach.
+    """
     others = sorted(replica.raft.membership.all_members() - {replica.me})
     return {
         "reserved_s": reservations.remaining_s(),
@@ -49,10 +52,11 @@ class RollCall:
         self._cut_off_from: dict[Member, frozenset[str]] = {}
 
     async def objection(self, judge: Callable[[Standings], Objection | None]) -> Objection | None:
-        """Collect the members' replies until ``judge`` finds the step safe or the time is up. Return its last result.
+        """Return why ``judge`` considers the step unsafe, or None if it is safe.
 
-        No other task runs between that result and the return, so the caller can act on it. Raises ``NotLeader`` if the
-        leader changes meanwhile.
+        The members' replies are collected until the verdict is clear or the time is up. No other task runs between the
+        last call of ``judge`` and the return, so the verdict is still valid when the caller gets it. Raises
+        ``NotLeader`` if the leader changes meanwhile.
         """
         replica, raft = self._replica, self._replica.raft
         hopeless_at_s = trio.current_time() + replica.timing.election_s
@@ -123,7 +127,7 @@ class RollCall:
             await trio.sleep(ASK_AGAIN_S)
 
     async def _call(self, member: Member, index: Index) -> None:
-        """Mark ``member`` as working once it has stored ``index`` and has reported any planned stop."""
+        """Mark ``member`` as working once it has stored the entry ``index`` and reported any stop reservation."""
         replica = self._replica
         if member == replica.me:
             self._confirm(member, own_answer(replica, self._reservations))

@@ -1,11 +1,12 @@
 """Answers whether a member can be stopped now, and reserves that stop on request.
 
 The request ``can_stop`` goes to the member in question, because only its node knows which other namespaces would stop
-with it. For each namespace, that node sends ``judge_stop`` to the leader, which takes a roll call.
+with it. For each namespace, that node sends ``judge_stop`` to the leader, which checks which members are working
+(``roll_call``).
 
-Two operators must not both be told to go ahead if the cluster can spare only one voter. The leader therefore reserves
-the member first (``stop_reservation``) and reads the other members' reservations afterwards. Of two such requests, at
-least one sees the other, even if different leaders handle them.
+Two operators must not both be told to go ahead if the cluster can tolerate the loss of only one voter. The leader
+therefore records the planned stop on the member first (``stop_reservation``) and reads the other members' reservations
+afterwards. Of two such requests, at least one sees the other, even if different leaders handle them.
 """
 
 from __future__ import annotations
@@ -60,9 +61,10 @@ class Stopping:
         return self._verdict(member, Objection("the leader did not answer in time"))
 
     async def _ask_node(self, member: Member, arguments: dict[str, Any]) -> Verdict | None:
-        """Ask the member's own node whether it can be stopped, which covers all of its namespaces.
+        """Ask the member's node whether the member can be stopped in all of the node's namespaces.
 
-        Return None if that node cannot answer: it is down, lacks a plugin, has a full disk, or runs 0.3.0 or earlier.
+        Return None if that node cannot answer: it is down, lacks a plugin, has a full disk, or runs version 0.3.0 or
+        earlier.
         """
         is_working = self._is_working(member)
         if self._around.forward is None or not (is_working or self._replica.is_connected(member.peer_id)):
@@ -135,9 +137,9 @@ class Stopping:
             return self._verdict(member, Objection(str(error)))
 
     async def judge(self, arguments: dict[str, Any]) -> Verdict:
-        """Check, as the leader, whether this namespace can spare the member.
+        """Check whether this namespace keeps its quorum if the member stops. Only the leader runs this.
 
-        If it can and ``request_id`` is set, reserve the stop, so that other checks count the member as stopped.
+        If it does and ``request_id`` is set, reserve the stop, so that other checks count the member as stopped.
         """
         member, request_id = member_named(self._replica, arguments["member"]), arguments.get("request_id")
         if member is None:  # it has been removed

@@ -45,7 +45,7 @@ async def transfer_leadership(replica: Replica, to: str | None, avoid: Collectio
 async def await_successor(replica: Replica, former: str, wanted: str | None) -> LeaderInfo:
     """Wait until this replica sees the result of a transfer that it forwarded to the leader ``former``.
 
-    A leader of release 0.3.0 or earlier answers as soon as the transfer has started. Raises like
+    A leader that runs version 0.3.0 or earlier answers as soon as the transfer has started. Raises like
     ``transfer_leadership``.
     """
 

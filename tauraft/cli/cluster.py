@@ -44,7 +44,10 @@ def _ask_local_node(target: Target, method: str, on_waiting: Callable[[str], obj
 
 
 def _read_status(target: Target) -> Status:
-    """Return the node's status. If the node has none yet, report at once what it waits for, and wait with it."""
+    """Return the node's status.
+
+    If the node is still starting and has no status, print what it is waiting for, and wait up to the timeout.
+    """
     reasons: list[str] = []
     if (told := _ask_local_node(target, "status", reasons.append)) is not None:
         return status_of(told)

@@ -71,17 +71,21 @@ class Target:
         return clean(self.namespace)
 
     def keys(self) -> dict[str, Any]:
-        """Return ``--key-file`` as keyword arguments. They are empty without it, so that a configured key applies."""
+        """Return the keyword arguments that pass ``--key-file`` to a client or node.
+
+        Without that option the dict is empty, so that a key from the environment or ``tauraft.toml`` applies.
+        """
         return {} if self.key_file is None else {"key_file": self.key_file}
 
     @contextmanager
     def client(self, *, stale: bool = False, waits: bool = False, connect_s: float | timedelta = 0) -> Iterator[Client]:
         """Connect to the cluster for the length of a ``with`` block. Raises ``NoLeader`` after ``timeout``.
 
-        With ``stale``, the client only reads, from one node's own state, and needs no leader. Without
-        ``--timeout`` or ``connect_s``, it fails after a second if this host's node is not running. Set ``waits`` if the command
-        uses ``wait_timeout``: a very short ``--timeout`` then still leaves time to connect. ``connect_s``
-        extends the time for a node that is still starting.
+        With ``stale``, the client only reads, from one node's own state, and needs no leader. Such a client fails after
+        a second if this host's node is not running, unless ``--timeout`` or ``connect_s`` is set.
+
+        Set ``waits`` if the command uses ``wait_timeout``, so that a very short ``--timeout`` still leaves time to
+        connect. ``connect_s`` is the minimum time to wait for the connection, for a node that is still starting.
         """
         import tauraft
         from tauraft.types import as_seconds
@@ -110,7 +114,7 @@ class Target:
 
 
 def _must_have_node(data_dir: str | None, namespace: str) -> None:
-    """Raise ``NoLeader`` if no process runs the node of this data directory, or starts it within ``NO_NODE_S``."""
+    """Wait up to ``NO_NODE_S`` for a process to run the node of this data directory, or raise ``NoLeader``."""
     from tauraft.client.one_call import is_listening
     from tauraft.errors import NoLeader
     from tauraft.storage.data_dir import default_data_directory, is_held, why_halted

@@ -86,7 +86,8 @@ class Acknowledging:
     def begin_anew(self, sequence: int) -> None:
         """Start over in a new session, at the number ``sequence``.
 
-        Numbers are never reused, so those of the old session count as acknowledged if a caller still refers to one.
+        Sequence numbers are never reused. If a caller still refers to a command of the old session, that command counts
+        as acknowledged.
         """
         self._floor, self._listed_at, self._answered_bytes = sequence, 0, 0
         self._told.add(sequence)

@@ -78,7 +78,7 @@ class Dialer(Protocol):
 
     @property
     def has_choice(self) -> bool:
-        """Whether another dial may reach another replica. Otherwise the client never moves."""
+        """Whether dialling again could reach a different replica. If not, the client never tries to switch replicas."""
 
     async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
         """Return a link, to ``leader`` if possible, whose tasks run in ``nursery``. Raises ``LinkFailed``."""
@@ -260,11 +260,11 @@ class _Attempt:
 
 
 class Connector:
-    """Keeps ``session`` attached to a replica and calls it at its deadlines, for as long as ``run`` runs.
+    """Keeps ``session`` attached to a replica and runs the session's timers, for as long as ``run`` runs.
 
     With ``waits_for_plugins``, a replica that lacks a plugin is not a fatal error, because it still votes.
-    ``start_error`` returns the error that prevents a new client from starting, even if clients that were served before
-    still get a link.
+    ``start_error`` returns an error if a new client must not start. That error does not affect a client that has been
+    served before.
     """
 
     def __init__(

@@ -1,7 +1,8 @@
 """Selects the commands that a client must resend after it has moved to another cluster.
 
-This happens if its empty cluster was merged into another one (docs/internals/forming.md), or if it replaces a session
-that was lost in another cluster. It resends *declarations*, such as cron jobs and queue settings.
+A client moves when its empty cluster is merged into another one (docs/internals/forming.md), or when it loses its
+session and opens the next one in a different cluster. The client then resends *declarations*, such as cron jobs and
+queue settings.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ class Declared:
 
 
 def unanswered(outstanding: Iterable[Submission]) -> list[Submission]:
-    """Return the outstanding commands of a dissolved cluster that must be resent, and finish all the others."""
+    """Return the commands that must be resent because their cluster was dissolved before it answered them.
+
+    All other commands in ``outstanding`` are marked as done.
+    """
     again: list[Submission] = []
     for submission in outstanding:
         if submission.step is Step.SENT:

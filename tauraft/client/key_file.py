@@ -21,7 +21,7 @@ LOOK_S: Final = 3.0
 
 
 async def follow_key_file(path: str, keys: Sequence[Key], use: Callable[[tuple[Key, ...]], object]) -> NoReturn:
-    """Call ``use`` whenever the keys in the file change, starting from ``keys``. Runs until cancelled."""
+    """Call ``use`` whenever the keys in the file change, until cancelled. ``keys`` are the keys in use at first."""
     used = seen = tuple(keys)
     complaint = ""
     while True:

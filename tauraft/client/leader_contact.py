@@ -1,8 +1,8 @@
 """Decides whether a client's watches are cut off from the cluster (docs/internals/watches.md).
 
-A watch that is cut off is as silent as one whose rows do not change. While a client has watches, it therefore probes
-its replica (``protocol.probe``). The watches are cut off if a probe is not answered in time. This covers every cause:
-no connection, a replica without a leader, and one that is frozen, far behind or unable to write.
+A lack of events does not show whether a watch is cut off or its rows are simply unchanged. While a client has watches,
+it therefore probes its replica (``protocol.probe``). The watches are cut off if a probe is not answered in time. This
+covers every cause: no connection, a replica without a leader, and one that is frozen, far behind or unable to write.
 
 Like the session that owns it, this class never awaits. Times are CLOCK_BOOTTIME in ns.
 """

@@ -55,7 +55,7 @@ class AddressHost:
 
     @property
     def unavailable_reason(self) -> str:
-        """A hint that an address may be mistyped, for as long as no node has answered. It is empty afterwards."""
+        """A message that no node answers at the configured addresses, or an empty string once one has answered."""
         if self._has_found:
             return ""
         if not self._addresses:
@@ -91,7 +91,7 @@ class AddressHost:
             return await self._ask_one_by_one(known, error)
 
     async def _ask_one_by_one(self, known: Sequence[str], refusal: WrongKey) -> MessageStream:
-        """Try each address separately, after one of them turned out to have another key.
+        """Try each address separately, after the node at one of them turned out to have a different shared key.
 
         That address may have been reassigned to a node of another cluster.
         """

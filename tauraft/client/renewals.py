@@ -1,7 +1,7 @@
 """Computes when to renew a session, and its local deadline, which is earlier than the cluster's (SAFETY 2, 17, 18).
 
-Times are CLOCK_BOOTTIME in ns. A renewal counts from the moment it was sent, because the cluster may have stamped it
-right then.
+Times are CLOCK_BOOTTIME in ns. A renewal counts from the moment it was sent, because the cluster may have timestamped
+it at that very moment.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from tauraft.limits import SECOND_NS
 
 
 def margin_ns(ttl_ns: int) -> int:
-    """Return how much earlier than the cluster a client must treat a lock with ``ttl_ns`` as expired.
+    """Return the safety margin by which a client treats a lock with ``ttl_ns`` as expired before the cluster does.
 
     The margin covers a drift of 1 % in each of two clocks, and the 1 % by which the cluster's clock may run fast
     (SAFETY 18).
@@ -30,9 +30,10 @@ class Renewals:
         self._serial = 0
 
     def begin(self, opened_ns: int, now_ns: int) -> bool:
-        """Start the deadline of a session that was first requested at ``opened_ns``.
+        """Set the first deadline of a new session, which the client first asked to open at ``opened_ns``.
 
-        Return False if opening it took more than half of its lifetime, because the first renewal might come too late.
+        Return False if opening took more than half of the time until that deadline, because the first renewal might
+        then come too late.
         """
         deadline_ns = opened_ns + self.ttl_ns - margin_ns(self.ttl_ns)
         if now_ns - opened_ns > deadline_ns - now_ns:

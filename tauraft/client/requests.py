@@ -63,10 +63,11 @@ class Requests:
         return self._unanswered.pop(number, None)
 
     def wait_for_command(self) -> int:
-        """Hold back later ``in_order`` requests until ``command_answered`` is called with the mark that this returns.
+        """Hold back later ``in_order`` requests until a command is answered, and return a mark for that command.
 
-        This lets a caller read the effect of a command whose answer it did not wait for. Marks increase. A request
-        waits only for the commands before it, so a steady stream of them cannot starve it.
+        Pass the mark to ``command_answered`` when the answer arrives. This lets a caller read the effect of a command
+        whose answer it did not wait for. Marks are increasing numbers. A request waits only for earlier commands, so a
+        steady stream of new commands cannot starve it.
         """
         self._newest_mark += 1
         self._awaited[self._newest_mark] = None
@@ -92,7 +93,7 @@ class Requests:
 
     @property
     def need_their_link(self) -> bool:
-        """Whether a call is in flight that cannot be resent safely, so that its connection must stay open."""
+        """Whether the connection must stay open, because a call in flight could not safely be resent on a new one."""
         return any(map(_is_bound, self._unanswered.values()))
 
     def link_down(self) -> None:

@@ -1,11 +1,11 @@
 """The client's side of one session: its unanswered commands, its acknowledgements and its deadline.
 
-Everything here runs in the engine's loop and never awaits. Messages and the passing of time come in as method calls.
+Everything here runs in the engine's loop and never awaits. Incoming messages and timer expiries arrive as method calls.
 Messages go out over the current link, and results go out through callbacks. The clock (CLOCK_BOOTTIME, in ns) and the
 source of random bytes are parameters, so a test can drive a session step by step. ``connector.py`` supplies the links
-and calls the session at its deadlines.
+and calls ``on_time`` when a timer is due.
 
-A submitted command is in one of these steps:
+A submitted command is in one of these states (``Step``):
 
 - *Unsent*: it has no sequence number yet, so giving it up has no effect on the cluster.
 - *Sent*: it is resent with the same bytes after each attach, until it is answered.
@@ -17,15 +17,16 @@ An answer is acknowledged only after its caller has taken it, so that a grant ca
 cancelled just as it arrived (SAFETY 4). The next command carries the acknowledgement (``acknowledging.py``). A session
 that is idle or closing sends a command just for that.
 
-A withdrawal can enter the log after a command that was sent later. So if a caller goes on before its withdrawal is
-confirmed, later commands and queries stay unsent until it is. Otherwise a barrier could count a cancelled wait together
-with the same caller's next one.
+A withdrawal can enter the log after a command that was sent later. So if a caller continues before its withdrawal is
+confirmed, later commands and queries are held back until the confirmation arrives. Otherwise a barrier could count the
+same caller twice: once for its cancelled wait, and once for its next one.
 
 A read-only session is unknown to the cluster: nothing is opened, renewed or held. It works as soon as any replica
 answers, even without a majority. It accepts no commands, and its queries are stale reads.
 
-The session is lost when a replica reports its end, or when its local deadline passes, which is earlier than the
-cluster's (SAFETY 2, 17). The outcome of every outstanding command is then unknown, and none is ever resent (SAFETY 5).
+The session is lost when a replica reports that it has ended, or when the client's own deadline passes. That deadline is
+earlier than the cluster's (SAFETY 2, 17). The outcome of every outstanding command is then unknown, and none is ever
+resent (SAFETY 5).
 
 There is one exception. If the session's cluster was dissolved into another one before anybody wrote to it, no command
 can have taken effect. A new session in the other cluster then takes over the unanswered commands (``declared.py``), and
@@ -97,8 +98,8 @@ GRACE_NS: Final = SECOND_NS  # How long a caller whose wait has timed out waits 
 RETRY_NS: Final = SECOND_NS // 4  # The delay before resending a command that an overloaded replica refused.
 # How long an answer waits for a command to carry its acknowledgement before one is sent just for that.
 ACKNOWLEDGE_AFTER_NS: Final = SECOND_NS // 5
-# That command covers only answers that were taken at least this long ago, because a caller that is interrupted right
-# after taking its answer must still be able to withdraw it.
+# A separate acknowledgement covers only answers that were taken at least this long ago, because a caller that is
+# interrupted right after taking its answer must still be able to withdraw it.
 SETTLE_NS: Final = SECOND_NS // 20
 # How long ``close`` waits for callers to take or abandon the answers that have arrived, and how often it checks.
 TAKE_WITHIN_NS: Final = SECOND_NS // 2
@@ -119,7 +120,8 @@ class Session:
     """One session of a client.
 
     ``on_open`` and ``on_lost`` are called at most once. ``reschedule`` is called whenever ``next_deadline`` changes.
-    ``post`` runs a call in the engine after the calls that callers have posted so far.
+    ``post`` schedules a function in the engine's loop, behind everything that the application has already scheduled
+    there.
     """
 
     def __init__(
@@ -219,8 +221,9 @@ class Session:
     def follow(self, lost: Session) -> None:
         """Take over from a lost session.
 
-        Its watches continue, and no read returns older state than it has seen. If this session opens in another
-        cluster, the declarations of the lost one are repeated there.
+        The lost session's watches continue in this session. Reads stay monotonic: this session never reads older state
+        than the lost session saw. If this session opens in a different cluster, it resends the lost session's
+        declarations, such as cron jobs.
         """
         self.seen_index, self._seen_now_ns, self._cluster = lost.seen_index, lost._seen_now_ns, lost._cluster
         self._here, self.leader = lost._here, lost.leader  # The next link may have been welcomed already.
@@ -245,8 +248,9 @@ class Session:
     ) -> Submission:
         """Accept one command, and call ``done`` with its answer or error later.
 
-        If ``timeout_ns`` is None, a command that waits has no timeout and any other has ``plain_timeout_ns``.
-        ``remind`` is a delay in ns and a function, which is called once if the command waits for that long.
+        If ``timeout_ns`` is None, a command that waits, for example for a lock, has no timeout. Any other command then
+        times out after ``plain_timeout_ns``. ``remind`` is a pair of a delay in ns and a function. The function is
+        called once if the command waits for that long.
 
         ``is_unwatched`` means that no caller waits for the answer, so later queries are held back until it arrives.
         ``is_upkeep`` means that the command renews something the session holds, so it overtakes commands that are
@@ -299,7 +303,7 @@ class Session:
             submission.step = Step.DONE
 
     def abandon(self, submission: Submission) -> None:
-        """Give up a command whose caller was cancelled or interrupted, and withdraw anything that it was granted."""
+        """Give up a command whose caller was cancelled or interrupted, and undo any grant, such as a lock."""
         submission.done = None
         match submission.step:
             case Step.UNSENT:
@@ -361,7 +365,7 @@ class Session:
         self._watches.close(subscription)
 
     def close(self, done: Callable[[], object]) -> None:
-        """Acknowledge the answers that callers have taken, then end the session and so release all that it holds.
+        """Acknowledge the answers that callers have taken, then end the session, which releases all of its holds.
 
         Callers that are still waiting get ``AlreadyClosed``. ``done`` is called when the cluster has confirmed the end.
         """
@@ -383,9 +387,10 @@ class Session:
             self._acknowledge()
 
     def stop(self, kind: type[errors.TauraftError] = errors.AlreadyClosed, why: str = "the cluster was closed") -> None:
-        """Stop sending, whether or not the cluster has confirmed the end. If it has not, the session expires there.
+        """Stop the session locally, without waiting for the cluster.
 
-        Callers that are still waiting get an error of class ``kind`` with the reason ``why``.
+        If the cluster has not closed the session yet, the session expires after its TTL. Callers that are still waiting
+        get an error of class ``kind`` with the reason ``why``.
         """
         if self.state not in (State.CLOSED, State.LOST):
             self.state = State.CLOSED
@@ -393,12 +398,12 @@ class Session:
         self._close_done = None
 
     def count_reminded(self) -> int:
-        """Count the waiting commands whose callers asked for a reminder."""
+        """Count the commands that are waiting in the cluster and that were submitted with ``remind``."""
         return sum(one.is_reminded and one.step is Step.SENT for one in self._outstanding.values())
 
     @property
     def why_not_served(self) -> tuple[str, str]:
-        """The reason why a replica refuses this session, and the reason why there is no leader. Either may be empty."""
+        """A pair of messages: why a replica refuses this session, and why there is no leader. Either may be empty."""
         return self.refusal, self._why_leaderless
 
     @property
@@ -423,7 +428,10 @@ class Session:
     # ---- the link's side ----
 
     def link_up(self, link: Link) -> None:
-        """Open or attach the session over a link that has been welcomed, and resend everything that is unanswered."""
+        """Open or attach the session over a new link, and resend everything that is unanswered.
+
+        Call this once the replica has answered the link's ``Hello``.
+        """
         self._link, self._attached = link, False
         self._acknowledged.may_be_lost()
         if self._has_moved and self._here != self._cluster and self.state in (State.OPEN, State.CLOSING):
@@ -524,7 +532,7 @@ class Session:
             self._send_unsent()
 
     def _order_after(self, withdrawn: Submission) -> None:
-        """Hold back all later commands and queries until the cluster has confirmed this cancellation."""
+        """Hold back all later commands and queries until the cluster has confirmed this withdrawal."""
         if withdrawn.sequence not in self._withdrawals:
             self._withdrawals[withdrawn.sequence] = self._requests.wait_for_command()
 
@@ -533,10 +541,11 @@ class Session:
             self._requests.command_answered(self._withdrawals.popitem()[1])
 
     def _may_send(self, submission: Submission) -> bool:
-        """Return whether earlier withdrawals are confirmed, and this submission fits the limit on unanswered bytes.
+        """Return whether the submission may be sent now.
 
-        A replica would refuse one that does not fit. While a submission is queued here, its timeout keeps running, and
-        it certainly has no effect if that expires.
+        All earlier withdrawals must be confirmed. The unanswered commands must also stay within
+        ``MAX_UNANSWERED_BYTES``, because a replica would refuse more. The timeout of a queued submission keeps running.
+        If it expires, the command certainly has no effect.
         """
         if self._withdrawals and next(iter(self._withdrawals.values())) <= submission.after:
             return False
@@ -587,7 +596,7 @@ class Session:
     def _run_out(self, submission: Submission, now: int) -> None:
         """Handle a command's timeout.
 
-        Cancel it in the cluster if it was sent and may be waiting, and otherwise drop it.
+        If the command was sent and may be waiting in the cluster, withdraw it. Otherwise just drop it.
         """
         match submission.step:
             case Step.UNSENT if (
@@ -715,14 +724,14 @@ class Session:
             return
         self._done_with(submission)
         if submission.times_sent > 1:
-            # This replica may have another policy or release. The one that got an earlier copy may have accepted it.
+            # This replica may have another policy or version. A replica that got an earlier copy may have accepted it.
             error = errors.Unavailable(f"a retry was refused: {error}; it may still take effect", outcome="unknown")
         submission.finish(None, error)
 
     def _refuse_held_back(self, refusal: bytes) -> None:
-        """Fail the commands that wait for a withdrawal which a suspended replica has refused.
+        """Fail the commands that are queued behind a withdrawal that a suspended replica has refused.
 
-        The replica would refuse them too, so their callers need not wait for a timeout to learn the reason.
+        The replica would refuse these commands too, so their callers need not wait for a timeout to learn the reason.
         """
         for submission in list(self._unsent):
             if submission.step is Step.UNSENT and submission.after and not submission.is_unwatched:
@@ -741,9 +750,10 @@ class Session:
         self._reschedule()
 
     def _acknowledge(self) -> None:
-        """Acknowledge the answers that callers have taken. If the session is closing and none is left, send ``Close``.
+        """Acknowledge the answers that callers have taken.
 
-        ``Close`` waits for the answer to the acknowledgement, because it could overtake it on the way into the log.
+        If the session is closing and everything is acknowledged, send ``Close``. It is sent only after the cluster has
+        confirmed the acknowledgement, because otherwise ``Close`` could enter the log first.
         """
         if self.state not in (State.OPEN, State.CLOSING) or self._acknowledgement is not None or self._is_close_due:
             return
@@ -771,7 +781,10 @@ class Session:
                 self._link.send(Close(self.id))
 
     def _must_delay_close(self, has_untaken: bool) -> bool:
-        """Return whether to keep waiting for callers to take their answers, or for unwatched commands to be applied."""
+        """Return whether ``close`` must wait longer before it ends the session.
+
+        It waits a limited time for callers to take their answers, and for fire-and-forget commands to be applied.
+        """
         waited_ns = self._clock() - self._closing_since_ns
         if has_untaken and waited_ns < TAKE_WITHIN_NS:
             return True
@@ -780,7 +793,7 @@ class Session:
         )
 
     def _send_acknowledgement(self, end: int, unfinished: frozenset[int]) -> None:
-        """Acknowledge the sequences below ``end``, except those in ``unfinished`` and those that are outstanding."""
+        """Acknowledge the sequence numbers below ``end``, except those in ``unfinished`` or still outstanding."""
         self._finished = None
         self._to_acknowledge = _, kept = self._acknowledged.all_before(end, unfinished.union(self._outstanding))
         self._finished_count = end - len(kept)  # This includes the new command, which needs no acknowledgement.
@@ -891,7 +904,7 @@ class Session:
         on_open()
 
     def _begin_anew(self) -> None:
-        """Open a new session in the cluster that this one's was dissolved into, and resend the unanswered commands."""
+        """Open a new session in the cluster that replaced the dissolved one, and resend the unanswered commands."""
         self._has_moved = False
         if self.state is State.CLOSING:
             self._closed(Closed(self.id))
@@ -965,7 +978,7 @@ class Session:
         self._outstanding, self._sent_bytes = {}, 0
 
     def _fail_callers(self, kind: type[errors.TauraftError], why: str) -> None:
-        """Raise an error in every caller that is still waiting. Their commands remain unacknowledged."""
+        """Raise an error in every caller that is still waiting. Those callers' commands are not acknowledged."""
         # Take the requests out first. Otherwise, failing the commands below would send the queries that wait for them.
         requests = self._requests.take_all()
         unsent, self._unsent, self._unsent_count = self._unsent, deque(), 0

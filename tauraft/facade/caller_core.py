@@ -390,7 +390,10 @@ class CallerCore(OfThisProcess):
             self._session.unwatch(subscription)
 
     def _take_no_work(self, _: None) -> None:
-        """Fail the calls that are waiting for work, and refuse new ones, because the cluster object is closing."""
+        """Fail the calls that wait for new work, such as a queue item, and refuse further such calls.
+
+        Called when the cluster object begins to close.
+        """
         self._takes_no_work = True
         takers, self._takers = self._takers, set()
         for reply in takers:
@@ -425,9 +428,10 @@ class CallerCore(OfThisProcess):
         self._engine.spawn(self._say_what_it_waits_for, lambda result, error: None)
 
     async def _say_what_it_waits_for(self) -> None:
-        """Log why a start is taking long. With a wrong address or name, it would otherwise wait silently for ever.
+        """Log why the start is taking long.
 
-        Reasons that come from a replica in this process are left out, because that replica logs them.
+        Otherwise, a program with a wrong address or namespace would wait forever in silence. Reasons that come from a
+        replica in this process are left out, because that replica logs them.
         """
         said = ""
         with self._starting:
@@ -710,7 +714,7 @@ class CallerCore(OfThisProcess):
         return reply
 
     def _resting(self) -> SignalState | None:
-        """Stop accepting work, and return a signal that is set once the work in progress has been reported.
+        """Stop accepting work, and return a signal that is set once the results of running work are submitted.
 
         Return None if the cluster object is not running, or if called in the engine's thread.
         """

@@ -94,7 +94,8 @@ class Delegate:
     ) -> R:
         """Run ``command`` and return its answer.
 
-        Cancel this call if the caller disconnects. That withdraws its wait or grant, unless a retry shares it.
+        Cancel this call if the caller disconnects. Cancelling withdraws the command and undoes anything that it was
+        granted, unless a retry of the same request also relies on it.
 
         Args:
             command: The command. With a ``request_id``, every retry must build an equal one.
@@ -171,9 +172,10 @@ class Delegate:
     ) -> SessionGrant:
         """Open a detached session that ends ``ttl`` seconds after its last keepalive.
 
-        Calls with the same unguessable ``retry_key`` open one session, but each returns a credential of its own. Only
-        the first of those that is used stays valid, so two callers never share a session by accident. From then on, the
-        key is refused until the session ends. Without a key, a retry opens another session.
+        ``retry_key`` makes the call safe to retry, and must be unguessable. Calls with the same ``retry_key`` open a
+        single session, but each returns a different credential. As soon as one credential is used, the others become
+        invalid, so two callers never share a session by accident. From then on, the ``retry_key`` is refused until the
+        session ends. Without a ``retry_key``, a retry opens another session.
         """
         if not MIN_SESSION_TTL_S <= ttl <= MAX_SESSION_TTL_S:
             raise errors.InvalidArgument(
@@ -266,7 +268,10 @@ class _WatchOpener:
 
 
 def _parse(credential: str) -> tuple[int, bytes]:
-    """Return the session id and the secret in a credential. The error does not quote it, because it may be valid."""
+    """Return the session id and the secret in a credential.
+
+    The error message for a malformed credential does not quote it, because it may contain a valid secret.
+    """
     found = _CREDENTIAL.fullmatch(credential)
     if found is None or int(found[1]) > INT_MAX:
         raise errors.InvalidArgument(

@@ -1,8 +1,8 @@
 """Turns the facts that members report into the findings of `tauraft doctor`: what is wrong, and what to do.
 
-These are pure functions. ``administration.examination`` and ``node.facts`` collect the facts, and
-``quorum_findings`` judges the quorum. Advice must be safe to follow as it stands, so advice that needs a restart says how
-to keep the quorum.
+These are pure functions. ``administration.examination`` and ``node.facts`` collect the facts, and ``quorum_findings``
+judges the quorum. Operators may follow the advice literally, so any advice to restart a member also says how to keep
+the quorum.
 """
 
 from __future__ import annotations
@@ -190,8 +190,8 @@ def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:
 def _of_warnings(told: Sequence[Facts], reported: Collection[str]) -> Iterator[Finding]:
     """Report the members' own status warnings, which include their advice.
 
-    Warnings that differ only in their figures are merged. Those on a topic in ``reported`` are left out, because another
-    finding covers it (see ``administration.report.topics``).
+    Warnings that differ only in their figures are merged. A warning is left out if its topic is in ``reported``,
+    because another finding already covers that topic (see ``administration.report.topics``).
     """
     said: dict[str, tuple[str, list[str]]] = {}
     # Members of release 0.3.0 or earlier name no topics, but may send the same texts.

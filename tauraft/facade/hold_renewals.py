@@ -106,7 +106,10 @@ class HoldRenewals:
         self._ended.remove_hook(self._stir)
 
     def _look_around(self, now_ns: int) -> bool:
-        """Check the holds that are due, and queue their renewals or mark them lost. Return False if none was due."""
+        """Queue a renewal for each hold that needs one, and mark expired holds as lost.
+
+        Return False if no hold was due to be checked.
+        """
         looks = self._looks
         count = 0
         while looks and count < HOLDS_A_SLICE:
@@ -124,7 +127,7 @@ class HoldRenewals:
         return count > 0
 
     def _send_next(self) -> bool:
-        """Send one batch of renewals, unless none is due or too many are in flight. Return whether one was taken."""
+        """Send one batch of renewals and return True. Return False if none is due or too many are in flight."""
         if self._under_way >= MAX_UNDER_WAY:
             return False
         if self._refused:

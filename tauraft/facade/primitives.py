@@ -65,8 +65,8 @@ CUT_OFF_S: Final = 2.0  # how long a close waits for work that ran out of time a
 class AsyncSession:
     """The current session of a cluster object.
 
-    ``lost`` is set when the session is lost, before the cluster grants its holds to others. The cluster object then
-    opens a new session.
+    ``lost`` is set when the session is lost, before the cluster grants the session's locks and other holds to anyone
+    else. The cluster object then opens a new session.
     """
 
     def __init__(self, caller: AsyncCaller) -> None:
@@ -82,7 +82,7 @@ class AsyncSession:
 
     @property
     def ttl(self) -> float:
-        """The seconds without a message from this process after which the cluster ends the session."""
+        """How many seconds the cluster keeps the session after the last message from this process."""
         return self._caller.session_ttl
 
 
@@ -155,7 +155,7 @@ class AsyncPrimitives(AsyncWith):
         return self
 
     def _begin_anew(self) -> bool:
-        """Prepare for another start if this object has run and ended before. Return whether it had."""
+        """Prepare for a restart if this object was started and closed before. Return whether it was."""
         if not self._caller.may_follow:
             return False
         self._background.reset()
@@ -165,9 +165,10 @@ class AsyncPrimitives(AsyncWith):
     async def close(self, timeout: float | timedelta | None = None) -> None:
         """End the session, which releases everything that it holds, and disconnect. This is idempotent.
 
-        The object first stops accepting work. Cron functions, claims, and blocks under a lock, leadership or partition
-        in other tasks and threads get ``timeout`` seconds to finish, by default 5. After that their ``lost`` signals
-        are set, and others are granted what they held.
+        The object first stops accepting new work. Work in other tasks and threads then gets ``timeout`` seconds to
+        finish, by default 5. That covers cron functions, claimed queue items, and ``with`` blocks that hold a lock,
+        leadership or partition. After that, their ``lost`` signals are set, and the cluster can grant what they held to
+        other clients.
         """
         wait_timeout = check_patience(timeout)
         has_ended = False
@@ -217,8 +218,8 @@ class AsyncPrimitives(AsyncWith):
         A command that waits, for example for a lock, waits forever by default. After ``timeout`` it raises
         ``WaitTimeout`` and holds nothing. ``reminder`` says what to log if the wait takes long.
 
-        Any other command raises ``Unavailable`` after ``timeout``, by default this object's. The error's ``outcome``
-        says whether the command may have taken effect.
+        Any other command raises ``Unavailable`` after ``timeout``, which defaults to the cluster object's ``timeout``
+        option. The error's ``outcome`` says whether the command may have taken effect.
         """
         return await self._caller.submit(command, check_patience(timeout), reminder)
 
@@ -276,7 +277,10 @@ class AsyncPrimitives(AsyncWith):
         return AsyncWatch(self._caller, request, lambda frame: (frame,))
 
     def whoami(self) -> Owner:
-        """Describe this process and the connected replica. This is for the authors of handles."""
+        """Return this process's identity, as other clients see it in a lock's holder or waiters.
+
+        Its ``peer_id`` is that of the connected replica. This is for the authors of handles.
+        """
         return self._caller.whoami()
 
     def now(self) -> float:
@@ -284,16 +288,16 @@ class AsyncPrimitives(AsyncWith):
         return self._caller.now()
 
     def place(self) -> tuple[str, bool]:
-        """Return the peer id of the node whose data directory this process uses, and whether this process runs that
-        node.
+        """Return the pair (peer id of the local node, whether this process runs that node).
 
-        This is for the authors of handles.
+        The local node is the one whose data directory this process uses. This is for the authors of handles.
         """
         return self._caller.place()
 
     def raft_standing(self) -> RaftStanding:
-        """Return whether the connected replica leads Raft, and a signal for changes. This is for the authors of
-        handles.
+        """Return whether the connected replica is the Raft leader, and a signal that is set when that may have changed.
+
+        This is for the authors of handles.
         """
         return self._caller.raft_standing()
 
@@ -329,7 +333,7 @@ class AsyncPrimitives(AsyncWith):
     def background(self, kind: type[W], *, create: bool) -> W | None: ...
 
     def background(self, kind: type[W], *, create: bool = True) -> W | None:
-        """Return this object's one instance of ``kind``, a subclass of ``tauraft.handle.AsyncBackgroundWork``.
+        """Return this object's single instance of ``kind``, a subclass of ``tauraft.handle.AsyncBackgroundWork``.
 
         The instance is made by the first call, before or after ``start()``. From then on it starts and stops with this
         object. With ``create=False``, return None if there is no instance yet.
@@ -456,15 +460,16 @@ class AsyncPrimitives(AsyncWith):
         It can be used before or after the start, and returns the function unchanged. The function takes one ``Tick``. A
         plain function runs on a worker thread. In an event loop, a coroutine function runs as a task.
 
-        - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or ``@every
-          30s``, a ``timedelta`` as an interval, or a single moment. None uses the schedule that ``schedules.put(name, ...)`` declared. A wrong spec
-          raises ``InvalidSpec``, whose ``field`` names the wrong part.
+        - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or
+          ``@every 30s``, a ``timedelta`` as an interval, or a single moment. None uses the schedule that
+          ``schedules.put(name, ...)`` declared. A wrong spec raises ``InvalidSpec``, whose ``field`` names the wrong
+          part.
         - ``timezone`` is the zone of a cron line. ``gap`` and ``repeat`` say what happens to the times that daylight
           saving skips or repeats.
-        - ``run_on`` selects the process: ``leader`` (one on the Raft leader's data directory, or any if there is none),
-          ``any``, ``all``, or a ``label``.
+        - ``run_on`` selects the process: ``leader`` (a process that uses the Raft leader's data directory, or any
+          process if there is none), ``any``, ``all``, or a ``label``.
         - ``delivery`` says whether a tick runs again if its process is lost while running it.
-        - ``misfire`` says which missed ticks are made up for, and ``grace`` how many seconds late a tick may be.
+        - ``misfire`` says which missed ticks are run late. ``grace`` is how many seconds late a tick may be.
         - ``overlap`` says what happens if the previous tick is still running.
         - ``retries`` is how often a function that raised is run again. The delay begins at ``backoff`` seconds and
           doubles each time.
@@ -510,7 +515,8 @@ class AsyncPrimitives(AsyncWith):
     ) -> tauraft.AsyncLockAll | tauraft.AsyncHoldDecorator:
         """Return a handle that acquires several locks together, and holds none of them while it waits.
 
-        ``timeout`` and ``ttl`` are as for ``lock``, and so is a function that computes a list of ``names``.
+        ``timeout`` and ``ttl`` are as for ``lock``. When the handle decorates a function, ``names`` may be a function
+        that computes the list of names for each call.
         """
         make = partial(tauraft.AsyncLockAll, self, timeout=timeout, ttl=ttl)
         return tauraft.AsyncHoldDecorator("lock_all", names, make, several=True) if callable(names) else make(names)
@@ -568,7 +574,7 @@ class AsyncPrimitives(AsyncWith):
         """Return a barrier that ``parties`` tasks or threads enter together and leave together.
 
         ``on_loss`` says what happens when a party's session is lost: ``break`` raises ``BrokenBarrier`` for the others,
-        ``shrink`` goes on with one party fewer, and ``ignore`` leaves the place to another.
+        ``shrink`` goes on with one party fewer, and ``ignore`` waits for another party to take its place.
         """
         return tauraft.AsyncDoubleBarrier(self, name, parties, on_loss=on_loss)
 
@@ -578,7 +584,7 @@ class AsyncPrimitives(AsyncWith):
         """Return a barrier at which ``parties`` tasks or threads meet repeatedly. ``action`` runs once in each round.
 
         ``on_loss`` says what happens when a party's session is lost: ``break`` raises ``BrokenBarrier`` for the others,
-        ``shrink`` goes on with one party fewer, and ``ignore`` leaves the place to another.
+        ``shrink`` goes on with one party fewer, and ``ignore`` waits for another party to take its place.
         """
         return tauraft.AsyncCyclicBarrier(self, name, parties, action, on_loss=on_loss)
 
@@ -592,25 +598,28 @@ class AsyncPrimitives(AsyncWith):
     ) -> tauraft.AsyncElection:
         """Return the leader election with this name.
 
-        ``min_tenure`` is the least number of seconds between this process's election and the next one. ``on_elected``
-        is called with the term before ``campaign`` returns. ``on_lost`` is called with the term, on a thread of its
-        own, when the term is lost.
+        ``min_tenure`` prevents flapping: after this process is elected, no successor is elected for that many seconds,
+        except by ``transfer``. ``on_elected`` is called with the term before ``campaign`` returns. ``on_lost`` is
+        called with the term, on a thread of its own, when the term is lost.
         """
         return tauraft.AsyncElection(self, name, min_tenure=min_tenure, on_elected=on_elected, on_lost=on_lost)
 
     def leadership(
         self, name: str, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
     ) -> tauraft.AsyncLeading:
-        """Return a block that waits to be elected, and resigns when it ends: ``async with cluster.leadership("x") as
-        term``.
+        """Return a context manager that waits to be elected on entry, and resigns on exit.
 
-        ``value`` is published to observers. The candidate with the highest ``priority`` is elected first.
-        ``timeout=None`` waits forever.
+        Use it as ``async with cluster.leadership("x") as term``. ``value`` is published to observers. The candidate
+        with the highest ``priority`` is elected first. ``timeout=None`` waits forever.
         """
         return tauraft.AsyncElection(self, name).leadership(value, priority=priority, timeout=timeout)
 
     def raft_leadership(self) -> tauraft.AsyncRaftLeadership:
-        """Return a leadership that follows the Raft leader: ``async with cluster.raft_leadership() as term``."""
+        """Return an election that only a process on the Raft leader's node can win.
+
+        Use it as ``async with cluster.raft_leadership() as term``. The block starts once this process is elected. The
+        term is lost when another node becomes the Raft leader, or when the session is lost.
+        """
         return tauraft.AsyncRaftLeadership(self)
 
     def group(self, name: str) -> tauraft.AsyncGroup:
@@ -618,7 +627,7 @@ class AsyncPrimitives(AsyncWith):
         return tauraft.AsyncGroup(self, name)
 
     def partitioner(self, group: str, partitions: int) -> tauraft.AsyncPartitioner:
-        """Return a worker that shares ``partitions`` partitions with the other workers of ``group``."""
+        """Return a worker that divides ``partitions`` partitions between itself and the other workers of ``group``."""
         return tauraft.AsyncPartitioner(self, group, partitions)
 
     def once(self, name: str, *, ttl: float | timedelta | None = None) -> tauraft.AsyncOnce:
@@ -633,10 +642,10 @@ class AsyncPrimitives(AsyncWith):
         return tauraft.AsyncRateLimit(self, name, rate, burst)
 
     def fenced(self, token: int) -> tauraft.AsyncKV:
-        """Return a view of the key-value store whose writes raise ``NotHolder`` unless the hold with ``token`` is in
-        force.
+        """Return a view of the key-value store whose writes are guarded by the fencing token ``token``.
 
-        The token may come from any plugin that issues tokens (``tauraft.fsm.holds.IssuesTokens``).
+        A write raises ``NotHolder`` unless the lock or other hold with that token is still held. The token may come
+        from any plugin that issues tokens (``tauraft.fsm.holds.IssuesTokens``).
         """
         from tauraft_primitives.fencing.handle import AsyncFenced
 
@@ -729,7 +738,7 @@ class AsyncPrimitives(AsyncWith):
         return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told.get("types", ())))
 
     async def tables(self) -> tuple[TableInfo, ...]:
-        """List the tables of all state machines, as the connected node has them. Those of third parties come first."""
+        """List the tables of all state machines on the connected node. Tables of third-party plugins come first."""
         told = await self._caller.call("tables", {}, None)
         told = sorted(told, key=lambda one: one["fsm"].startswith("tauraft."))
         return tuple(TableInfo(one["name"], one["fsm"], tuple(map(tuple, one["columns"])), one["rows"]) for one in told)
@@ -745,11 +754,12 @@ class AsyncPrimitives(AsyncWith):
         longest: int | None = None,
         cursor: str | None = None,
     ) -> Page[Mapping[str, Any]]:
-        """Return one page of a table's rows in key order, with the columns that they have in SQL. The table may be of
-        any size.
+        """Return one page of a table's rows in key order, with the columns that they have in SQL.
 
-        - ``under`` selects keys by their first parts, such as a queue's name, and ``prefix`` by the start of the next
-          part.
+        The table may be of any size.
+
+        - ``under`` selects the keys that begin with these parts, such as a queue's name. ``prefix`` narrows that to the
+          keys whose next part starts with this text.
         - ``limit`` is the most rows on a page. A page has fewer if its rows are large.
         - ``reverse`` returns the last rows first.
         - ``longest`` truncates text and bytes to this length.

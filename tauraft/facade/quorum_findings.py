@@ -19,7 +19,7 @@ FREE_SPACE: Final = "enlarge the disk or delete other files, but none in the dat
 
 
 def of_the_quorum(told: Sequence[Facts]) -> Iterator[Finding]:
-    """Report a missing leader or a quorum at risk, and then each member that is not healthy."""
+    """Yield a finding if there is no leader or the quorum is at risk, and then one for each unhealthy member."""
     voters = [one for one in told if one["is_voter"]]
     has_leader = any(one.get("leader") is not None for one in told)
     away = [one for one in voters if not _is_working(one)]
@@ -112,7 +112,7 @@ def _of_running(one: Facts, told: Sequence[Facts]) -> Finding | None:
 
 
 def _state(one: Facts) -> str:
-    """Return the member's state in the health model. A node of release 0.3.0 or earlier reports none."""
+    """Return the member's health state, such as "healthy". It is "unknown" for version 0.3.0 and earlier."""
     return str(one.get("health", {}).get("state", "unknown"))
 
 

@@ -1,6 +1,6 @@
-"""Turns the members' facts about the quota on the state into findings of `tauraft doctor`.
+"""Turns the members' facts about the memory quota into findings of `tauraft doctor`.
 
-A state that is merely close to its limit is one of the members' status warnings, which ``findings`` reports.
+If the state is merely close to its limit, the members issue a status warning instead, which ``findings`` reports.
 """
 
 from __future__ import annotations
@@ -14,7 +14,11 @@ from tauraft.types import Finding
 
 
 def quota_findings(told: Sequence[Mapping[str, Any]]) -> dict[str, Finding]:
-    """Report if the quota is used up ("quota"), or if no quota keeps the state within the members' memory ("memory")."""
+    """Return the findings about the size of the state, keyed by topic.
+
+    "quota" means that the quota is almost used up. "memory" means that the quota is missing or too high, so that the
+    state could outgrow a member's memory.
+    """
     found: dict[str, Finding] = {}
     answers = [one for one in told if "quota" in one]
     if not answers:

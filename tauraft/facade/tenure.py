@@ -34,9 +34,9 @@ A = TypeVar("A")
 class EngineTenure(SignalState):
     """Tracks the deadline of one hold, implementing ``tauraft.handle.Tenure``.
 
-    The engine renews the hold, and any thread may read it. The object also serves as its own ``state`` and as the
-    callback for the end of its session. That saves objects: a process may have thousands of holds, and the garbage
-    collector visits each object.
+    The engine renews the hold, and any thread may read it. A process may have thousands of holds, and the garbage
+    collector visits every object. To keep the number of objects low, this one object is also the hold's ``state`` and
+    the callback that runs when the session ends.
     """
 
     def __init__(
@@ -177,7 +177,7 @@ class EngineTenure(SignalState):
         self._blocks[work.number] = work
 
     def binds(self, caller: CallerCore) -> bool:
-        """Return whether this hold was lost with an earlier session of ``caller`` while its ``with`` block runs."""
+        """Return whether this hold's ``with`` block still runs although ``caller`` has lost the hold's session."""
         return caller is self._caller and caller.life is not self._life and not self.has_ended
 
     def _await(self, payload: bytes) -> None:
@@ -247,7 +247,7 @@ class EngineTenure(SignalState):
         return self.renew_at_ns <= by_ns
 
     def take_renewal(self) -> bool:
-        """Handle the arrival of the renewal time: clear it, and return whether there is a renewal command to send."""
+        """Clear the renewal time, which has now come, and return whether there is a renewal command to send."""
         # Written before ``_renewal`` is looked at, since ``renew_by`` does it the other way round.
         self.renew_at_ns = NEVER
         return self._renewal is not None

@@ -4,9 +4,9 @@ Every member repeatedly contacts the discovered nodes that are not in its cluste
 has no leader, it also contacts unknown peers that address it as a member, because all the members it knows may have
 been replaced during a partition.
 
-The detector acts in four ways. It proposes ``Dissolve`` if this cluster is empty and must give way to the other. It
-reports other clusters with data in the status and the log. It sets ``told`` if a former member says that this cluster
-was dissolved. It collects the members that it met while there was no leader in ``unknown_members``.
+The detector acts in four ways. It proposes ``Dissolve`` if this cluster is empty and the other cluster takes
+precedence. It reports other clusters with data in the status and the log. It sets ``told`` if a former member says that
+this cluster was dissolved. While there is no leader, it adds the members that it meets to ``unknown_members``.
 """
 
 from __future__ import annotations
@@ -44,7 +44,11 @@ class ClusterDetector:
         random: Random,
         before: Sequence[Dissolved],
     ) -> None:
-        """Set up the detector. It ignores the node's former clusters (``before``), whose nodes will join this one."""
+        """Set up the detector.
+
+        It ignores the clusters in ``before``. This node used to belong to them, and their other nodes will join this
+        cluster too.
+        """
         self.told: Dissolved | None = None
         self.was_told = trio.Event()
         self._replica, self._formation, self._discoverers = replica, formation, discoverers
@@ -70,7 +74,7 @@ class ClusterDetector:
             pause_s = min(pause_s * 1.5, LONGEST_PAUSE_S)
 
     async def look_around(self) -> None:
-        """Greet every known peer and address, and wait for the answers."""
+        """Ask every known peer and address which cluster it belongs to, and wait for the answers."""
         peers, places = await self._found()
         limit = trio.CapacityLimiter(AT_ONCE)
 
@@ -92,8 +96,9 @@ class ClusterDetector:
                 nursery.start_soon(greet, None, (place,))
 
     async def _found(self) -> tuple[dict[str, tuple[str, ...]], list[str]]:
-        """Return the peers and the bare addresses to greet. While there is a leader, this cluster's members are left
-        out.
+        """Return the nodes to contact: the addresses of each known peer, and the addresses whose peer id is unknown.
+
+        While there is a leader, this cluster's members are left out.
         """
         peers, nameless = dict(self._others), list[str]()
         for discoverer in self._discoverers:
@@ -135,9 +140,10 @@ class ClusterDetector:
             self._news.set()
 
     def _introduce(self, report: PeerReport) -> None:
-        """Accept a peer's claim that it is a member, as this node did when it joined.
+        """Trust a peer that says it is a member of this cluster, if this replica knows no leader.
 
-        This is safe because a peer without a member key still cannot send Raft messages to this replica (SAFETY 43).
+        A joining node trusts its peers in the same way. This is safe because a peer without a member key still cannot
+        send Raft messages to this replica (SAFETY 43).
         """
         replica = self._replica
         if replica.raft.leader is None and (report.cluster_id, report.state) == (replica.cluster_id, State.MEMBER):

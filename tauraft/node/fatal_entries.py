@@ -1,10 +1,10 @@
 """Identifies a log entry whose handler ends the process, and lets `tauraft recover` skip that handler.
 
 A committed entry is applied again at each start, so a handler that exhausts the memory, crashes the interpreter or
-never returns would keep the node down for good. A ``MemoryError`` names its handler itself. For a
-hard death there is the ``CrashMarker``: while a starting node replays its log, it notes in a small file which handler
-it is about to run, and the next start reads the file. The file is not synced, because it only has to survive the
-process. Once the node has replayed its log, nothing more is written.
+never returns would keep the node down permanently. A ``MemoryError`` can be caught, so its handler is known. If the
+process crashes, ``CrashMarker`` identifies the handler. While a starting node replays its log, it records in a small
+file which handler it is about to run, and the next start reads the file. The file is not synced, because it only has to
+survive the process. Once the node has replayed its log, nothing more is written.
 
 A running node never skips anything. Other members may have applied the entry, so skipping it would make the replicas
 diverge. Only ``recover`` does so, offline, and the result is a new cluster.
@@ -156,7 +156,10 @@ class OfflineReplay:
         self.skipped: list[tuple[int, str, str]] = []  # index, plugin, handler
 
     def report_last_death(self) -> None:
-        """Raise ``Shutdown``, once, if this replay would run the handler in which the previous process died."""
+        """Raise ``Shutdown`` if this replay would run the handler in which the previous process died.
+
+        The error is raised only once, so repeating the command tries the handler again.
+        """
         death = self._marker.last_death
         if death is None or not death.deaths or death.plugin in self._machine.registry.left_out:
             return

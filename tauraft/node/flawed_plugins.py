@@ -1,6 +1,7 @@
 """Refuses a new plugin whose declarations would lose data, and warns about one that the cluster already runs.
 
-``tauraft.fsm.flaws`` finds such declarations. Which of the two cases applies is known only when the replica has caught up.
+``tauraft.fsm.flaws`` finds such declarations. Whether the cluster already runs the plugin is known only when the
+replica has caught up.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ _log = get_logger("tauraft.plugins")
 
 
 async def check_flaws(replica: Replica) -> None:
-    """Raise ``InvalidOption`` if the version of a plugin that the cluster would activate next has a flaw."""
+    """Raise ``InvalidOption`` if the plugin version that would be activated next could lose or misread data.
+
+    If such a version is already active, only log a warning.
+    """
     registry, machine = replica.registry, replica.machine
     if not registry.flaws:
         return

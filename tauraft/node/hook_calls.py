@@ -146,9 +146,10 @@ class HookCalls:
         return is_allowed
 
     def authority(self, namespace: str) -> Authority | None:
-        """Return a function that takes a peer id, its rank and an action, and returns the refusal or None.
+        """Return the function that authorizes requests, or None if no plugin implements ``tauraft_authorize``.
 
-        Return None instead if no plugin implements ``tauraft_authorize``.
+        The function takes a peer id, its rank and an action. It returns a ``Refused`` error, or None to allow the
+        action.
         """
         if not self.is_implemented("tauraft_authorize"):
             return None

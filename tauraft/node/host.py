@@ -101,7 +101,7 @@ async def open_node(options: NodeOptions, engine: Engine, *, namespace: str = ""
 
 @asynccontextmanager
 async def open_namespace(node: NodeHost, options: ClusterOptions) -> AsyncIterator[Namespace]:
-    """Open a namespace on ``node``. All facades of this process that use the same node share it."""
+    """Open a namespace on ``node``. Cluster objects in this process that open the same one share a ``Namespace``."""
     opened = node.enter(options)
     try:
         async with trio.open_nursery() as nursery:
@@ -181,9 +181,10 @@ class NodeHost:
         return self._namespaces
 
     def memory(self) -> MemoryRow | None:
-        """Return this process's memory limit and the number of namespaces that share it, or None if it is unknown.
+        """Return this process's memory limit and the number of namespaces that share it.
 
-        The number is rounded up to a power of two, so that not every new namespace changes the quotas of all others.
+        Return None if the limit is unknown. The number of namespaces is rounded up to a power of two. Otherwise every
+        new namespace would change the quotas of all the others.
         """
         if self.memory_limit_bytes is None:
             return None
@@ -199,7 +200,10 @@ class NodeHost:
 
     @property
     def presence(self) -> str:
-        """The name under which this process is registered in the data directory. Its sessions carry that name."""
+        """The presence id of this process (``storage.presence``), or an empty string if it has none.
+
+        Its sessions carry this id, so that they can be closed once the process has exited.
+        """
         return "" if self._presence is None else self._presence.name
 
     def has_ended(self, name: str) -> bool:
@@ -323,8 +327,9 @@ class NodeHost:
         return self._directory.path
 
     def must_be_stopped(self) -> None:
-        """Lock the data directory so that no process can start the node. Raises ``DataDirectoryError`` if it is
-        running.
+        """Lock the data directory so that no other process can start the node.
+
+        Raises ``DataDirectoryError`` if another process is already running the node.
         """
         assert self._directory is not None
         if not self._directory.try_lock():
@@ -416,8 +421,8 @@ class NodeHost:
     def _may_take_over(self, is_waiting: bool) -> bool:
         """Return whether this standby has the plugins that it needs to take over the node.
 
-        The check is made only if ``is_waiting``, which means that another process has run the node since this one
-        started.
+        ``is_waiting`` means that another process has run the node since this process started. If it is False, nothing
+        is checked and the result is True.
         """
         lacking = needed.lacking(self.data_dir, self.registry) if is_waiting else []
         if lacking and not self._has_told_lacking:
@@ -505,7 +510,7 @@ class NodeHost:
     # For other processes of this host.
 
     def _refuse(self, namespace: str, wants: Mapping[str, Any]) -> TauraftError | None:
-        """Return the error that a standby must raise because it cannot be served here, or None if it can."""
+        """Return the error to send to a standby if this process cannot serve it in ``namespace``, or else None."""
         lacking = sorted(set(wants.get("plugins", ())) - {name for name, _, _ in self.registry.supported()})
         if lacking:
             return PluginMissing(
@@ -529,10 +534,10 @@ class NodeHost:
         await found.serve_local(stream)
 
     def _own_keys(self) -> tuple[Key, ...]:
-        """Return the keys to use when the options have none.
+        """Return the keys to use when the options specify none.
 
-        These are the keys received through a join token, or else the token itself. A node that listens only on loopback
-        uses this user's key.
+        A node with a join token uses the member keys that it received on joining, or the token itself until then. Any
+        other node uses this user's default key if it listens only on loopback, and otherwise has no key.
         """
         if self.options.insecure or (self._directory is None and not self.options.is_on_mesh):
             return ()
@@ -544,8 +549,9 @@ class NodeHost:
         return (Key(Rank.MEMBER, user_key()),) if all(map(is_loopback, self._listening)) else ()
 
     def join_proof(self, peer_id: str) -> tuple[bytes, bytes]:
-        """Return the join token's contents and the proof that this node has it. Both are empty once it has the member
-        keys.
+        """Return the join token's encoded terms, and the proof that this node has the token.
+
+        Both are empty once the node has received the member keys.
         """
         if not self.keys or self.keys[0].rank is not Rank.GUEST:
             return b"", b""
@@ -630,8 +636,9 @@ class NodeHost:
     def _admit(self, peer_id: str, namespace: str, action: str, rank: Rank) -> bool:
         """Return whether a peer may perform ``action``.
 
-        Only a member key allows more than sending commands (SAFETY 43), and a join token only allows asking to join.
-        With an allow-list, unlisted peers may only send commands, and only if they have proven a shared key.
+        A peer with a client or operator key may only send commands (SAFETY 43). A peer with a join token may only ask
+        to join. If there is an allow-list, a peer that is not on it may only send commands, and only if it has a shared
+        key.
         """
         forming, is_meeting = formation_namespace(namespace), namespace == RENDEZVOUS
         is_command = action == "commands" and not forming and not is_meeting

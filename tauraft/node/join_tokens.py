@@ -17,8 +17,9 @@ from tauraft.storage.file_system import RealFileSystem, write_atomically
 
 
 def invitation_of(request: JoinRequest, keys: Sequence[Key]) -> Invitation | None:
-    """Decode the request's token. Return None if it was not derived from one of ``keys``, or if its proof is for
-    another peer.
+    """Verify the join token in ``request``, and return its terms.
+
+    Return None if the token was not derived from one of ``keys``, or if its proof was made for another peer.
     """
     for key in keys:
         if hmac.compare_digest(key.invite(request.token).proof_for(request.peer_id), request.proof):

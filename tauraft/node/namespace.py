@@ -8,8 +8,8 @@ replica runs only in the process that holds the data directory (``run``). In oth
 holder's socket and asks the holder to open the namespace if necessary. ``dialer`` connects to the replica wherever it
 currently runs.
 
-``unavailable_reason`` says why nothing is served at the moment. ``fatal_error`` says why nothing ever will be: the
-namespace has failed, or its replica only votes.
+``unavailable_reason`` says why nothing is served at the moment. ``fatal_error`` says why the namespace has stopped
+serving permanently: it has failed, or its replica lacks a plugin and only votes.
 
 A node may have a thousand namespaces, so an idle one must cost little.
 """
@@ -111,7 +111,10 @@ class Namespace:
     """One namespace as this process sees it. Facades use it as their ``tauraft.facade.cluster.ClusterHost``."""
 
     def __init__(self, node: NodeHost, options: ClusterOptions, earlier: Namespace | None) -> None:
-        """Set up the namespace. ``earlier`` is a previous instance of it that may still be using the same files."""
+        """Set up the namespace.
+
+        ``earlier`` is the previous ``Namespace`` object of the same name, if any. It may still be using the files.
+        """
         self.node = node
         self._earlier = earlier
         self.options = options
@@ -184,7 +187,7 @@ class Namespace:
 
     @property
     def may_relay(self) -> bool:
-        """Whether this host's clients are being relayed to another member, or may be shortly."""
+        """Whether the requests of this host's clients are being relayed to another member, or may soon be."""
         return self.service is not None and self.service.relay is not None and self.service.relay.may_serve
 
     def measurements(self) -> Sequence[Sample] | None:
@@ -214,8 +217,9 @@ class Namespace:
         changed.set()
 
     async def run(self, transport: Transport) -> None:
-        """Run until the namespace is stopped, or fails and sets ``fatal_error``. Only the directory's holder calls
-        this.
+        """Run the namespace until it is stopped or fails. A failure sets ``fatal_error``.
+
+        Only the process that holds the data directory's lock calls this.
         """
         try:
             if self._earlier is not None:
@@ -241,8 +245,9 @@ class Namespace:
         await self.has_ended.wait()
 
     async def is_at(self, addresses: tuple[str, ...]) -> None:
-        """Publish this node's addresses if they have changed. The replica informs the members, and the discoverers
-        everyone else.
+        """Publish this node's addresses if they have changed.
+
+        The replica sends them to the other members, and the discoverers announce them to all other nodes.
         """
         if self._formation is not None:
             await self._formation.is_at(addresses)
@@ -251,10 +256,10 @@ class Namespace:
             replica.upkeep.whereabouts = replace(replica.upkeep.whereabouts, addresses=addresses)
 
     def note_problem(self, peer_id: str, error: Exception) -> None:
-        """Record a transport error for the status. It never stops anything, because anyone can connect with a wrong
-        key.
+        """Record a transport error, such as a wrong key, so that the status can show it.
 
-        While the node is still forming its cluster, only the errors of its own calls count (``formation.driver``).
+        Such an error never stops the node, because anyone can connect with a wrong key. While the node is still forming
+        its cluster, only the errors of its outgoing calls count (``formation.driver``).
         """
         replica = self.replica
         if isinstance(error, WrongKey | AnotherRelease) and replica is not None:
@@ -262,7 +267,7 @@ class Namespace:
             replica.refusals.note(peer_id, str(error), members.__contains__)
 
     async def _take_part(self, transport: Transport) -> None:
-        """Be a member of the namespace's cluster, until that is dissolved into another one."""
+        """Join the namespace's cluster and serve as a member, until the cluster is dissolved into another one."""
         async with self.node.open_discoverers(self.options.namespace) as discoverers:
             await self._join_and_serve(transport, discoverers)
 
@@ -476,10 +481,11 @@ class Namespace:
         return ended
 
     async def _report_last_death(self, marker: CrashMarker) -> None:
-        """Report the handler in which the previous process died, if it did.
+        """If the previous process died inside a plugin's handler, report that handler.
 
-        One death may be a coincidence, so it is only logged. After two, this start fails with an error, which reaches
-        even a program that does not log. The start after that tries again, because the cause may have been fixed.
+        One crash may be a coincidence, so it is only logged. After two in a row, this start fails with an error, so
+        that even a program without logging shows the problem. The start after that tries again, because the cause may
+        have been fixed.
         """
         death = marker.last_death
         if death is None:
@@ -497,7 +503,7 @@ class Namespace:
         """Serve clients until ``scope`` is cancelled.
 
         If an entry needs a plugin that this process lacks, the replica still votes (SAFETY 27). Clients on other hosts
-        then move to other members, and those on this host are relayed.
+        then move to other members. The requests of clients on this host are relayed to another member.
         """
         with scope:
             async with trio.open_nursery() as nursery:
@@ -528,8 +534,8 @@ class Namespace:
         """Ask to rejoin the cluster, in case this member was removed while it was down.
 
         A removed member returns as a learner. The requests stop once this process has confirmed that it is a member, so
-        a member that is removed while it runs stays out. Hearing from a leader is not enough, because that leader may
-        be about to commit a removal from before the restart.
+        a member that is removed while it runs does not rejoin. A message from a leader is not enough confirmation,
+        because the leader may be about to commit a removal that was proposed before the restart.
         """
         pause_s = 2 * self.options.timing.election_s
         while True:

@@ -256,7 +256,10 @@ async def read_backup(
 
 
 def read_archive(path: str) -> Machine:
-    """Load the state from a backup for queries. Raises ``InvalidArgument`` if it is damaged, or ``PluginMissing``."""
+    """Load the state from a backup, in order to query it.
+
+    Raises ``InvalidArgument`` if the backup is damaged, and ``PluginMissing`` if it needs a plugin that is missing.
+    """
     machine = Machine(load_plugins())
     with tempfile.TemporaryDirectory() as directory:
         _restore(BackupFile(path), SnapshotStore(directory), machine)
@@ -278,8 +281,8 @@ async def begin_cluster(
 ) -> NewCluster:
     """Write the new cluster to disk.
 
-    Its revisions continue above ``tokens_above`` and above those of earlier clusters (``machine.floors``). So do its
-    ids, unless ``keep_ids`` is set.
+    Its revisions start above ``tokens_above``, and above the revisions of earlier clusters (``machine.floors``). Its
+    generated ids start above the same number, unless ``keep_ids`` is set.
     """
     path, machine, peer_id = _path(node, options), old.machine, node.identify()
     cluster_id = os.urandom(CLUSTER_ID_BYTES)
@@ -314,7 +317,8 @@ async def begin_cluster(
 def _revisions_set_aside(node: NodeHost, options: ClusterOptions) -> list[int]:
     """Return the revisions of the snapshots that earlier clusters of this namespace left in the data directory.
 
-    They keep tokens growing on this host even if its clock was set back. A folder that cannot be read is ignored.
+    The new cluster starts above these revisions, so fencing tokens keep increasing even if this host's clock was set
+    back. A folder that cannot be read is ignored.
     """
     revisions = []
     for folder in folders_set_aside(node.data_dir, options.namespace):
@@ -325,8 +329,9 @@ def _revisions_set_aside(node: NodeHost, options: ClusterOptions) -> list[int]:
 
 
 def set_aside(node: NodeHost, options: ClusterOptions) -> str:
-    """Rename the namespace's folder, so that the next start joins as a new member. Return its new path, or "" if there
-    is none.
+    """Rename the namespace's folder, so that the node joins as a new member at its next start.
+
+    Return the folder's new path, or "" if the namespace has no folder.
     """
     path = _path(node, options)
     directory_swap.finish(_files, path)

@@ -47,7 +47,7 @@ class PluginFailures:
 
     @contextmanager
     def contained(self, plugin: str, what: str) -> Iterator[None]:
-        """Note whatever the block raises, and continue after it. Only a cancellation passes through."""
+        """Log and count any exception from the ``with`` block, and suppress it. Only a cancellation propagates."""
         try:
             yield
         except (trio.Cancelled, GeneratorExit):

@@ -1,9 +1,9 @@
-"""Records how other hosts reach a node, so that a program cannot take it off the network by omitting an option.
+"""Records a node's network options, so that a program that omits them cannot make the node unreachable by accident.
 
 A program that uses ``tauraft.Cluster`` takes over the node as soon as ``tauraft up`` on the same directory exits.
-Without ``listen`` and the key, it would run the node on loopback only, and members on other hosts would lose it.
-``refuse_to_hide`` refuses such a program at its start. A program that passes ``listen`` is never refused, so an
-operator can isolate a node on purpose with ``127.0.0.1:0``.
+Without ``listen`` and the key, it would run the node on loopback only, and members on other hosts could no longer
+connect. ``refuse_to_hide`` refuses such a program at its start. A program that passes ``listen`` is never refused, so
+an operator can isolate a node on purpose with ``127.0.0.1:0``.
 
 The file in the data directory has one address per line, the line ``with a key`` if a key was set, and the line ``on a
 libp2p host`` if the node ran on one. It does not exist while the node has only run with the defaults.
@@ -54,7 +54,7 @@ def remember(data_dir: str, options: NodeOptions) -> None:
 
 
 def refuse_to_hide(data_dir: str, options: NodeOptions) -> None:
-    """Raise ``DataDirectoryError`` if other hosts could reach the node before, and could not with these ``options``."""
+    """Raise ``DataDirectoryError`` if these ``options`` would cut off other hosts that could reach the node before."""
     before, now = _remembered(data_dir), Reach.by(options)
     was_open = not all(map(is_loopback, before.listen))
     lost_its_key = before.has_key and not now.has_key and not options.insecure

@@ -78,7 +78,7 @@ def leave_cluster(files: FileSystem, paths: NamespacePaths, ended: Dissolved) ->
     """Replace the folder of a dissolved cluster with a new one that only records the dissolution.
 
     Return the old folder's new path, or "" if it was removed because the cluster had no data. A crash leaves either the
-    old or the new folder, and starting from the old one leads here again.
+    old or the new folder in place. If it is the old one, the next start calls this function again.
     """
     before = Records(files, paths).load_dissolved()
     with directory_swap.making(files, paths.path) as made:
@@ -91,9 +91,10 @@ def leave_cluster(files: FileSystem, paths: NamespacePaths, ended: Dissolved) ->
 
 
 def incarnation_of(files: FileSystem, paths: NamespacePaths, random: Random) -> int:
-    """Return this disk's incarnation, creating the random number on first use.
+    """Return this disk's incarnation, a random number that is created and stored on first use.
 
-    It makes a peer whose disk was emptied a different member (SAFETY 14).
+    A member is identified by its peer id and its incarnation. A peer whose disk was wiped therefore counts as a new
+    member (SAFETY 14).
     """
     path = f"{paths.path}/incarnation"
     if files.exists(path):

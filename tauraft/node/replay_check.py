@@ -1,8 +1,9 @@
 """Notices that a plugin's handlers were edited without a new version.
 
-A node rebuilds its state at each start by running the log after its last snapshot. With edited handlers, that can give
-other results than callers were told. So the node keeps a digest of each plugin's rows in a small file, together with the
-log index at which it was taken, and compares the digests when the next start reaches that index.
+A node rebuilds its state at each start by running the log after its last snapshot. With edited handlers, the replay can
+give different results from those that callers received. So the node keeps a digest of each plugin's rows in a small
+file, together with the log index at which it was taken, and compares the digests when the next start reaches that
+index.
 
 A difference is reported but does not stop the node, because a handler that is not deterministic would then keep it from
 ever starting again. The file is only a diagnostic: it is not synced, and one that is missing or damaged is ignored.

@@ -39,7 +39,7 @@ class ClientEnd(Protocol):
     hello: Hello  # until the client sends Hello, a default that every release understands
     peer_id: str
     rank: Rank
-    presence: str  # the id of the presence file of the client's process, if that runs on this host
+    presence: str  # the presence id of the client's process (``storage.presence``), if it runs on this host
     sessions: set[int]
     calls: int
     is_greeted: bool
@@ -159,8 +159,8 @@ class StreamEnd:
     def slice_begins(self) -> None:
         """Reset the count of bytes sent since other tasks last ran.
 
-        The count decides when to yield to the event loop. It is needed because a small query can have a large answer,
-        which takes time to produce.
+        When the count gets too high, the service yields to the event loop. Counting requests would not be enough,
+        because a small query can have a large answer, which takes time to produce.
         """
         self._sent_bytes = 0
 
@@ -176,9 +176,10 @@ class StreamEnd:
         self._send_later()
 
     def postpone(self, serve: Callable[[], object], size: int) -> bool:
-        """Call ``serve`` now, or queue it if the client must read first or has been sent a lot since other tasks ran.
+        """Call ``serve`` to answer a query, either now or once the connection has capacity.
 
-        Return False if too many queries are queued already.
+        The call is queued if the client has not read its earlier answers, or if other tasks should run first because a
+        lot was just sent. Return False if too many queries are queued already.
         """
         if not self._held and not self._postponed and self._stream.has_room and self._sent_bytes < BYTES_A_SLICE:
             serve()

@@ -149,9 +149,10 @@ class CommandService:
 
     ``authority`` is called with (peer id, rank, action) for each request, and returns the refusal if it is not allowed.
 
-    ``before`` lists this node's former clusters as (cluster id, had data), because their clients now connect here.
+    ``before`` lists the clusters that this node belonged to earlier, as pairs of a cluster id and whether it had data.
+    The service needs them because the clients of those clusters now connect here.
 
-    ``has_ended`` reports whether the process that owns a presence file (``storage.presence``) has exited. It is None if
+    ``has_ended`` reports whether the process with a given presence id (``storage.presence``) has exited. It is None if
     there is no data directory.
 
     ``rests`` answers the keepalives of idle sessions that hold nothing. Without it, every keepalive enters the log.
@@ -249,8 +250,8 @@ class CommandService:
     async def serve_stream(self, stream: MessageStream, *, presence: str = "") -> None:
         """Serve one client until its stream ends. The caller closes the stream.
 
-        For a client on this host, ``presence`` identifies its presence file in the data directory, so that its sessions
-        can be closed as soon as its process exits.
+        For a client on this host, ``presence`` is the presence id of its process (``storage.presence``). With it, the
+        client's sessions can be closed as soon as the process exits.
         """
         end = StreamEnd(stream, stream.peer_id, presence, self._start, self._peer_log)
         self._ends[end] = self._last_end = self._last_end + 1
@@ -675,11 +676,13 @@ class CommandService:
         end.deliver(Attached(message.session, self._replica.applied_index))
 
     def _is_attached(self, end: ClientEnd, session: int) -> bool:
-        """Return whether ``end`` is the session's current connection. Close it if the session is not attached.
+        """Return whether ``end`` is the session's current connection.
+
+        If the session was not attached to ``end``, the client has violated the protocol, and ``end`` is closed. The
+        exception is a session that has just ended, because the client may not have known that yet.
 
         Callers ignore messages that arrive late on an older connection, because the client sends them again on the
-        newer one and expects the answers there. A client may also have sent a message before it learned that its
-        session had ended, which is no violation of the protocol.
+        newer one and expects the answers there.
         """
         if session not in end.sessions:
             if self._last_ended.get(end) == session:
@@ -929,7 +932,8 @@ class CommandService:
 def _is_served(message: ToReplica, suspension: Suspension) -> bool:
     """Return whether a suspended replica still handles this message from a client on another host.
 
-    For any other message, the client must switch to another replica, which it learns of from the reply to ``Hello``.
+    For any other message, the client must switch to another replica. The reply to ``Hello`` lists the replicas, so
+    ``Hello`` is always handled.
     """
     match message:
         case Hello():

@@ -1,15 +1,16 @@
 """Closes the sessions of processes that are proven to have exited (SAFETY 44, docs/internals/sessions.md).
 
-Each process that uses this replica's data directory keeps a locked *presence* file there (``storage.presence``), and
-its sessions refer to that file. A session without a connection is a *suspect*. At startup all sessions are suspects,
-because the process that ran the replica before has exited or handed it over. Later, a session becomes one when its
-connection closes. Suspects are polled with exponential backoff until they reconnect, the cluster ends them, or their
-process is proven to have exited. In the last case, a command in the log closes them.
+Each process that uses this replica's data directory holds a byte-range lock on a file there for as long as it lives
+(``storage.presence``). Its sessions carry the *presence id* that names this lock. A session without a connection is a
+*suspect*. At startup all sessions are suspects, because the process that ran the replica before has exited or handed it
+over. Later, a session becomes one when its connection closes. Suspects are polled with exponential backoff until they
+reconnect, the cluster ends them, or their process is proven to have exited. In the last case, a command in the log
+closes them.
 
 New sessions from this host wait until the first check is done and the dead sessions that it found are closed
 (``when_over``). A restarted program therefore never blocks on the locks that it held when it was killed. The first
-check follows a linearizable read, so it sees every session that a dead process knew to be open. A session that its
-process did not know of holds nothing.
+check follows a linearizable read, so it sees every session that a dead process knew to be open. The check may miss a
+session whose process died before learning that it was open, but such a session holds nothing.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ LONGEST_PAUSE_S: Final = 1.0
 class DeadProcesses:
     """Polls the processes of disconnected sessions, and closes the sessions of those that have exited.
 
-    ``has_ended`` reports whether the process that owns a presence file has exited. It is None without a data directory,
-    where that cannot be proven. ``is_linked`` reports whether a session has a connection to this replica. ``close``
-    closes a session and must be idempotent.
+    ``has_ended`` reports whether the process with a given presence id has exited. It is None if there is no data
+    directory, because an exit cannot be proven then. ``is_linked`` reports whether a session has a connection to this
+    replica. ``close`` closes a session and must be idempotent.
     """
 
     def __init__(
@@ -64,7 +65,10 @@ class DeadProcesses:
             self._new_suspects.set()
 
     def suspect_all(self) -> None:
-        """Check every session of this host again, because some may have been connected to another member."""
+        """Check every session of this host again.
+
+        Called when relaying ends, because some of these sessions may have been connected to another member.
+        """
         if self._has_ended is not None:
             self._suspects.update(self._replica.presences())
             self._new_suspects.set()

@@ -23,10 +23,10 @@ MIN_TTL_NS: Final = 3 * SECOND_NS // 10  # a shorter TTL does not make renewals 
 
 
 class KeepAlives:
-    """The renewals of the sessions in ``attached``, which maps each session to its connection.
+    """Batches the keepalives of the sessions in ``attached``, which maps each session to its connection.
 
-    The owner calls ``send`` at ``send_at_ns``, and ``ask_clients`` at ``ask_at_ns``. ``reschedule`` is called when one
-    of them moves earlier. ``on_unanswered`` is called when a batch is sent although the previous one had no answer.
+    The owner calls ``send`` at ``send_at_ns``, and ``ask_clients`` at ``ask_at_ns``. ``reschedule`` is called when
+    either time moves earlier. ``on_unanswered`` is called when a batch is sent although the previous one had no answer.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class KeepAlives:
             self._propose([Item(0, 0, 0, wait_ns, encode_message(command)) for command in commands])
 
     def ask_clients(self, now_ns: int) -> None:
-        """Ask all clients for a keepalive now, so that they share one command."""
+        """Ask all clients for a keepalive now, so that their keepalives can be batched into one log command."""
         self.ask_at_ns = self._next_renewal_ns(now_ns) if self._attached else NEVER
         for end in dict.fromkeys(self._attached.values()):
             end.deliver(RenewNow())

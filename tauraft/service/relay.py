@@ -1,11 +1,12 @@
-"""Serves this host's clients through another member while the local one cannot (docs/internals/relaying.md).
+"""Forwards the requests of this host's clients to another member while the local member cannot serve them.
 
 ``relay_route`` decides when to relay, and ``relayed_link`` forwards one client's messages. This module switches clients
-over, and decides for each message whether it is relayed, refused or answered locally.
+between the two members, and decides for each message whether it is relayed, refused or answered locally. See
+docs/internals/relaying.md.
 
-To switch a client, it closes the connection. The client reconnects to this node and resends its unanswered requests, so
-each connection keeps one route for its whole life. Only clients on this host are relayed, so a relayed connection is
-never relayed again.
+To switch a client, this module closes the client's connection. The client reconnects to this node and resends its
+unanswered requests, so each connection keeps one route for its whole life. Only requests from this host are relayed, so
+a request is never relayed twice.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from tauraft.transport.transport import MessageStream, Transport
 # For this many election timeouts, requests wait for a relay instead of being refused. That is enough for the others to
 # elect a new leader if this member was the leader.
 HOLD_FOR: Final = 3.0
-# The calls that need the leader or an up-to-date state. A backup's pieces are read from the member that began it.
+# The calls that need the leader or an up-to-date state. A backup's chunks are read from the member that began it.
 RELAYED_CALLS: Final = FOR_THE_LEADER | {"begin_backup"}
 HELD_OVERHEAD_BYTES: Final = 500  # The approximate memory of a held message, apart from its contents.
 
@@ -47,13 +48,16 @@ class RelayHost(Protocol):
         """Disconnect all clients and drop all work, because the replica applies no more entries."""
 
     def serve_here(self, messages: Sequence[tuple[ClientEnd, ToReplica]]) -> None:
-        """Handle locally the messages that were held back for relaying, ahead of any that have arrived since."""
+        """Process on the local member the messages that were queued for relaying, before any newer messages."""
 
     def relay_ended(self) -> None: ...
 
 
 class Relay:
-    """Relays a replica's local clients to another member. It takes the same arguments as ``CommandService``."""
+    """Forwards the requests of this host's clients to another member.
+
+    ``authority`` and ``has_ended`` are as for ``CommandService``.
+    """
 
     def __init__(
         self,
@@ -77,7 +81,7 @@ class Relay:
 
     @property
     def may_serve(self) -> bool:
-        """Whether this host's clients are being relayed to another member, or may be shortly."""
+        """Whether the requests of this host's clients are being relayed to another member, or may soon be."""
         return bool(self.route.through) or self._hold_until_s is not None
 
     async def run(self, host: RelayHost) -> None:
@@ -89,7 +93,10 @@ class Relay:
             self._became_unable()
 
     def greets(self, end: ClientEnd, start: Callable[[Callable[[], Awaitable[object]]], object]) -> None:
-        """Decide whether a new connection is served locally or relayed. ``start`` runs a background task."""
+        """Decide whether a new connection is served locally or relayed.
+
+        ``start`` is a function that starts a background task.
+        """
         # A relayed client acts with this node's identity, so it must have that identity here as well.
         is_own = end.is_of_host and end.rank is Rank.MEMBER and end.peer_id == self._replica.peer_id
         if is_own and self.route.through:
@@ -97,7 +104,10 @@ class Relay:
             start(link.run)
 
     def takes(self, end: ClientEnd, message: ToReplica) -> bool:
-        """Relay, hold back or refuse a message of a client on this host. Return False if this member must handle it."""
+        """Relay, queue or refuse a message from a client on this host.
+
+        Return False if none of these applies, so that the local member must handle the message.
+        """
         link = self.links.get(end)
         if link is None and self._hold_until_s is None:
             missing = self._replica.missing_plugin
@@ -131,10 +141,13 @@ class Relay:
         self._open_sessions()
 
     def answer(self, end: ClientEnd, call: Call, close: Callable[[int], object]) -> Response | Failed:
-        """Answer a call from a member that relays its clients through this one. ``close`` closes a session."""
+        """Answer one of ``RELAY_CALLS`` from a member that uses this one as its relay target.
+
+        ``close`` closes a session.
+        """
         return answer_relay_call(end, call, self._replica.machine.sessions.presences, close)
 
-    # Calls of the route (``RouteUser``).
+    # The callbacks of ``RelayRoute`` (see ``RouteUser``).
 
     @property
     def has_calls_in_flight(self) -> bool:
@@ -176,7 +189,10 @@ class Relay:
         return False
 
     def _refusal(self, end: ClientEnd, message: ToReplica) -> Failed | None:
-        """Apply this node's ``tauraft_authorize`` hooks, which the other member may not have (SAFETY 43)."""
+        """Return a refusal if this node's ``tauraft_authorize`` hooks forbid the message, and otherwise None.
+
+        The check is made here because the relay target may not have these hooks (SAFETY 43).
+        """
         authority = self._authority
         if authority is None:
             return None
@@ -218,8 +234,9 @@ class Relay:
     def _may_open(self, end: ClientEnd) -> bool:
         """Return whether a new session may be opened through the relay now.
 
-        It must wait until the sessions of dead processes are closed (SAFETY 44). A session in the node's own process
-        also waits for the member to catch up after startup, because programs rely on that when ``start()`` returns.
+        Every new session waits until the sessions of dead processes are closed (SAFETY 44). A session in the node's own
+        process also waits for the local member to catch up after startup, because programs expect an up-to-date member
+        when ``start()`` returns.
         """
         replica = self._replica
         can_catch_up = replica.leader is not None and replica.suspension is None and replica.missing_plugin is None
@@ -230,7 +247,7 @@ class Relay:
         for end in list(filter(self._may_open, self._unopened)):
             self.links[end].send(self._unopened.pop(end))
 
-    # The time until a route is found.
+    # Queueing messages until a relay target is found.
 
     def _became_unable(self) -> None:
         if self.route.through:

@@ -1,13 +1,13 @@
-"""What a relaying member asks of the member that it relays through, and how that member answers.
+"""Implements both sides of the calls from a relaying member to its *relay target*, the member that serves its clients.
 
-A relay is an ordinary client connection, so a member of any release can serve one. Two calls add what the detection of
-dead processes needs (SAFETY 44). Members of release 0.3.0 and earlier refuse both as unknown, and the sessions of
-processes that die during a relay through such a member end when their TTL expires.
+A relay is an ordinary client connection, so a member of any tauraft version can be the target. Two extra calls let the
+relaying member close the sessions of dead processes (SAFETY 44). A target that runs version 0.3.0 or earlier refuses
+both calls as unknown. The sessions of a dead process then last until their TTL expires.
 
-- ``SET_PRESENCE`` names the presence file of the process whose messages follow, so that its new sessions record it.
+- ``SET_PRESENCE`` sends the presence id (``storage.presence``) of the client's process, for its new sessions to carry.
 - ``HOST_SESSIONS`` closes the listed sessions of the caller's host, and returns those that are still open.
 
-Both need a member's key, and concern only sessions that the calling peer has opened itself.
+Both calls need a member key, and concern only sessions that the calling peer has opened itself.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from tauraft.transport.transport import MessageStream, protocol_of
 SET_PRESENCE: Final = "relay_presence"
 HOST_SESSIONS: Final = "relay_sessions"
 RELAY_CALLS: Final = frozenset({SET_PRESENCE, HOST_SESSIONS})
-REQUEST: Final = (1 << 63) - 1  # The number of these calls. Clients count from 1, so they never reach it.
+REQUEST: Final = (1 << 63) - 1  # The request id of these calls. Clients count from 1, so they never reach it.
 MAX_PRESENCE_LENGTH: Final = 256
 CLOSE_AT_ONCE: Final = 1_000
 CLOSING_PAUSE_S: Final = 0.05
@@ -50,7 +50,10 @@ CLOSING_PAUSE_S: Final = 0.05
 def answer_relay_call(
     end: ClientEnd, call: Call, presences: Callable[[str], Mapping[int, str]], close: Callable[[int], object]
 ) -> Response | Failed:
-    """Run one of ``RELAY_CALLS``. ``presences`` returns the sessions of a peer's host, and ``close`` closes one."""
+    """Answer one of ``RELAY_CALLS`` on the relay target.
+
+    ``presences(peer_id)`` maps the sessions of that peer's host to their presence ids. ``close`` closes a session.
+    """
     if end.rank is not Rank.MEMBER or end.is_of_host:
         refused = errors.Refused("not-authorized", f"only another member may call {call.method}; nothing changed")
         return Failed(call.request, 0, 0, errors.encode(refused, with_details=True))
@@ -69,7 +72,10 @@ def answer_relay_call(
 
 
 class MemberCalls:
-    """The calls to another member over ``stream``, one at a time. They raise ``TransportError`` or ``MalformedFrame``."""
+    """Makes calls to another member over ``stream``, one at a time.
+
+    Every method may raise ``TransportError`` or ``MalformedFrame``.
+    """
 
     def __init__(self, stream: MessageStream) -> None:
         self._stream = stream
@@ -82,7 +88,7 @@ class MemberCalls:
         return message
 
     async def probe(self) -> None:
-        """Return once the member has confirmed with a majority that it is up to date."""
+        """Wait until the member has completed a linearizable read, which proves that it is up to date."""
         self._send(PROBE)
         while await self._receive() != PROBE_ANSWER:
             pass
@@ -90,7 +96,8 @@ class MemberCalls:
     async def close_dead_sessions(self, has_ended: Callable[[str], bool]) -> bool:
         """Close the sessions of this host's processes that have exited, and wait until they are gone.
 
-        Call ``probe`` first, so that the member knows every session. Return False if its release cannot close them.
+        Call ``probe`` first, so that the member knows every session. Return False if the member refuses the call, as
+        tauraft 0.3.0 and earlier do.
         """
         dead: list[int] = []
         while (sessions := await self._host_sessions(dead)) is not None:

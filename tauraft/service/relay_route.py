@@ -1,11 +1,13 @@
-"""Decides when a member relays the clients on its host, and through which other member (docs/internals/relaying.md).
+"""Decides when to relay the requests of this host's clients, and to which member (docs/internals/relaying.md).
 
 A member is tested by making a linearizable read, which must complete in time. This detects every cause of failure, from
-a broken link to a long catch-up. Clients are relayed while this member fails that test and another member passes it.
-They return when this member has passed it for a while, and that time doubles whenever the trouble comes back.
+a broken link to a long catch-up. Requests are relayed while the local member fails that test and another member, the
+*relay target*, passes it. Relaying ends once the local member has passed the test for some time. That time doubles
+whenever the local member fails again soon afterwards.
 
-Nothing runs while all is well. The owner calls ``suspect`` when something looks wrong, which starts the tests.
-``relay.py`` moves the clients. All durations here are multiples of the election timeout, so that they suit the network.
+No tests run while the local member is healthy. The service calls ``suspect`` when something looks wrong, which starts
+them. ``relay.py`` switches the clients' connections. All durations here are multiples of the election timeout, so that
+they suit the network.
 """
 
 from __future__ import annotations
@@ -31,14 +33,15 @@ POLL_EVERY: Final = 0.2
 # How long this member is tested before others are, if it has no leader or has just started.
 WAIT_WITHOUT_LEADER: Final = 0.2
 WAIT_AT_START: Final = 1.5
-# How long this member may still recover after another has passed. After an election, both do so at about the same time.
+# How long to wait for this member to recover once another has passed the test. After an election, both recover at
+# about the same time.
 LAST_CHANCE: Final = 0.5
 SEARCH_FOR: Final = 2.0
 SEARCH_AT_ONCE: Final = 6  # members
 ROUND_EVERY: Final = 1.0
 RETURN_AFTER: Final = 5.0
 LONGEST_RETURN_AFTER: Final = 60.0
-FORGIVE_AFTER: Final = 300.0  # Trouble that comes back later than this does not count as a relapse.
+FORGIVE_AFTER: Final = 300.0  # A failure after this much time does not double the wait before relaying ends.
 FINISH_CALLS_WITHIN: Final = 20.0
 
 Connect: TypeAlias = Callable[[str], Awaitable[MessageStream]]  # Opens a command stream to the member with a peer id.
@@ -50,16 +53,16 @@ class RouteUser(Protocol):
 
     @property
     def has_calls_in_flight(self) -> bool:
-        """Whether an administrative call is in flight, whose result a disconnection would lose."""
+        """Whether an administrative call is in flight. Disconnecting its client now would lose the result."""
 
     def route_changed(self) -> None:
-        """Switch the clients to the member in ``RelayRoute.through``, which has changed."""
+        """Reconnect the clients, because ``RelayRoute.through`` has changed and another member now serves them."""
 
     def route_checked(self, *, has_closed_dead_sessions: bool) -> None:
-        """Handle another successful health probe of the member that the clients are relayed to."""
+        """Called after each successful health probe of the relay target."""
 
     def no_route(self) -> None:
-        """Handle a search for a relay target that found no working member."""
+        """Called when a search for a relay target has found no working member."""
 
     def outage_ended(self) -> None:
         """Handle the end of relaying: the local member works again, or there is no other member to relay to."""
@@ -103,7 +106,10 @@ class _OwnTest:
 
 
 class RelayRoute:
-    """Chooses the member to relay clients to. ``has_ended`` reports whether a local process has exited."""
+    """Chooses the relay target, the member that serves this host's clients while the local member cannot.
+
+    ``has_ended`` reports whether the local process with a given presence id has exited.
+    """
 
     def __init__(self, replica: Replica, connect: Connect, has_ended: Callable[[str], bool] | None) -> None:
         self._replica, self._connect, self._has_ended = replica, connect, has_ended
@@ -128,7 +134,7 @@ class RelayRoute:
         return list(dict.fromkeys(one.peer_id for one in members if one.peer_id != self._replica.peer_id))
 
     def suspect(self) -> None:
-        """Schedule a health probe of the local member or, if clients are being relayed, of the relay target."""
+        """Schedule a health probe of the local member or, while requests are being relayed, of the relay target."""
         self._wake.set()
 
     async def run(self, user: RouteUser) -> None:
@@ -141,7 +147,7 @@ class RelayRoute:
                 await self._wake.wait()
 
     async def _follow_outage(self, user: RouteUser) -> None:
-        """Relay the clients to any working member for as long as the local member cannot serve them."""
+        """Relay the clients' requests to any working member for as long as the local member cannot serve them."""
         self._own.forget()
         wait = WAIT_AT_START if self.is_starting else READ_WITHIN if self._replica.leader else WAIT_WITHOUT_LEADER
         if not self._own.is_blocked and await self._recovers_within(wait):
@@ -165,7 +171,7 @@ class RelayRoute:
         return self._own.passed_for_s() is not None
 
     async def _relay(self, member: str, user: RouteUser) -> bool:
-        """Relay to ``member``, and to others if it fails.
+        """Relay requests to ``member``, and switch to another member if it fails.
 
         Return True if relaying ended because the local member recovered.
         """
@@ -242,7 +248,7 @@ class RelayRoute:
     async def _check(self, member: str, user: RouteUser) -> bool:
         """Return whether the relay target ``member`` can still serve.
 
-        Also have it close the sessions of dead processes.
+        If it can, also ask it to close the sessions of this host's dead processes.
         """
         has_passed = has_closed = False
         with suppress(*CONNECTION_ERRORS), trio.move_on_after(READ_WITHIN * self._election_s) as timeout:
@@ -265,7 +271,7 @@ class RelayRoute:
         return True
 
     def _is_fellow_member(self, welcome: Welcome) -> bool:
-        """Return whether the sender belongs to this cluster and counts this node as a member.
+        """Return whether the sender of ``welcome`` belongs to this cluster and counts this node as a member.
 
         A node that was removed must not go on serving clients, and it may not have learned of its removal.
         """

@@ -1,7 +1,8 @@
-"""Carries the messages of one client on this host to another member, and that member's messages back.
+"""Forwards the messages of one client on this host to another member, and passes the replies back.
 
-The other member sees an ordinary client that has this node's peer id and a member's rank. That is the identity which
-the processes on this host have here too, so their sessions stay theirs (SAFETY 34) and they gain no rights.
+The other member sees an ordinary client that has this node's peer id and a member's rank. Processes on this host have
+the same identity when they use the local member. They therefore keep their sessions (SAFETY 34), and gain no extra
+rights.
 
 Nothing is retried here. If the stream fails, the client's own connection is closed, and the client resends its requests
 as it does after any reconnection (SAFETY 3, 5). ``relay.py`` decides which messages take this path.
@@ -32,8 +33,8 @@ FULL_STREAM_PAUSE_S: Final = 0.02
 class RelayedLink:
     """Forwards the messages of one local client (``end``) to another member.
 
-    It connects only when the first message must be relayed, so a client that asks for local status needs no other
-    member.
+    The connection to that member is opened when the first message must be relayed. A client that only asks for the
+    local status therefore works even if no other member is reachable.
     """
 
     def __init__(self, end: ClientEnd, replica: ServedReplica, connect: Callable[[], Awaitable[MessageStream]]) -> None:
@@ -110,7 +111,7 @@ class RelayedLink:
                     is_welcomed.set()  # The client has this node's welcome, so it still knows which node it uses.
                 else:
                     return
-            # Read on only when the client has, so that large answers wait at the other member and not in this one.
+            # Read more only once the client has caught up, so that large answers queue at the other member, not here.
             has_capacity = trio.Event()
             if not self._end.postpone(has_capacity.set, 0):
                 return

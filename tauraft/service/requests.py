@@ -134,7 +134,10 @@ class Requests:
             self._replica.read_index(partial(self._confirmed, asked, self._asks))
 
     def sweep(self) -> bool:
-        """Called periodically. Return whether a read has been waiting for confirmation for several of these calls."""
+        """Return whether a read is overdue: the leader has not confirmed it for ``OVERDUE_AFTER_SWEEPS`` sweeps.
+
+        Call this periodically. Each call counts as one sweep.
+        """
         self._sweeps += 1
         return self._sweeps - next(iter(self.asked.values()), self._sweeps) >= OVERDUE_AFTER_SWEEPS
 

@@ -1,12 +1,13 @@
 """Answers the keepalives of idle sessions that hold nothing, without log entries (SAFETY 48, docs/internals/idle.md).
 
-If nothing has happened in the cluster between two keepalives of a session, and the end of that session would change
-nothing, its replica renews it with ``Rest`` instead of ``KeepAlive``. The session then *rests*: the cluster keeps it for
-``REST_NS`` longer, and this replica takes over the job of timing it. The replica answers the keepalives itself, and
-proposes ``EndRest`` if they stop. If the replica falls silent, the leader does that (``Leadership.lapsed_rests``).
+A session is idle if nothing has happened in the cluster between two of its keepalives. If it also holds nothing, so
+that its end would change nothing, its replica renews it with ``Rest`` instead of ``KeepAlive``. The session then
+*rests*: the cluster keeps it for ``REST_NS`` longer, and this replica takes over checking its timeout. The replica
+answers the keepalives itself, and proposes ``EndRest`` if they stop. If the replica falls silent, the leader proposes
+``EndRest`` (``Leadership.lapsed_rests``).
 
-The client is not involved, so this works for clients of every release. ``command_service`` receives the keepalives and
-sends the answers.
+The client is not involved, so this works for clients of every tauraft version. ``command_service`` receives the
+keepalives and sends the answers.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ RETRY_NS: Final = SECOND_NS  # the time after which an ``EndRest`` that has had 
 
 @dataclass(slots=True)
 class _Quiet:
-    """Tracks a session's consecutive keepalives on one connection, during which the cluster's state did not change."""
+    """Tracks a run of keepalives from one session, on one connection, during which the cluster state was unchanged."""
 
     link: int
     revision: int
@@ -89,9 +90,10 @@ class Rests:
         return False
 
     def command_refused(self, session_id: int, link: int) -> None:
-        """Require this session's keepalives on this connection to be logged from now on.
+        """Send this session's later keepalives on this connection through the Raft log, instead of answering locally.
 
-        One of its commands was refused here, but a copy sent on an earlier connection may still be applied.
+        This replica has refused one of the session's commands, but a copy sent on an earlier connection may still be
+        applied.
         """
         self._refused[session_id] = link
 

@@ -1,8 +1,9 @@
 """A fair quota: divides a limited number of slots so that no single client can use them all.
 
-A client may hold as many slots as remain free. The first can get half of the total, the next half of the rest, and so
-on. No slots are reserved for clients that may never come, yet a newcomer still finds one. Network switches divide their
-buffers in the same way, known as dynamic thresholds (docs/internals/fairness.md).
+A client may hold at most as many slots as remain free. The first client can therefore get half of the total, the second
+client half of the remainder, and so on. No slots are reserved for clients that may never come, yet a newcomer still
+finds one. Network switches divide their buffers in the same way, known as dynamic thresholds
+(docs/internals/fairness.md).
 """
 
 from __future__ import annotations

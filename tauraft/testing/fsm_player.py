@@ -246,7 +246,7 @@ class Player:
         self._effects.is_waiting = place in self._unanswered
 
     def _acknowledge(self, session: _Session) -> None:
-        """Acknowledge the answers before the first command that still waits."""
+        """Acknowledge the session's answers, up to its oldest command that is still waiting."""
         waiting = [sequence for owner, sequence in self._unanswered if owner == session.id]
         below = min(waiting, default=session.last_sequence + 1)
         self.acknowledged.update((session.id, sequence) for sequence in range(1, below))

@@ -83,7 +83,7 @@ class Referee:
         return violation(rule, message, self._player.steps)
 
     def _check_tickets(self) -> None:
-        """Check that no row holds the ticket of a command that was withdrawn."""
+        """Check that no row still contains the ``Ticket`` of a command that waited and was then withdrawn."""
         machine = self._player.replica.machine
         for table in machine.tables:
             for fact in facts_in(tuple(table.rows.items())):
@@ -101,7 +101,7 @@ class Referee:
 
 
 class _Memory:
-    """A copy of the places outside tables where handlers could keep state: the instance, its class, and globals."""
+    """A copy of the instance attributes, class attributes and globals, used to detect state kept outside tables."""
 
     def __init__(self, instance: FSM) -> None:
         fsm = type(instance)
@@ -201,10 +201,11 @@ def _rule_against(called: Any) -> str | None:
 
 
 def _is_exempt(caller: types.FrameType) -> bool:
-    """Check whether a call comes from the machine, which may time handlers, or from an import inside a handler.
+    """Return whether a forbidden call is allowed after all, because the handler's own code did not make it.
 
-    An import reads files, also through hooks such as pytest's, but yields the same module on every replica. The
-    warning that tauraft logs when a handler sets an attribute is exempt too, so that the rule ``state`` reports it.
+    There are three such cases. The apply engine (``tauraft.machine``) may read a clock to time handlers. An import
+    inside a handler reads files, also through hooks such as pytest's, but yields the same module on every replica. And
+    tauraft logs a warning when a handler sets an attribute, which the rule ``state`` should report instead.
     """
     if caller.f_globals.get("__name__", "").startswith("tauraft.machine."):
         return True

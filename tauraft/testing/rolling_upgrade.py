@@ -1,4 +1,4 @@
-"""The steps of ``SimulatedCluster.upgrade``: restart one member with other plugins, and wait for new versions.
+"""The steps of ``SimulatedCluster.upgrade``: restart a member with new plugins, and wait for their activation.
 
 These functions run in the engine's thread, on simulated time.
 """

@@ -114,7 +114,10 @@ class SteppedEngine(Engine):
         super().post(partial(self._take_call, call) if isinstance(argument, Reply) else call, argument)
 
     def do(self, task: Callable[[], Awaitable[Any]], *, passes: bool = False) -> Any:
-        """Run ``task`` in the engine and return its result. If ``passes`` is true, time passes while the task waits."""
+        """Run ``task`` in the engine and return its result.
+
+        If ``passes`` is true, the simulated clock advances while the task waits.
+        """
         ended = threading.Event()
         told: list[tuple[Any, BaseException | None]] = []
 
@@ -157,7 +160,11 @@ class SteppedEngine(Engine):
     # Called in the engine's thread.
 
     def _take_call(self, call: Call, reply: Reply) -> None:
-        """Mark a call as pending and run it. If it were marked when posted, time could pass before it starts."""
+        """Mark a call as pending and run it.
+
+        Time may pass while a call is pending. The call is therefore marked here, and not when it is posted, so that the
+        clock cannot advance before the call has started.
+        """
         # A reply is posted once to start the call, and a second time if its caller stops waiting.
         if not reply.is_done and self._under_way.pop(id(reply), None) is None:
             self._under_way[id(reply)] = self.time.now_s, reply

@@ -66,7 +66,7 @@ class Background:
                 work.on_start()
 
     def drain(self) -> None:
-        """Tell all work that the cluster object is about to close."""
+        """Call ``on_closing`` on all background work, because the cluster object is about to close."""
         self._phase = "closing"
         for work in self._started():
             if self._claim(work, "drain"):

@@ -185,7 +185,9 @@ class Administration(Primitives):
         self._caller.call("transfer_leadership", {"to": to}, self._caller.timeout + LEADER_WAIT_S)
 
     def resume_plugin(self, name: str) -> Literal["suspended", "retired", "running"]:
-        """Resume a suspended plugin unchanged, and return the state that it was in. This is idempotent.
+        """Resume a suspended plugin unchanged, and return its previous state.
+
+        That state is "suspended", "retired" or "running". The call is idempotent.
 
         Use it if the replicas diverged because of a faulty machine, and not because of the plugin's code. A retired
         plugin becomes active again, empty, as soon as all voters have it installed.
@@ -197,11 +199,11 @@ class Administration(Primitives):
     def retire_plugin(self, name: str) -> tuple[str, ...]:
         """Remove a plugin and all its rows from the cluster, so that members can start without it. This is idempotent.
 
-        The rows are lost, so take a ``backup`` first. ``resume_plugin`` activates the plugin again, empty, where it is
-        still installed.
+        The rows are lost, so take a ``backup`` first. If the plugin is still installed, ``resume_plugin`` activates it
+        again with empty tables.
 
-        Returns the hosts of the members that did not answer. For their next start, they need either the plugin or
-        `tauraft set-aside`.
+        Returns the hosts of the members that did not answer. Before such a member starts again, either install the
+        plugin there or run `tauraft set-aside`.
         """
         told: dict[str, Any] = {"writing": 1}
         while told["writing"]:
@@ -281,7 +283,11 @@ class Administration(Primitives):
             offset += len(piece)
 
     def _begin_backup(self) -> Mapping[str, Any]:
-        """Return the node's first answer about a backup, or the arguments that ask it for one without a leader."""
+        """Ask the node to begin a backup, and return its answer.
+
+        If this is a stale client and there is no leader, return ``{"index": ...}`` with the node's applied index
+        instead. The caller repeats the request with that index, which needs no leader.
+        """
         try:
             if not self._is_stale_and_leaderless():
                 told: Mapping[str, Any] = self._caller.call("begin_backup", {}, None)
@@ -441,7 +447,10 @@ class Cluster(Administration):
 
     @property
     def peer_id(self) -> str:
-        """The identity of the data directory, which its standbys share. Raises ``Shutdown`` before the start."""
+        """The node's peer id, shared by all processes that use its data directory.
+
+        Raises ``Shutdown`` before the start.
+        """
         return self._started().peer_id
 
     @property
@@ -467,8 +476,8 @@ class Cluster(Administration):
         """Start the node, and return once it can serve.
 
         Raises ``NoLeader`` after ``timeout``, and ``PluginMissing`` if this process lacks one of the cluster's plugins.
-        With ``waits_for_plugins``, such a node votes instead, and the start waits until another member serves this
-        process.
+        With ``waits_for_plugins``, a missing plugin is not an error. The node then only votes, and the call returns
+        once this process's requests can be relayed to another member.
         """
         self._caller.waits_for_plugins = waits_for_plugins
         return super().start(timeout)
@@ -578,9 +587,10 @@ class Node:
 
     @property
     def peer_id(self) -> str:
-        """The identity of the data directory.
+        """The node's peer id, which is stored in the data directory.
 
-        Raises ``Shutdown`` before the start. A standby knows the identity once one of its clusters has started.
+        Raises ``Shutdown`` before the start. If another process runs the node, this object learns the peer id when one
+        of its clusters starts.
         """
         peer_id: str = self._started().peer_id
         return peer_id

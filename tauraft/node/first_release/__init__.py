@@ -1,4 +1,4 @@
-"""Loads the state from a disk that the first release (816798e) wrote, so that ``new_cluster`` can continue with it.
+"""Loads the state from a disk that the first release (0.1.0) wrote, so that ``new_cluster`` can continue with it.
 
 Only the released code knows what its log entries do: revisions are counted differently today, and commands refer to
 revisions. That code therefore applies the log itself. Its sources are in the archive beside this module, and run in a
@@ -43,9 +43,9 @@ def read_state(
 ) -> tuple[Machine, MemberRecord, bool]:
     """Apply the whole log on this disk.
 
-    Return the state without sessions, the member record, and whether the last records of the log may be lost.
-    ``snapshots`` is the snapshot directory. ``plugins`` names plugins that are not installed, as MODULE or MODULE:NAME,
-    and ``registry`` must have them too.
+    Return three values: the state with all sessions ended, the member record, and whether records may be missing from
+    the end of the log. ``snapshots`` is the snapshot directory. ``plugins`` names plugins that are not installed, as
+    MODULE or MODULE:NAME, and ``registry`` must have them too.
 
     Raises ``DataDirectoryError`` or ``PluginMissing``.
     """
@@ -116,8 +116,9 @@ def _machine(registry: Registry, facts: dict[str, Any], slices: Iterable[Any]) -
 
 
 def _encoded_anew(tables: Iterable[Table[Any, Any]], slices: Iterable[Any]) -> Iterator[tuple[str, bytes, bytes]]:
-    """Yield the rows as this release encodes them, without fields that have their default. Digests depend on these
-    bytes.
+    """Re-encode the rows in the current format, which omits fields that have their default value.
+
+    Digests are computed from the encoded bytes, so the encoding must be the current one.
     """
     codecs = {table.name: (table.key_codec, table.row_codec) for table in tables}
     for rows in slices:
