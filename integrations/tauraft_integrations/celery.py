@@ -156,7 +156,7 @@ class TauraftScheduler(Scheduler):
                 pass
 
     def _write_down_what_is_sent(self) -> None:
-        """Mark as sent the tasks that were sent just before a shutdown, but are not recorded as sent yet."""
+        """At shutdown, record in the cluster the tasks that were sent but are not yet marked as sent."""
         if self._term is None:
             return
         for name, task_id in self._to_send.items():

@@ -73,7 +73,10 @@ def _later(call: F) -> Callable[..., coordination.CoordinatorResult]:
 
 
 class TauraftLock(locking.Lock):
-    """A tooz lock backed by a tauraft lock. If ``shared`` is None, the lock can be broken but not shared."""
+    """A tooz lock backed by a tauraft lock.
+
+    If ``shared`` is None, the lock has no shared mode, but another process can release it by force (``break_``).
+    """
 
     def __init__(
         self, name: str, exclusive: tauraft.Lock | tauraft.RwMode, shared: tauraft.RwMode | None = None

@@ -211,7 +211,7 @@ class RaftLog:
         return last_term > self.last_term or (last_term == self.last_term and last_index >= self.last_index)
 
     def entries(self, low: Index, high: Index, max_bytes: int) -> Sequence[Entry]:
-        """Return the entries with ``low <= index < high``, or only the first of them.
+        """Return the entries with ``low <= index < high``. The result may stop early, for example at ``max_bytes``.
 
         The result is empty only if the disk is temporarily unreadable. Raise ``Compacted`` if ``low`` is no longer in
         the log.

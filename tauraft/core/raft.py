@@ -237,7 +237,8 @@ class Raft:
     def is_promotable(self) -> bool:
         """Return whether this member may become leader.
 
-        It may not if it is a learner, has been removed, is installing a snapshot, or is barred from voting or leading.
+        The result is False for a learner, a removed member, and a member that is installing a snapshot. It is also
+        False while ``may_vote`` or ``may_lead`` is False.
         """
         return (
             self.may_vote
@@ -463,7 +464,7 @@ class Raft:
         self.log.is_applying_paused = is_paused
 
     def forget_leader(self) -> None:
-        """Treat the current leader as dead, so that this follower stops rejecting candidates on its account."""
+        """Treat the current leader as dead, so that this follower is willing to vote for a candidate immediately."""
         if isinstance(self._state, Follower):
             self._follow(None)
 
@@ -477,11 +478,13 @@ class Raft:
             self._state.report_snapshot(member, ok)
 
     def withhold_from_all_but(self, peer_ids: frozenset[str]) -> None:
-        """Let the leader defer messages to all peers except ``peer_ids``, on which callers are waiting.
+        """Let the leader delay messages to followers in order to batch them. The peers in ``peer_ids`` are exempt.
 
-        The other peers learn of a commit together with their next entries. They get entries and read confirmations
-        immediately only while they are needed for a majority. Deferred messages are sent with the next heartbeat or by
-        ``send_withheld``, which the driver calls soon after ``withholds`` becomes true.
+        Pass the peers on which clients are waiting. Any other follower learns of a commit together with its next
+        entries. It gets entries and read confirmations immediately only while it is needed for a majority.
+
+        Delayed messages are sent with the next heartbeat or by ``send_withheld``. The driver calls that method soon
+        after ``withholds`` becomes true.
         """
         self.prompt_peers = peer_ids
 
@@ -499,7 +502,8 @@ class Raft:
     def signs_of_life(self) -> tuple[Message, ...]:
         """Return heartbeat messages to send while this member is too busy applying entries to read its messages.
 
-        A leader sends heartbeats and its commit index. A follower sends a heartbeat reply that confirms no read.
+        A leader sends heartbeats and its commit index. A follower sends a heartbeat reply, which the leader does not
+        count towards confirming any linearizable read.
         """
         state = self._state
         if isinstance(state, Leader):

@@ -254,7 +254,7 @@ class LanDiscoverer:
 
     @property
     def minimum_s(self) -> float:
-        """The time that formation must wait. It is infinite until a working network was searched for ``SEARCH_S``."""
+        """How long formation must wait: infinite until a search on a working network has run for ``SEARCH_S``."""
         return SEARCH_S if self._has_searched else inf
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:

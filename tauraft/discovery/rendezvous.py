@@ -159,7 +159,7 @@ class RendezvousDiscoverer:
         return MEET_S if self._answers > 1 else inf
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
-        """Do nothing, because each request registers this node and the transport advertises its addresses."""
+        """Do nothing. Each request to the rendezvous already registers this node and its addresses."""
 
     async def withdraw(self) -> None:
         """Do nothing, because the rendezvous forgets this node ``LIFE_S`` after its last request."""

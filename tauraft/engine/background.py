@@ -275,8 +275,8 @@ class AsyncCalls:
     async def in_background(function: Callable[..., Any], *arguments: Any) -> None:
         """Call ``function`` and discard its result.
 
-        A plain function runs on a worker thread, and keeps running there if this task is cancelled. A ``BaseException``
-        of the function's own, such as ``SystemExit``, is raised as a ``RuntimeError``.
+        A plain function runs on a worker thread, and keeps running there if this task is cancelled. If the function
+        raises something that is not an ``Exception``, such as ``SystemExit``, that becomes a ``RuntimeError``.
         """
         if _is(function, inspect.iscoroutinefunction):
             with AsException():
@@ -347,10 +347,11 @@ def _discard(result: object, function: Callable[..., object]) -> None:
 
 
 def _handed_back(result: Any, function: Callable[..., object]) -> Any:
-    """Return the result of ``function`` unchanged, or raise ``TypeError`` if the function's own body has not run.
+    """Return ``result`` unchanged, or raise ``TypeError`` if calling ``function`` did not run the function's body.
 
-    A function that has run may return something lazy. That may be deliberate, and consuming it here could block for ever
-    or have side effects, so it only causes a warning.
+    The body has not run if, for example, the result is a coroutine or a generator. A function that did run may still
+    return a lazy iterator or a context manager. That only causes a warning, because it may be deliberate, and consuming
+    the result here could block forever or have side effects.
     """
     if _is_lazy_context_manager(result) and not _is(function, _wraps_generator):
         _warn_once(_name_of(function), "context manager")
@@ -369,10 +370,10 @@ def _warn_once(function_name: str, kind: str) -> None:
 
 
 def must_have_run(result: Any) -> Any:
-    """Return the result of a user's function, after checking that the call did its work.
+    """Return the result of a user's function, after checking that the call really ran the function's body.
 
-    Raises ``TypeError`` if the result is an awaitable, a generator, or a context manager made from a generator. Its code
-    would run later or never, and not under the hold that protects the call.
+    Raises ``TypeError`` if the result is an awaitable, a generator, or a context manager made from a generator. The
+    body would then run later or never, and without the lock or leadership that was meant to protect it.
     """
     if inspect.isawaitable(result):
         if inspect.iscoroutine(result):
@@ -412,7 +413,10 @@ def _is_lazy_context_manager(value: object) -> bool:
 
 
 def _is_unstarted(value: object) -> bool:
-    """Return whether ``value`` is a generator whose body has not begun. Python 3.11 cannot tell for an async one."""
+    """Return whether ``value`` is a generator that has not started running.
+
+    Python 3.11 does not expose the state of an async generator, so there every async generator counts as unstarted.
+    """
     if inspect.isgenerator(value):
         return _is_generator(value) and inspect.getgeneratorstate(value) == inspect.GEN_CREATED
     return inspect.isasyncgen(value) and not getattr(value, "ag_suspended", False)

@@ -96,7 +96,10 @@ class Waiter:
 
 @cache
 def _future_class() -> type[Any]:
-    """Return a future class that reports its cancellation at once. A done callback would run only later."""
+    """Return an asyncio future class that calls ``on_cancel`` from inside ``cancel``.
+
+    A done callback would be too late, because it runs only in a later iteration of the loop.
+    """
     import asyncio
 
     class ReportingFuture(asyncio.Future[None]):
@@ -319,7 +322,10 @@ def task_number() -> int:
 
 
 async def raise_if_cancelled() -> None:
-    """Raise the cancellation if the running task is in a cancelled scope of trio or anyio. Otherwise do not suspend."""
+    """Raise the cancellation exception if the running task is in a cancelled trio or anyio scope.
+
+    Otherwise return without yielding to the event loop.
+    """
     library = sys.modules.get("trio.lowlevel" if asyncio_loop_here() is None else "anyio.lowlevel")
     check = getattr(library, "checkpoint_if_cancelled", None)  # another thread may still be importing it
     if check is not None:
@@ -358,7 +364,7 @@ def scope_here() -> int:
 
 
 def blocks_here() -> list[Any]:
-    """Return the thread-local list of the holds (``Tenure`` objects) whose ``with`` blocks this thread is inside."""
+    """Return the ``Tenure`` objects (held locks and the like) whose ``with`` blocks this thread is running."""
     blocks: list[Any] | None = getattr(_here, "blocks", None)
     if blocks is None:
         blocks = _here.blocks = []
@@ -407,9 +413,10 @@ class Completions:
             self.dirty.append(mailbox)
 
     def pass_time(self, has_come: Callable[[], bool], timeout: float | None) -> float | None:
-        """Prepare for a thread to block until ``has_come()``, and return how long it may block in real time.
+        """Return the real-time timeout for a thread that is about to block until ``has_come()`` is true.
 
-        Real time passes by itself. An engine that runs in simulated time overrides this to advance its clock.
+        This implementation returns ``timeout`` unchanged. An engine that runs in simulated time overrides the method to
+        advance its simulated clock instead.
         """
         return timeout
 
@@ -668,7 +675,7 @@ class SignalState(OfThisProcess, Awaited):
 
 
 class _SignalOfThreads(SignalState):
-    """A signal that depends on the work of other threads, which takes real time even in a simulation."""
+    """A signal that other threads complete, so waiting for it takes real time even when the clock is simulated."""
 
     __slots__ = ()
 
@@ -677,16 +684,16 @@ class _SignalOfThreads(SignalState):
 
 
 def _taken_from(things: dict[T, None]) -> Iterator[T]:
-    """Remove and yield the keys that ``things`` has now. If threads race, each key is yielded in only one of them."""
+    """Remove and yield the current keys of the dict ``things``. If several threads do this, only one gets each key."""
     for thing in list(things) if things else ():
         if things.pop(thing, False) is None:
             yield thing
 
 
 class Bodies:
-    """Counts the running ``with`` blocks that are cancelled when their hold is lost.
+    """Counts the running ``with`` blocks that must be cancelled if their lock, lease or leadership is lost.
 
-    Any thread may use it. It has no lock, for the reason given in ``Awaited``.
+    Any thread may use the counter. It needs no mutex; the docstring of ``Awaited`` explains why it avoids one.
     """
 
     def __init__(self, post: Post) -> None:
@@ -712,9 +719,10 @@ class Bodies:
 
 
 class Work:
-    """Marks work in progress that this process must report or release before its session ends.
+    """A token for one piece of unfinished work, which the cluster object waits for before it closes its session.
 
-    The work counts as finished when ``ended`` is called or when this object is garbage collected.
+    Such work still has to report a result or release something. It counts as finished when ``ended`` is called or when
+    this token is garbage collected.
     """
 
     __slots__ = ("_of", "number")
@@ -801,7 +809,10 @@ class Feed(Awaited):
         self._wake_takers()
 
     def set_interrupted(self, is_interrupted: bool) -> None:
-        """Set whether waits for an item return at once, even if there is none. Call this on the engine thread."""
+        """Make waits for an item return at once even if the feed is empty, or restore normal waiting.
+
+        Call this on the engine thread.
+        """
         self._is_interrupted = is_interrupted
         if is_interrupted:
             self._wake_takers()
@@ -824,7 +835,10 @@ class Feed(Awaited):
             self._completions.complete(waiter)
 
     def _has_come(self) -> bool:
-        """Return whether a consumer has reason to stop waiting. Another consumer may still take an item first."""
+        """Return whether the feed has an item, has ended or is interrupted, so that a consumer can stop waiting.
+
+        Another consumer may still take the item first.
+        """
         return bool(self._things) or self._error is not None or self._is_interrupted
 
 

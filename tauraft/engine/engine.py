@@ -173,10 +173,12 @@ class Engine:
         self._inbox.append((call, argument))
 
     def post_from_loop(self, call: Call, argument: Any, mailbox: Mailbox, /) -> None:
-        """Queue ``call(argument)`` from a caller's event loop, and batch the wakeup with that loop's other tasks.
+        """Queue ``call(argument)`` from a caller's event loop, so that all tasks of that loop share one engine wakeup.
 
-        The engine is woken at the end of the loop's current iteration, or immediately if the previous answer resumed
-        only one task. Only posts from the same loop rely on the deferred wakeup, because the loop may be stopped before
+        The wakeup is normally deferred to the end of the loop's current iteration. If the engine's previous results
+        resumed only one task, there is nothing to batch, and the engine is woken immediately.
+
+        Posts from other threads and loops do not rely on the deferred wakeup, because this loop may be stopped before
         its iteration ends.
         """
         self._inbox.append((call, argument))
@@ -295,8 +297,8 @@ class Engine:
     def linger(self) -> None:
         """Wait briefly (``LINGER_S``) for the next request from the caller that was just answered.
 
-        Call this when all requests are answered. It waits only if that caller sent its previous request equally fast,
-        and no other caller has used the engine since.
+        Call this when all requests are answered. The engine waits only if that caller's previous request also came
+        promptly after an answer, and no other caller has used the engine since.
         """
         if self._turns or self._loop_clock is not None or not self.completions.have_woken():
             return
@@ -323,15 +325,15 @@ class Engine:
         self._lingers = False
 
     def expect_successor(self) -> None:
-        """Note that the current request needs no answer, so its caller may send another one immediately.
+        """Note that the caller does not wait for the current request, and so may send another one immediately.
 
-        This happens when a loop releases and reacquires a lock, for example. If that caller did so last time, the
-        engine waits up to ``FOLLOWS_S`` for the next request, so that both reach the cluster together.
+        An example is a loop that releases a lock and acquires it again. If the caller sent such a second request last
+        time, the engine waits up to ``FOLLOWS_S`` for it, so that both requests reach the cluster together.
         """
         self._may_be_followed = True
 
     def give_way(self) -> None:
-        """Yield the CPU to another runnable process. Call this when no caller is waiting for the engine's next work."""
+        """Yield the CPU to another runnable process. Call this before work that no caller is waiting for."""
         os.sched_yield()
 
     def at_end_of_turn(self, call: Callable[[], object]) -> None:
@@ -387,7 +389,7 @@ class Engine:
             call(argument)
 
     def _request_flush(self) -> None:
-        """Schedule a round of processing without input, so that deferred callbacks and wake-ups are carried out."""
+        """Make sure that deferred callbacks run and callers are woken soon, even if no new input arrives."""
         if self._turns or self._is_flush_due:
             return
         if self._lane is None:
@@ -447,7 +449,7 @@ class Engine:
             self._lane.add(self._ringer, self._ring)
 
     async def _end_turns(self) -> None:
-        """Wake the callers whose results a task has completed outside the engine's normal rounds of processing."""
+        """Run deferred callbacks and wake callers each time that ``_request_flush`` asks for it, until cancelled."""
         while True:
             await self._flush.wait()
             self._flush = trio.Event()

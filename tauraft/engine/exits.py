@@ -4,11 +4,11 @@ Worker processes forked by ``multiprocessing`` or Celery exit through ``os._exit
 progress, so a cron job could run twice although no process was killed. Each of these libraries has its own exit hook,
 which this module uses.
 
-uWSGI ends Python from one of C's exit handlers, which run in reverse order of their registration. If OpenSSL registered
-its handler later than uWSGI, it cleans up before Python's ``atexit`` runs, and signing or hashing anything after that
-causes a segmentation fault. That is the order in uWSGI 2.0.21. In 2.0.31 it is the order only if OpenSSL is first used
-after the application was loaded. This module therefore registers a handler after OpenSSL's, and withdraws it if Python
-ends first, because calling into a finalized interpreter would crash too.
+uWSGI shuts Python down from a C ``atexit`` handler, and such handlers run in reverse order of registration. If OpenSSL
+registered its handler later than uWSGI, it cleans up before Python's ``atexit`` runs, and signing or hashing anything
+after that causes a segmentation fault. This happens with uWSGI 2.0.21. With 2.0.31 it happens only if OpenSSL is first
+used after the application was loaded. This module therefore registers a handler after OpenSSL's, and cancels that
+handler if Python shuts down first, because calling into a finalized interpreter would crash too.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Turns whatever a user's background function raises into an ``Exception``, unless it is meant for the whole task.
+"""Converts a ``SystemExit`` or other ``BaseException`` from a user's background function into a normal exception.
 
-No caller waits for background work. A ``SystemExit``, a stray ``CancelledError`` or another ``BaseException`` from it
-would end a task or thread without a report, or stop the application's event loop. A real cancellation, Ctrl-C and the
-exceptions of signal handlers are not failures of the function, so they pass.
+No caller waits for background work. Without the conversion, a ``SystemExit`` or a stray ``CancelledError`` would
+silently end a task or thread, or stop the application's event loop. A real cancellation, Ctrl-C and exceptions from
+signal handlers are not failures of the function, so they propagate unchanged.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from types import TracebackType
 
 
 class AsException:
-    """A context manager that raises a ``BaseException`` of its block as a ``RuntimeError``.
+    """A context manager that re-raises a ``SystemExit`` or similar ``BaseException`` as a ``RuntimeError``.
 
-    Pass ``in_worker_thread`` where nothing can cancel or interrupt the block, so that every exception is its own.
+    Cancellations and interrupts from outside the block propagate unchanged. In a worker thread there are none, so pass
+    ``in_worker_thread`` there to convert those exception types too.
     """
 
     def __init__(self, *, in_worker_thread: bool = False) -> None:
@@ -80,7 +81,10 @@ def _is_in_trio_task() -> bool:
 
 
 def _is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether the traceback has a signal handler, which is called with the frame that it interrupted."""
+    """Return whether ``error`` was raised inside a signal handler.
+
+    A handler is recognized in the traceback because it receives the frame that it interrupted as an argument.
+    """
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     return any(
         argument is interrupted

@@ -1,8 +1,8 @@
-"""A fast path that handles busy sockets, callers' posts and the end of a turn with callbacks instead of trio tasks.
+"""A fast path in the engine's event loop, which handles socket data and callers' requests without waking a trio task.
 
 Waking a task for a message takes one iteration of trio's loop, which costs as much as handling most messages. So while
-trio has nothing to run, the *lane* polls in its place, both its own file descriptors and trio's. An event on one of its
-own descriptors is handled by a direct call. As soon as trio has something to do, trio continues as usual.
+trio has nothing to run, this fast path (the *lane*) polls both its own file descriptors and trio's. An event on one of
+the lane's descriptors is handled by a direct call. As soon as trio has something to do, trio continues as usual.
 
 - A callback is short and never waits. It leaves longer work to a task, which it wakes.
 - Callbacks run on the loop's thread between tasks, so ``trio.lowlevel.current_task`` does not work in them.

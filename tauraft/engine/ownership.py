@@ -1,7 +1,8 @@
-"""Decides which acquisition a call such as ``lock.release()`` refers to, when tasks or threads share the handle.
+"""Decides what a call such as ``lock.release()`` releases when several tasks or threads share one lock object.
 
-A caller must never release what another running task or thread acquired. But ``asyncio.wait_for``, ``shield`` and
-``gather`` run a coroutine in a helper task. So a call belongs to the task that made it, whichever task runs it.
+A caller must never release what another running task or thread acquired. However, ``asyncio.wait_for``, ``shield`` and
+``gather`` run a coroutine in a helper task. A call therefore belongs to the task that called the method, even if
+another task runs the resulting coroutine.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ _callers: Final[dict[int, int]] = {}  # for each helper task that is running a c
 
 
 class Acquisitions(Generic[T]):
-    """Records what was acquired through one handle, and by which task or thread. Any thread may use it.
+    """Records which task or thread owns each acquisition of one handle, such as a lock object. It is thread-safe.
 
     Decorate the handle's methods that acquire and release with ``AsyncHere.remembers_caller``, and begin each of them
     with ``caller(AsyncHere.scope())``. Call ``add`` when an acquire has succeeded, and ``discard`` when the acquisition
-    is over. To release, look for it with ``own``, and then with ``orphan``.
+    is over. To find the acquisition to release, try ``own`` first and then ``orphan``.
     """
 
     __slots__ = ("_scopes",)
@@ -35,11 +36,11 @@ class Acquisitions(Generic[T]):
 
     @staticmethod
     def caller(scope: int) -> int:
-        """Return the task or thread that made the call which ``scope`` is running."""
+        """Return the task on whose behalf the helper task ``scope`` runs, or ``scope`` itself if it is no helper."""
         return _callers.get(scope, scope)
 
     def add(self, acquired: T, *owners: int) -> None:
-        """Record ``acquired``. Its ``owners`` are the task or thread that made the call, and the one that ran it."""
+        """Record an acquisition. ``owners`` are the calling task or thread and any helper task that ran the call."""
         self._scopes[acquired] = owners
 
     def discard(self, acquired: T) -> None:
@@ -53,13 +54,14 @@ class Acquisitions(Generic[T]):
     def orphan(self) -> T | None:
         """Return the oldest acquisition whose owners have all finished, or None.
 
-        Choosing the oldest keeps a late release of a lost lock from releasing a newer acquisition instead.
+        A lock may have been lost and then acquired again. A late ``release`` call is then meant for the older
+        acquisition, and must not release the newer one.
         """
         return next((one for one, owners in list(self._scopes.items()) if all(map(has_ended, owners))), None)
 
 
 class RemembersCaller:
-    """Wraps an async method, and notes the current task when the method is called, before its coroutine starts."""
+    """Wraps an async method to record which task called it, because another task may run the resulting coroutine."""
 
     def __init__(self, method: Callable[..., Any]) -> None:
         self.__wrapped__ = method
@@ -69,7 +71,10 @@ class RemembersCaller:
 
 
 class _BoundMethod(partial[Any]):
-    """A ``partial``, unlike a plain wrapper, still counts as a coroutine function for ``inspect``."""
+    """A bound async method that records the task that calls it.
+
+    It subclasses ``partial`` so that ``inspect`` still recognizes it as a coroutine function.
+    """
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         here = scope_here()

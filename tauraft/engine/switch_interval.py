@@ -1,7 +1,8 @@
 """Lowers the interpreter's switch interval while cluster objects run, and restores the application's value afterwards.
 
-A thread that wants the GIL waits this long for a busy one. With Python's default of 5 ms, a put beside a busy thread
-takes 6 to 44 ms instead of 1 to 4, because the engine needs the GIL several times for each call.
+The switch interval is how long a thread waits for the GIL before a busy thread is made to release it. With Python's
+default of 5 ms, a busy thread makes a ``kv.put`` take 6 to 44 ms instead of 1 to 4, because the engine needs the GIL
+several times for each call.
 
 The setting belongs to the application. It is never raised above the application's value, a value that the application
 sets meanwhile is left alone, and a forked child begins with the application's value.
@@ -17,7 +18,7 @@ from tauraft import forks
 _guard = threading.RLock()  # reentrant, because a signal handler may close a cluster at any line
 _wanted: dict[int, float] = {}  # by the id of the cluster object's caller
 _theirs = 0.0  # the application's value
-_ours: float | None = None  # what this module has set last, while it wants anything
+_ours: float | None = None  # the value that this module set last, or None while no user needs a lower interval
 
 
 def lower(user: object, seconds: float) -> None:
@@ -31,7 +32,7 @@ def lower(user: object, seconds: float) -> None:
 
 
 def restore(user: object) -> None:
-    """Undo ``lower`` for this user. It does nothing if ``lower`` was not called."""
+    """Undo an earlier ``lower(user, ...)``. Do nothing if there was no such call."""
     with _guard:
         if _wanted.pop(id(user), None) is not None:
             _raise_again()

@@ -357,11 +357,13 @@ def _author(situation: Situation, reports: list[PeerReport]) -> str:
 
 
 def _rival(situation: Situation, reports: list[PeerReport]) -> str | None:
-    """Return another would-be founder to which this node should defer, or None.
+    """Return another node that also intends to found the cluster and to which this node should defer, or None.
 
-    Without this rule, two would-be founders would wait for each other's agreement forever. That can happen if nodes
-    have different bootstrap windows, so that one considers another late that does not consider itself late. The node to
-    which more peers defer founds the cluster. In a tie, the lower peer id wins once the window is over.
+    Without this rule, two such nodes would wait for each other's agreement forever. That can happen if their bootstrap
+    timeouts differ, so that they disagree about whether one of them started too late to be the founder.
+
+    The node to which more peers defer founds the cluster. In a tie, the lower peer id wins once the bootstrap timeout
+    has passed.
     """
     words = Counter(report.defers_to for report in reports)
     own = words[situation.peer_id]

@@ -85,7 +85,7 @@ class Membership(Protocol):
 
     def leader(self) -> KnownPeer | None: ...
     async def is_pristine(self) -> bool | None:
-        """Return whether the cluster has never been written to, or None if no majority confirms that it is live."""
+        """Return whether the cluster has never been written to, or None if no majority is reachable to confirm it."""
 
     async def join(
         self, request: messages.JoinRequest
@@ -210,16 +210,16 @@ class Formation:
         return answer.report if isinstance(answer, messages.HelloAnswer) else None
 
     def is_of_another_cluster(self, report: PeerReport) -> bool:
-        """Return whether ``report`` comes from a member of another cluster, or from a node that has left this one."""
+        """Return whether ``report`` comes from a member of another cluster, or from a node that left our cluster."""
         own = None if self._genesis is None else self._genesis.cluster_id
         return own is not None and (
             report.cluster_id not in (None, own) or own in [one.cluster_id for one in report.dissolved]
         )
 
     async def ask_again(self, known: Sequence[KnownPeer]) -> tuple[messages.MemberAddresses, ...]:
-        """Ask this node's former cluster to admit it again, in case it was removed.
+        """Ask this node's cluster to admit the node again, in case the node was removed from the membership.
 
-        Return the cluster's members if the node is now a member, or still was one. Otherwise return an empty tuple.
+        Return the cluster's members if the node is a member afterwards, and an empty tuple otherwise.
         """
         genesis = self._genesis
         for peer in known:
@@ -316,7 +316,7 @@ class Formation:
                     scope.deadline += lost_s
 
     def _active_age_s(self) -> float:
-        """Return the age of this process, excluding the time during which it was not scheduled."""
+        """Return the seconds since this process started, excluding the time that it was paused or starved of CPU."""
         return self._age_s() - self._lost_s
 
     def _found(self, found: Found) -> None:
@@ -354,10 +354,10 @@ class Formation:
             pause_s = max(min(pause_s * 1.2, SLOWEST_ROUND_S), self._least_round_s())
 
     def _is_alone_for_good(self) -> bool:
-        """Return whether the bootstrap window has passed without an answer from any node that has the same key.
+        """Return whether the bootstrap timeout has passed without an answer from any node with the same shared key.
 
-        One address that leads to a node with a different key is no reason to give up. While other peers exist or may
-        still appear, that address merely counts as unresponsive.
+        The node does not give up just because one address leads to a node with a different key. As long as other peers
+        exist or may still appear, that address only counts as unresponsive.
         """
         return (
             self._searches
@@ -553,8 +553,8 @@ class Formation:
     async def _greet_new(self) -> None:
         """Keep sending Hellos to the peers that have never answered.
 
-        This runs separately from the rounds, so that waiting for unresponsive peers does not make the others look
-        silent.
+        This runs in its own task. Waiting for these peers would otherwise delay the regular exchange with the
+        responsive peers, which would then appear to have gone silent.
         """
         pause_s, at_once = ROUND_S, GREETINGS_AT_ONCE
         while True:
@@ -586,7 +586,10 @@ class Formation:
         return self._defers_to, self._genesis is None, frozenset(self._met())
 
     def _met(self) -> dict[str, _Peer]:
-        """Return the peers that certainly exist. Only these count as founders and are reported to other nodes."""
+        """Return the peers that are known to exist, as opposed to those that only a discoverer has reported.
+
+        Only these peers count as founders and are reported to other nodes.
+        """
         return {peer_id: peer for peer_id, peer in sorted(self._peers.items()) if peer.was_met}
 
     async def _hello(self, peer_id: str | None, addresses: tuple[str, ...]) -> None:
@@ -754,9 +757,10 @@ class Formation:
         peer.agreed_rounds = peer.agreed_rounds + 1 if theirs == ours else 0
 
     def _may_know(self, peer_id: str) -> bool:
-        """Return whether this node may store state about ``peer_id``.
+        """Return whether ``peer_id`` is already tracked, or may be added to the peers that this node tracks.
 
-        Once a cluster exists, new peers simply join it and need not be remembered.
+        The number of tracked peers is limited. None is added once a cluster exists, because new peers then simply join
+        it.
         """
         return peer_id in self._peers or (self._genesis is None and len(self._peers) < MAX_MET)
 

@@ -313,7 +313,7 @@ class Context(Protocol):
         """Return another state machine for read-only access. It must be listed in this class's ``reads=``."""
 
     def is_held(self, token: int) -> bool:
-        """Return whether this fencing token belongs to a lock or other hold that is still held, in any plugin.
+        """Return whether the lock, permit or leadership with this fencing token is still held, in any plugin.
 
         This asks the active state machines that inherit from ``tauraft.fsm.holds.IssuesTokens``.
         """
@@ -527,8 +527,7 @@ def _check_names(cls: type[FSM]) -> None:
 
 
 def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
-    """Raise ``TypeError`` if the class inherits from an FSM with another name, or inherits another version's
-    ``upgrade``.
+    """Raise ``TypeError`` if the class subclasses a differently named FSM, or inherits another version's ``upgrade``.
 
     In the first case the inherited handlers would be for the other FSM's commands. In the second, the inherited method
     would migrate rows to the wrong version.
@@ -576,7 +575,10 @@ def _tables_of(cls: type[FSM]) -> dict[str, tuple[Any, Any]]:
 
 
 def _checked(schema: Schema) -> Schema:
-    """Return ``schema``. If it uses a type that is new in cluster level 3, first check the types of its defaults."""
+    """Return ``schema``, or raise ``TypeError`` if the default value of a field does not have the field's type.
+
+    Only schemas that use a type introduced in cluster level 3 are checked.
+    """
     if schema.traits & SINCE_LEVEL_3:
         codec_of(schema)
     return schema
@@ -680,10 +682,10 @@ def why_not_both(one: type[Message[Any]], other: type[Message[Any]]) -> str:
 
 
 def _marked(cls: type) -> dict[str, tuple[Callable[..., Any], tuple[Any, ...], type]]:
-    """Collect the handlers of a class, as a map from method name to (function, decorator marks, defining class).
+    """Collect the handlers of a class, as a map from method name to (function, marks, defining class).
 
-    An undecorated override inherits the marks of the method that it replaces. Setting the name to None removes the
-    handler.
+    The *marks* are what decorators such as ``@applies`` have recorded on the function. An undecorated override inherits
+    the marks of the method that it replaces. A subclass removes a handler by setting its name to None.
     """
     found: dict[str, tuple[Callable[..., Any], tuple[Any, ...], type]] = {}
     for owner in reversed(cls.__mro__):

@@ -23,7 +23,7 @@ def own_tables(fsm: FSM) -> dict[str, Table[Any, Any]]:
 
 
 def use_table(fsm: FSM, name: str, table: Table[Any, Any]) -> None:
-    """Make ``table`` the state machine's table of that name."""
+    """Install ``table`` as the attribute ``name`` of the state machine ``fsm``."""
     own_tables(fsm)[name] = vars(fsm)[name] = table
 
 
@@ -33,7 +33,11 @@ def watch_assignments(fsm: FSM) -> None:
 
 
 def check_assignment(fsm: FSM, name: str, value: Any) -> None:
-    """Refuse to replace a table, and warn once for each other attribute that a running state machine sets."""
+    """Check an assignment to an attribute of a running state machine.
+
+    Raise ``AttributeError`` if it would replace a table. For any other attribute, log one warning, because the value is
+    not replicated.
+    """
     kind, table = type(fsm), own_tables(fsm).get(name)
     if table is not None and value is not table and not BELOW_LEVEL_3.get():
         raise AttributeError(

@@ -23,9 +23,10 @@ Unpack: TypeAlias = Callable[[Sequence[Any]], Sequence[Any]]
 
 
 def batch_decoder(schema: Schema, *, freezes: bool = False) -> Callable[[Sequence[bytes]], Sequence[Any]]:
-    """Return a function that decodes a batch of stored values. See ``codec_of`` for ``freezes``.
+    """Return a function that decodes a batch of stored values. ``freezes`` is passed to ``codec_of``.
 
-    The function raises ``CodecError`` if a value is invalid, or if the plugin's code changes it while it is read.
+    The function raises ``CodecError`` if a value is invalid, or if plugin code such as a ``__post_init__`` changes a
+    value during decoding.
     """
     codec = codec_of(schema, freezes=freezes)
     decode = _verifying(codec) if schema.traits & (MAY_ALTER | HAS_CUSTOM) else codec.decode

@@ -1,11 +1,11 @@
-"""Checks and encodes many keys or rows of one type at once, for large commands and for the digest.
+"""Checks and encodes many keys or rows of one type at once, for bulk writes and for hashing the state.
 
 A batch of dataclasses or tuples is split into one column per field, and the types in a column are checked together. This
 takes a third of the time of handling each value, and gives equal bytes.
 
-It covers only *plain* values, which are stored as they are: scalars of msgpack's own types, literals, tuples of those,
-and a dataclass of those that runs no code of its own. The caller must pass any other batch to the type's own codec, which
-converts each value or explains what is wrong with it.
+This module handles only *plain* values, which need no conversion. These are msgpack's own scalar types, literals, and
+tuples of both. A dataclass with such fields is plain too, if creating it runs no custom code. The caller must pass any
+other batch to the type's own codec, which converts each value or explains what is wrong with it.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ Column: TypeAlias = Sequence[Any]
 
 
 def encode_plain(schema: Schema, values: Column) -> Iterator[bytes] | None:
-    """Return the bytes of each of ``values``, or None unless all of them are plain and have exactly this type.
+    """Return an iterator over the encoded ``values``, or None if any value needs conversion or mismatches ``schema``.
 
-    The bytes are made on demand, because the values may be large. The iterator raises ``UnicodeEncodeError`` for a
-    string with a lone surrogate.
+    Values are encoded lazily, because they may be large. The iterator raises ``UnicodeEncodeError`` for a string with a
+    lone surrogate.
     """
     packed = _packer(schema)(values) if values else ()
     return None if packed is None else map(msgpack.Packer().pack, packed)
@@ -69,9 +69,10 @@ def _record_packer(schema: Record) -> Callable[[Column], Column | None]:
 
 
 def _has_default(column: Column, default: Any) -> bool | None:
-    """Check a column of values against its encoded ``default``.
+    """Compare all values of one field with that field's encoded ``default``.
 
-    Return True if all values equal it, False if none does, and None if only some do.
+    Return True if all values equal the default, and False if none does. Return None if only some do, or if comparing
+    cannot decide it.
     """
     if default == []:
         default = ()

@@ -2,11 +2,10 @@
 
 ``compile_codec(hint)`` builds the functions for a type once. Both directions are strict: a value of another type is
 refused and not converted, so a bool is not an int. Packing also accepts an int as a float, a list as a tuple, and any
-mapping or set. Packing raises ``TypeError``, which is the caller's mistake. Unpacking raises ``CodecError``, which is the
-sender's.
+mapping or set. A value that cannot be packed raises ``TypeError``. Data that cannot be unpacked raises ``CodecError``.
 
-Mappings and sets are stored in a canonical order, so that their bytes do not depend on hashes or on the order in which
-they were filled. The stored forms of scalars, unions and dataclasses are described in their own modules.
+Mappings and sets are stored in a canonical order, so that their bytes depend neither on hashes nor on insertion order.
+The stored forms of scalars, unions and dataclasses are described in their own modules.
 
 Decoding only produces the types of the schema. There is no pickle, no extension type, and no class named by the sender.
 """
@@ -247,7 +246,10 @@ def _mapping_as_pairs(schema: Map, key: ValueCodec, item: ValueCodec, freezes: b
 
 
 def _canonical(packed: Any) -> tuple[Any, ...]:
-    """Return a sort key for any packed value. It uses the stored form, so no change to a class can alter the order."""
+    """Return a sort key for any packed value, which gives mappings and sets their canonical order.
+
+    The key depends only on the stored form, so changing a class's comparison methods cannot change the order.
+    """
     kind = type(packed)
     if kind is list:
         return "list", [_canonical(item) for item in packed]

@@ -1,4 +1,4 @@
-"""Decides whether two descriptions of a plugin give stored data the same meaning.
+"""Checks whether a changed plugin schema still reads the stored data correctly.
 
 A *description* is a schema as plain data, without Python classes, so that the cluster can store it. It has everything that
 determines how bytes are read: field names, their order, their defaults, and the names and values of enum members.
@@ -14,8 +14,9 @@ Each node is a list that begins with its kind:
 Values and defaults are encoded as msgpack, and a field without a default has None. Replicas merge descriptions while they
 apply the log, so this format and the result of ``merge`` change only with a cluster level.
 
-Two packages of one version may differ by additions, because they run side by side during a rolling upgrade; see ``merge``.
-A new version must be able to read everything that the old one could store; see ``check_readable``.
+Two releases of a plugin's package can have the same state machine version, and run side by side during a rolling
+upgrade. Their schemas may differ only by additions; see ``merge``. A new state machine version must be able to read
+everything that the old one could store; see ``check_readable``.
 """
 
 from __future__ import annotations
@@ -82,19 +83,23 @@ def describe_message(schema: Record) -> Node:
 
 
 def merge(stored: Node, new: Node, path: str) -> Node:
-    """Return a description that has the additions of both. Raises ``Incompatible`` if they contradict each other."""
+    """Merge two descriptions of one type, keeping the fields and enum members that either of them adds.
+
+    Raises ``Incompatible`` if the descriptions contradict each other.
+    """
     return _Comparison(may_lack=True).merge(stored, new, path)
 
 
 def check_readable(stored: Node, new: Node, path: str) -> None:
-    """Raise ``Incompatible`` unless every value of the type ``stored`` has the same meaning when it is read as ``new``."""
+    """Raise ``Incompatible`` unless all data written with the type ``stored`` is read correctly as the type ``new``."""
     _Comparison(may_lack=False).merge(stored, new, path)
 
 
 class _Comparison:
     """Compares a stored schema with a new one, field by field.
 
-    With ``may_lack``, the new schema may omit fields and enum members that were added to the stored one.
+    With ``may_lack``, it is not an error if the stored schema has additional fields or enum members, which the new
+    schema does not know.
     """
 
     def __init__(self, *, may_lack: bool) -> None:
@@ -225,7 +230,7 @@ def _label(node: Node) -> str:
 
 
 def _forms(node: Node) -> set[str]:
-    """Return the names of the msgpack types as which values of this description are stored."""
+    """Return the names of the msgpack types, such as "int" or "list", that values of the type ``node`` encode to."""
     match node:
         case ["scalar", name]:
             return {STORED_AS.get(name) or name}

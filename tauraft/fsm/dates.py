@@ -1,7 +1,8 @@
 """The standard ``date`` and ``datetime`` classes, even if this module is first imported while freezegun is active.
 
-freezegun replaces both classes with subclasses, and a module that it was told to ignore keeps whichever it imported.
-Schemas compare classes by identity, and decoded rows must not depend on when a module was imported.
+freezegun replaces both classes with subclasses. It does not restore them in the modules on its ignore list, so such a
+module keeps the subclasses if it was imported while time was frozen. Schemas compare classes by identity, and decoded
+rows must not depend on when a module was imported.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Finds declarations that earlier releases accepted although they lose or corrupt data.
+"""Finds *flaws*: declarations in a plugin that can lose or corrupt data, but that older tauraft versions accepted.
 
-These cannot be refused when the class is defined, because a cluster may already run the plugin and needs it to open its
-data. Instead, a cluster does not activate a version that has a flaw, and warns about one that is already active.
+A flaw cannot be rejected when the class is defined, because a cluster may already run the plugin and need it to open
+its data. Instead, a cluster refuses to activate a plugin version that has a flaw, and logs a warning if such a version
+is already active.
 """
 
 from __future__ import annotations

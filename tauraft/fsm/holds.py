@@ -31,10 +31,11 @@ ENDS_IN_PORTIONS: Final = 2  # below this cluster level, a ``@session_ended`` ha
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """The answer to a command that acquires holds.
+    """The answer to a command that acquires locks, permits or similar resources.
 
-    ``tokens`` has one fencing token for each resource that was asked for, in the same order. Set ``waited`` if the
-    caller had to wait for the grant: a hold with a ttl must then be confirmed before the caller relies on it.
+    ``tokens`` has one fencing token for each requested resource, in the order of the request. Set ``waited`` if the
+    caller had to wait for the grant. If the grant has a ttl, the caller must then confirm that it is still valid before
+    relying on it.
     """
 
     tokens: tuple[int, ...]
@@ -57,14 +58,14 @@ class QueuePosition:
 
 
 class WouldWait(Refused):
-    """Refuses a command that would have to wait although its caller asked not to.
+    """Raised by a handler when a command would have to wait, but its caller asked not to wait.
 
     Raise it as ``WouldWait("would-wait", message)``. The helpers in ``tauraft.holds`` turn it into ``WaitTimeout``.
     """
 
 
 class IssuesTokens:
-    """A mixin for a state machine whose tokens ``cluster.fenced(token)`` and ``CheckHold(token)`` should accept.
+    """A mixin that makes a state machine's fencing tokens valid for ``cluster.fenced(token)`` and ``CheckHold(token)``.
 
         class Seats(IssuesTokens, FSM, name="acme.seats", version=1):
             tokens: Table[int, str]
@@ -73,10 +74,12 @@ class IssuesTokens:
                 return token in self.tokens
 
     Take every token from ``context.new_revision()``. Revisions are unique in a namespace, so no token of yours can be
-    mistaken for another plugin's. With a counter of your own, you would vouch for the stale tokens of other plugins.
+    mistaken for another plugin's. With a counter of your own, one of your tokens could equal another plugin's expired
+    token, which would then be accepted.
 
-    The mixin changes what log entries do, so it is part of the plugin's digest: to add it to a plugin that a cluster
-    already runs, make a new version. It takes effect from cluster level 3 on.
+    The mixin changes what log entries do, so it is part of the digest with which members compare their plugins. To add
+    it to a plugin that a cluster already runs, make a new version of the state machine. The mixin takes effect from
+    cluster level 3 on.
     """
 
     def __init_subclass__(cls, **options: Any) -> None:

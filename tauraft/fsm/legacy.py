@@ -1,12 +1,13 @@
-"""Tells codecs and state machines to behave as the releases before level 3 did.
+"""Tells codecs and state machines to reproduce old failures while the cluster level is below 3.
 
-Those releases failed on some values of types that they had accepted, such as a tuple in a ``Sequence[int] | None``. The
-command then failed, and that outcome is part of the cluster's history: an old log must replay to the same state, and
-members of an old release must agree with ours during a rolling upgrade. So while a cluster is below level 3, the code
-that admits and applies its commands sets ``BELOW_LEVEL_3``, and those few cases fail as they used to.
+The *cluster level* is the version of the log's semantics that all members support. Before level 3, tauraft failed on
+some values of supported types, such as a tuple in a ``Sequence[int] | None``. The command then failed, and that outcome
+is part of the cluster's history. An old log must replay to the same state, and old and new members must agree during a
+rolling upgrade. Below level 3, the code that admits and applies commands therefore sets ``BELOW_LEVEL_3``, and those
+few cases still fail.
 
-This is a context variable and not a parameter because handlers reach codecs through their tables and their context.
-Only the rare cases read it. Snapshots, watches and clients never set it.
+This is a context variable and not a parameter, because handlers reach codecs through their tables and their context.
+Only those rare cases read it. Snapshots, watches and clients never set it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Builds the contents of tables from encoded rows, for ``TableSet.adopt``.
 
 Loading only uses the tables' codecs and does not change the tables, so it is safe in any thread. Every row is decoded
-here, so a row that its class refuses stops the load and can never surface in a handler.
+here, so an invalid row fails the load instead of failing later in a handler.
 """
 
 from __future__ import annotations
@@ -55,9 +55,10 @@ class RowLoader:
         self._sizes[name] += rows_size(keys, rows, table.is_flat)
 
     def finish(self) -> LoadedRows:
-        """Sort the keys of each table, and return the result.
+        """Sort the keys of each table, and return the loaded rows.
 
-        Keys that arrive in order take about 50 ms per million. Inserting each into a sorted map would take 2 s.
+        Sorting a million keys that are already in order takes about 50 ms. Inserting them one by one into a sorted map
+        would take 2 s.
         """
         for name, rows in self._rows.items():
             self._rows[name] = SortedDict(rows)

@@ -49,7 +49,10 @@ def unpack_bytes(data: bytes) -> Any:
 
 
 def limit_elements(data: bytes, most: int = MAX_ELEMENTS) -> None:
-    """Raise ``CodecError`` if ``data`` holds more than ``most`` values at all depths, without building any of them."""
+    """Raise ``CodecError`` if the msgpack ``data`` holds more than ``most`` values, counting nested ones.
+
+    The values are counted without being decoded.
+    """
     if len(data) <= most:
         return  # each value has at least one byte
     place, left, counted = 0, 1, 1

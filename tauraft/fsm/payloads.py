@@ -23,7 +23,10 @@ from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES
 
 @lru_cache(maxsize=4096)
 def _packer(kind: Any) -> tuple[str, str, Callable[[Any], Any], bool]:
-    """Return a message's state machine name, tag and encoder, and whether user code may alter it during decoding."""
+    """Return (state machine name, tag, encoder, may_alter) for the message class ``kind``.
+
+    ``may_alter`` is True if decoding runs user code, such as a ``__post_init__``, that could change the fields.
+    """
     if not isinstance(getattr(kind, "fsm", None), str) or not isinstance(kind.tag, str):
         raise TypeError(
             f"{kind.__name__} cannot be sent: it must subclass Command or Query with fsm=..., and have no field named "
@@ -39,10 +42,10 @@ def _answers(kind: Any) -> ValueCodec:
 
 
 def encode_message(message: Message[Any]) -> bytes:
-    """Return the payload of a message.
+    """Encode a command or query, and return its payload.
 
-    Raises ``TypeError`` if a field does not have its declared type, or if the handler would get other values than the
-    sender has. Raises ``TooLarge`` if the message does not fit into a command.
+    Raises ``TypeError`` if a field does not have its declared type, or if decoding would change a field's value. Raises
+    ``TooLarge`` if the payload exceeds ``MAX_COMMAND_BYTES``.
     """
     kind: Any = type(message)
     fsm, tag, pack, may_alter = _packer(kind)
@@ -62,7 +65,7 @@ def encode_message(message: Message[Any]) -> bytes:
 
 
 def _check_arrives_unchanged(kind: type, fields: dict[str, Any]) -> None:
-    """Decode the message as a replica will, which runs its ``__post_init__`` again, and compare the result."""
+    """Raise ``TypeError`` if decoding would change the message's fields, because it runs ``__post_init__`` again."""
     codec = message_codec(kind)
     remedy = "make __post_init__ idempotent, or convert the value before creating the message; nothing was sent"
     try:
@@ -99,16 +102,19 @@ def _plainly(value: Any) -> Any:
 
 
 def encode_answer(message: Message[Any], value: Any) -> bytes:
-    """Return the bytes of an answer. Raises ``TypeError`` if it does not have the declared type, and ``TooLarge``."""
+    """Encode ``value`` as the answer to ``message``.
+
+    Raises ``TypeError`` if the value does not have the declared type, and ``TooLarge`` if it exceeds the size limit.
+    """
     kind: Any = type(message)
     data = pack_bytes(_answers(kind).pack(value))
     return data if len(data) <= MAX_ANSWER_BYTES else check_answer(data)
 
 
 def check_answer(data: bytes) -> bytes:
-    """Return ``data``, or raise ``TooLarge`` if the answer does not fit into a message.
+    """Return the encoded answer ``data``, or raise ``TooLarge`` if it exceeds ``MAX_ANSWER_BYTES``.
 
-    It must be refused when it is made, because once it is stored it could never be sent (SAFETY 38).
+    The check must precede storing the answer, because an oversized answer could never be sent (SAFETY 38).
     """
     if len(data) > MAX_ANSWER_BYTES:
         raise errors.TooLarge(
@@ -118,6 +124,9 @@ def check_answer(data: bytes) -> bytes:
 
 
 def decode_answer(message: Message[Any], data: bytes) -> Any:
-    """Decode an answer. Raises ``CodecError`` if another version of the plugin answered with another type."""
+    """Decode the answer to ``message``. Raises ``CodecError`` if the answer does not have the declared type.
+
+    That can happen if the replica runs a different version of the plugin.
+    """
     kind: Any = type(message)
     return _answers(kind).unpack(unpack_bytes(data))

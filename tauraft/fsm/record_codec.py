@@ -34,7 +34,7 @@ from tauraft.fsm.schema import (
 )
 from tauraft.fsm.value_codec import ValueCodec
 
-REQUIRED: Final[Any] = object()  # in place of the packed default of a field that must always be sent
+REQUIRED: Final[Any] = object()  # stands in for the default of a field that is never omitted
 _UNCONVERTED: Final = (type(None), bool, int, float, str, bytes)
 _COMPARED_DIRECTLY: Final = (type(None), bool, int, str, bytes)
 
@@ -42,8 +42,9 @@ _COMPARED_DIRECTLY: Final = (type(None), bool, int, str, bytes)
 def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
     """Return the field's encoded default value, or ``REQUIRED`` if it has no default that can be encoded.
 
-    By default this applies the encoding rules of release 0.3.0 (cluster level 2). A field whose default that release
-    could not encode was always written out, and must still be, so that the stored bytes do not change.
+    Unless ``level`` is passed, this uses the encoding rules of tauraft 0.3.0 (cluster level 2). If that version could
+    not encode a default, it never omitted the field. The field must still be written, so that the stored bytes do not
+    change.
     """
     if not field.has_default:
         return REQUIRED
@@ -272,8 +273,8 @@ def unconverted_classes(schema: Schema) -> frozenset[type]:
 def _comparer(default: Any) -> Function | None:
     """Return a function that checks whether a value would be encoded exactly like ``default``.
 
-    Return None if comparing the type and the value is enough. It is not enough for floats and containers, where equal
-    values can have different encodings (0.0 == -0.0, [1] == [True]).
+    Return None if the caller can simply compare types and use ``==``. That does not work for floats and containers,
+    where equal values can have different encodings (0.0 == -0.0, [1] == [True]).
     """
     if default is REQUIRED or type(default) in _COMPARED_DIRECTLY:
         return None

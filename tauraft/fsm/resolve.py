@@ -94,7 +94,7 @@ def register_type(
 
 
 def registered(cls: type) -> Custom | None:
-    """Return the schema of the class, or of its nearest base class, that was given to ``register_type``."""
+    """Return the schema that ``register_type`` recorded for ``cls`` or its nearest registered base class, or None."""
     return next((_REGISTERED[base] for base in cls.__mro__ if base in _REGISTERED), None) if _REGISTERED else None
 
 
@@ -192,7 +192,10 @@ def _compares_by_fields(record: Record) -> bool:
 
 
 def has_order(schema: Schema) -> bool:
-    """Check whether the type can be a table's key: any two values compare, and equal values have equal bytes."""
+    """Return whether the type can be a table's key.
+
+    Any two values must be comparable with ``<``, and equal values must encode to the same bytes.
+    """
     match schema:
         case Scalar():
             return schema.name not in ("None", "float", "Decimal")
@@ -295,7 +298,10 @@ def _field(kind: type, field: dataclasses.Field[Any], bindings: Mapping[Any, Any
 
 
 def _is_constant(factory: Any) -> bool:
-    """Check that a ``default_factory`` returns the same value in every process. A function might read a clock."""
+    """Return whether a ``default_factory`` is known to return the same value in every process.
+
+    Only a few types qualify. An arbitrary function does not, because it might read a clock, for example.
+    """
     return (
         factory is dataclasses.MISSING
         or factory in (list, dict, tuple, frozenset, FrozenMap, str, bytes, int, float, bool, timedelta, time)

@@ -119,9 +119,9 @@ class Map(Schema):
 class Union(Schema):
     """The schema of a union of the types in ``parts``.
 
-    If the stored forms of the members differ, a value is stored as it is and ``tags`` is None. Otherwise ``tags`` has a
-    name for each member, and every value except None is stored as ``[tag, value]``.
-    ``text`` is the annotation, for error messages.
+    If each alternative encodes to a different msgpack type, a value needs no tag and ``tags`` is None. Otherwise
+    ``tags`` has a name for each alternative, and every value except None is stored as ``[tag, value]``. ``text`` is the
+    annotation, for error messages.
     """
 
     __slots__ = ("tags", "text")

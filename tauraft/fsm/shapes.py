@@ -1,8 +1,9 @@
-"""The short description of a type that goes into a plugin's digest, and the name of a table in SQL.
+"""Builds the text that represents a type in a plugin's digest, and the name of a table in SQL.
 
-Members compare digests, and clusters store them, so the text that ``shape`` returns for a type can never change. It
-leaves out class names, fields with a default, and enum members. A package can therefore move its classes and add such
-fields without a new version. ``tauraft.fsm.compatibility`` checks what the digest leaves out.
+The *digest* is a hash of the plugin's declarations. Members compare digests, and clusters store them, so the text that
+``shape`` returns for a type can never change. It leaves out class names, fields with a default, and enum members. A
+package can therefore move its classes and add such fields without a new version. ``tauraft.fsm.compatibility`` checks
+what the digest leaves out.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Defines the size of a row, which the quota on the state counts (docs/internals/quota.md).
+"""Defines how many bytes a row counts towards the cluster's storage quota (docs/internals/quota.md).
 
 The size estimates the row's memory, but depends only on its encoded bytes. It is therefore the same on every member and
-in every Python version, whether or not the row is decoded or its plugin is installed. Commands are refused by these
-sizes, so changing a number here needs a new cluster level.
+in every Python version, whether or not the row is decoded or its plugin is installed. These sizes decide which commands
+are refused, so changing a constant here needs a new cluster level.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def rows_size(keys: Sequence[bytes], rows: Sequence[bytes], is_flat: bool) -> in
 
 
 def extra_size(schema: Schema, encoded: Sequence[bytes]) -> int:
-    """Return the extra quota size of these keys or rows that comes from having more than ``FREE_VALUES`` fields."""
+    """Return the bytes that these keys or rows add to the quota for their fields beyond the first ``FREE_VALUES``."""
     most = _most_values(schema)
     if isinstance(schema, Record) and (fields := max(encoded)[0] - _SHORT_ARRAY) <= FREE_VALUES:
         # A dataclass is stored without its trailing defaults, and its first byte says how many fields are left.

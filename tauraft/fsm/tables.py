@@ -147,7 +147,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             return row
 
         def update(self, other=(), /, **named):
-            """Write many rows. For a ``dict`` of new keys, this is several times as fast as assigning each."""
+            """Write many rows. Passing a ``dict`` of new keys is several times as fast as assigning each row."""
             if type(other) is dict and len(other) >= MANY_ROWS:
                 pairs, other = iter(other.items()), ()
                 while batch := dict(islice(pairs, PROGRESS_ROWS)):
@@ -196,7 +196,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             raise
 
     def _add_plain(self, batch: dict[Any, Any]) -> bool:
-        """Add many rows at once, and return True. If any row needs converting, add none and return False."""
+        """Try to add a batch of new rows by a fast path, and return whether that succeeded.
+
+        Nothing is added if, for example, a key exists already or a row needs a type conversion.
+        """
         keys, rows, tables = list(batch), list(batch.values()), self._set
         if tables is None or not tables.marks or tables.writer != self.owner or any(map(self.rows.__contains__, keys)):
             return False
@@ -332,7 +335,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         return before
 
     def clear_unrecorded(self) -> Any:
-        """Empty the table, and return the old rows."""
+        """Empty the table without recording the change for rollback or watches, and return the old rows."""
         return self.adopt(SortedDict(), 0, 0)
 
     def fold(self, max_rows: int, committed: Mapping[Any, Any] | None = None) -> int:
@@ -373,7 +376,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             self._set.count_progress(work)
 
     def size_of(self, key: Any, row: Any) -> int:
-        """Return the size of a row that this table has accepted, or 0 for ``ABSENT``."""
+        """Return the size that an already validated row counts towards the quota, or 0 for ``ABSENT``."""
         if row is ABSENT:
             return 0
         return row_size(self.key_codec.encode_accepted(key), self.row_codec.encode_accepted(row), self.is_flat)
@@ -515,9 +518,9 @@ class TableSet:
         return sum([table.size_bytes for table in self._tables.values()])
 
     def size_unless_below(self, threshold_bytes: int) -> int:
-        """Return ``size_bytes()``, or an upper bound of it that is below ``threshold_bytes``.
+        """Return a cheap upper bound of the state's size if that is below ``threshold_bytes``, or else the exact size.
 
-        The bound costs nothing. For the exact size, every changed row is encoded and hashed now, even if it is about to
+        The exact size is expensive, because every changed row must be encoded and hashed now, even if it is about to
         change again.
         """
         if self.size_bound < threshold_bytes:
@@ -627,7 +630,7 @@ def row_hash(table: str, key: bytes, row: bytes) -> int:
 
 
 def rows_hash(table: str, keys: Sequence[bytes], rows: Sequence[bytes]) -> int:
-    """Return the sum of ``row_hash`` over the rows of one table, in two thirds of the time."""
+    """Return the sum of ``row_hash`` over the rows of one table. It is a third faster than one call per row."""
     begun = {}
     for length in set(map(len, keys)):
         hasher = _HASHER.copy()

@@ -1,9 +1,9 @@
 """A first-come, first-served queue for resources that several sessions may hold at once.
 
-The bundled semaphores and read-write locks are built on it. A caller is granted a hold if there is capacity and nobody
-is waiting. Otherwise it joins the queue. Capacity is freed by a release, by the end of the holder's session, or when a
-caller gives up before it has learned of its grant. The same command then grants holds to the first callers in the
-queue.
+The bundled semaphores and read-write locks are built on it. A caller is granted the resource (a *hold*) if there is
+capacity and nobody is waiting. Otherwise it joins the queue. Capacity is freed by a release, by the end of the holder's
+session, or when a caller gives up before it has learned of its grant. The same command then grants holds to the first
+callers in the queue.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ H = TypeVar("H", bound=Hold)
 
 
 class GivenInTurn(IssuesTokens, Generic[A, H]):
-    """A mixin for a state machine that grants holds in the order of the requests.
+    """A mixin for a state machine that grants a shared resource, such as a semaphore's permits, in FIFO order.
 
     The state machine declares the tables ``holds``, ``waiters``, ``tokens`` and ``by_session``, and implements
     ``_has_room`` and ``_grant``. It may override ``not_free``, ``_was_freed`` and ``_has_advanced``. Its handlers call
@@ -90,7 +90,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
     # ---- what is the same for all ----
 
     def is_held(self, token: int) -> bool:
-        """Return whether the hold with that token is in force."""
+        """Return whether the grant with this fencing token is still held."""
         return token in self.tokens
 
     @session_ended

@@ -1,4 +1,4 @@
-"""Hides table rows, change records and the messages of holds from Python's cyclic garbage collector.
+"""Hides table rows, change records and the stored commands of held locks from Python's cyclic garbage collector.
 
 A full collection pauses the whole process for up to a microsecond per object, or 0.3 s for 200,000 keys with a TTL. The
 collector only looks for reference cycles, and these immutable values cannot be part of one. Reference counting still
@@ -33,7 +33,10 @@ def never_collect_all(rows: Iterable[Any], schema: Schema) -> None:
 
 
 def untracker(schema: Schema) -> Callable[[Any], None]:
-    """Return the fastest function that untracks a tracked row of this type, and everything in it."""
+    """Return the fastest function that hides a row of this type, and its contents, from the garbage collector.
+
+    Call the function only on rows that the collector currently tracks.
+    """
     return untrack if isinstance(schema, Record) and all(map(_is_scalar, schema.parts)) else untrack_row
 
 

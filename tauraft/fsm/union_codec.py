@@ -1,4 +1,4 @@
-"""Builds the codec of a union from the codecs of its members. ``tauraft.fsm.unions`` decides how they are told apart."""
+"""Builds the codec of a union type from the codecs of its alternatives. ``tauraft.fsm.unions`` tells them apart."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def union_codec(schema: Union, members: Sequence[ValueCodec]) -> ValueCodec:
 
 
 def member_finder(schema: Union, results: Sequence[T]) -> Callable[[Any], T]:
-    """Return a function that finds the member to which a value belongs, and returns that member's item of ``results``.
+    """Return a function that maps a value to ``results[i]``, where ``i`` is the union's alternative that it matches.
 
     The function raises ``TypeError`` for a value of any other type.
     """
@@ -60,8 +60,8 @@ def member_finder(schema: Union, results: Sequence[T]) -> Callable[[Any], T]:
 def _packer(schema: Union, packers: Sequence[Function], *, has_history: bool) -> Function:
     """Return the encoder for a union.
 
-    If ``has_history`` is true, older releases rejected some values of this union. The encoder then rejects them too
-    while the cluster is below level 3.
+    ``has_history`` means that older tauraft versions rejected some valid values of this union. The encoder then rejects
+    those values too while the cluster level is below 3.
     """
     find = member_finder(schema, packers)
     by_class = {

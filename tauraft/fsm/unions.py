@@ -1,4 +1,4 @@
-"""Decides how the members of a union are told apart, both as Python values and in their stored form."""
+"""Decides how the alternatives of a union type are told apart, both as Python values and in their encoded form."""
 
 from __future__ import annotations
 
@@ -115,9 +115,9 @@ def stored_forms(schema: Schema) -> Set[type]:
 
 
 def forms_before_level_3(schema: Schema) -> Set[type]:
-    """Return the msgpack types that releases up to 0.3.0 expected for a schema.
+    """Return the msgpack types that tauraft 0.3.0 and earlier expected values of ``schema`` to have.
 
-    They mistook enums and ``Any`` for lists.
+    Those versions wrongly expected lists for enums and ``Any``.
     """
     if isinstance(schema, OneOf):
         return {type(value) for value in schema.values}
@@ -145,7 +145,10 @@ def own_classes(schema: Schema) -> Set[type]:
 
 
 def related_classes(schema: Schema) -> tuple[type, ...]:
-    """Return further Python classes that this alternative of a union accepts, unless another one matches exactly."""
+    """Return the classes that one alternative of a union also accepts, such as ``int`` for a ``float``.
+
+    They apply only to values that match no other alternative exactly.
+    """
     match schema:
         case Scalar(name="float"):
             return (int,)

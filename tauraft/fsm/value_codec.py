@@ -17,12 +17,12 @@ class ValueCodec:
     ``pack`` checks a value and converts it to plain msgpack types, and ``unpack`` converts it back. ``encode`` and
     ``decode`` do the same with bytes.
 
-    ``pack_accepted`` skips the checks, for an immutable value that ``pack`` has accepted before. It is None if msgpack
-    takes such a value as it is.
+    ``pack_accepted`` skips the checks, for an immutable value that ``pack`` has accepted before. ``pack_accepted`` is
+    None if such a value needs no conversion.
 
-    ``is_exact`` is true if ``unpack`` returns whatever ``pack`` accepted, with the same types. That is not the case where
-    an int is accepted as a float, or a list as a tuple. For a dataclass that is inexact only because lists are accepted
-    as tuples, ``tuple_fields`` names the fields concerned.
+    ``is_exact`` is true if packing and unpacking always returns an equal value with the same types. That is not the
+    case where an int is accepted as a float, or a list as a tuple. For a dataclass that is inexact only because lists
+    are accepted as tuples, ``tuple_fields`` names the fields concerned.
     """
 
     schema: Schema
@@ -31,7 +31,7 @@ class ValueCodec:
     pack_accepted: Function | None
     is_exact: bool = False
     tuple_fields: tuple[str, ...] = ()
-    has_exact_items: bool = False  # it is for a tuple of any length, and the codec of the items is exact
+    has_exact_items: bool = False  # true for a variable-length tuple whose item codec is exact
 
     def is_exact_for(self, value: Any) -> bool:
         """Return True if encoding and decoding this validated value is known to give it back unchanged."""

@@ -1,7 +1,8 @@
 """Builds the text of an error that may be stored as a command's answer.
 
-Stored answers are part of the replicated state, so all members must produce the same text. Level 3 reworded many of
-them. Until a cluster has reached that level, ``worded`` returns the text that the earlier releases produce.
+Stored answers are part of the replicated state, so all members must produce the same text. Many texts were reworded in
+cluster level 3. Until a cluster has reached that level, ``worded`` returns the text that older tauraft versions
+produce.
 
 Only tauraft's own code needs this. A third-party plugin changes its texts with a new version of its state machine.
 """

@@ -68,9 +68,11 @@ class AnswerKind(IntEnum):
 
 
 class WatchStart(IntEnum):
-    """Where a watch starts: now, with the current state, after a revision, or at a cursor from an earlier connection.
+    """Where a watch starts.
 
-    Except for ``CURSOR``, the replica first confirms with a quorum that it is up to date.
+    ``NOW`` sends only future changes, and ``STATE`` first sends the current rows. ``REVISION`` starts after a given
+    revision. ``CURSOR`` continues a watch from an earlier connection. Except for ``CURSOR``, the replica first confirms
+    with a quorum that it is up to date.
     """
 
     NOW = 0
@@ -412,7 +414,7 @@ class Link(Protocol):
 
     @property
     def is_of_host(self) -> bool:
-        """Whether the replica serves this process's own data directory, either in-process or over its socket."""
+        """Whether the replica belongs to this host's own node, which runs in this process or behind the Unix socket."""
 
     def send(self, message: ToReplica) -> None: ...
 

@@ -1,7 +1,9 @@
-"""The messages with which a gateway, such as the HTTP server, acts for a caller (docs/internals/detached-sessions.md).
+"""The messages with which a gateway, such as the HTTP server, acts on behalf of its callers.
 
-The gateway sends them in its own session, which must have a member's key. Each names the caller's peer id and rank,
-which replace the gateway's in every check. The commands need cluster level 3.
+The gateway sends them in its own session, which must have a member's key. Each message has the caller's peer id and
+rank (privilege level), and all permission checks use those instead of the gateway's. A caller's own session is
+*detached*, which means that it is not tied to a connection (docs/internals/detached-sessions.md). The commands need
+cluster level 3.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from tauraft.records import dataclass
 SESSION_GONE: Final = "detached-session-gone"
 WAIT_TIMED_OUT: Final = "detached-wait-timed-out"
 
-# The tries of one request to open a session share this many bytes of their secrets, and differ in the rest.
+# When a request to open a session is retried, the secrets of all attempts begin with this many identical bytes.
 SECRET_PREFIX_BYTES: Final = 16
 
 _SEPARATOR: Final = "\0"
@@ -26,7 +28,7 @@ _SEPARATOR: Final = "\0"
 
 @dataclass(frozen=True, slots=True)
 class RunFor(Command[bytes], fsm=SYSTEM):
-    """Runs the single command in ``commands``. The answer is that command's own, and is not encoded again.
+    """Runs the one command in ``commands`` on behalf of a gateway's caller, and returns its encoded answer unchanged.
 
     ``session`` and ``secret`` name a detached session, if any. ``wait_ns`` is how long the command may wait.
     """
@@ -43,10 +45,11 @@ class RunFor(Command[bytes], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class OpenFor(Command[int], fsm=SYSTEM):
-    """Opens a detached session and returns its id. If the same hash has already opened one, renews that session.
+    """Opens a session for a gateway's caller, and returns its id. A repeat with the same hash renews that session.
 
-    ``secret_hash`` is the hash of the secret, or of its first ``SECRET_PREFIX_BYTES``. In the second case, the session
-    belongs to the first secret with that prefix that is used, and can then not be opened again.
+    ``secret_hash`` is the hash of the session's secret, or of only the secret's first ``SECRET_PREFIX_BYTES``. In the
+    second case, the first full secret that is used with that prefix becomes the session's secret. After that, repeating
+    this command is refused.
     """
 
     peer_id: str
@@ -78,7 +81,7 @@ class CloseFor(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class AskFor(Query[bytes], fsm=SYSTEM):
-    """Runs the single query in ``queries``. The answer is that query's own, and is not encoded again."""
+    """Runs the one query in ``queries`` on behalf of a gateway's caller, and returns its encoded answer unchanged."""
 
     encoded_parts: ClassVar[tuple[str, ...]] = ("queries",)
     peer_id: str
@@ -118,7 +121,10 @@ MESSAGES: Final = (RunFor, OpenFor, KeepAliveFor, CloseFor, AskFor, AuthorizeFor
 
 
 def actions_of(message: Delegated) -> tuple[str, ...]:
-    """Return the actions that ``tauraft_authorize`` must allow, apart from those of the wrapped command or query."""
+    """Return the actions for which a gateway's caller needs permission from ``tauraft_authorize`` to send ``message``.
+
+    The actions of a command or query that ``message`` wraps are not included.
+    """
     match message:
         case OpenFor():
             return "commands", "call:open_session"
@@ -132,12 +138,12 @@ def actions_of(message: Delegated) -> tuple[str, ...]:
 
 
 def watcher_suffix(peer_id: str, rank: Rank) -> str:
-    """Return the text that names a watch's caller when it is appended to ``Watch.table``."""
+    """Return the suffix for ``Watch.table`` that tells the replica on whose behalf a gateway is watching."""
     return f"{_SEPARATOR}{rank.word}{_SEPARATOR}{peer_id}"
 
 
 def split_watcher(text: str) -> tuple[str, tuple[str, Rank] | None]:
-    """Split ``Watch.table`` into the table's name and the caller's peer id and rank, if it names a caller."""
+    """Split ``Watch.table`` into the table's name and the (peer id, rank) that ``watcher_suffix`` appended, or None."""
     match text.split(_SEPARATOR, 2):
         case [table, word, peer_id] if word.upper() in Rank.__members__:
             return table, (peer_id, Rank[word.upper()])

@@ -46,11 +46,11 @@ class KeepAlive(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Rest(Command[None], fsm=SYSTEM):
-    """Renews idle sessions, and lets the member ``peer_id`` answer their later keepalives without logging them.
+    """Renews idle sessions, and lets the member ``peer_id`` answer their later keepalives without writing to the log.
 
-    Each session is given as (session id, keepalive serial number, revision at which it was seen to hold nothing). If
-    the cluster's revision has changed since, the session may hold something, so it is only renewed
-    (docs/internals/idle.md).
+    This is allowed only for sessions that hold no locks or other resources. Each session is given as (session id,
+    keepalive serial number, revision at which it held nothing). If the cluster's revision has changed since, the
+    session may have acquired something, so it is only renewed (docs/internals/idle.md).
     """
 
     peer_id: str
@@ -59,7 +59,9 @@ class Rest(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class EndRest(Command[None], fsm=SYSTEM):
-    """Undoes ``Rest``, so that these idle sessions again expire one TTL after their last keepalive.
+    """Restores normal expiry for idle sessions whose keepalives a ``Rest`` command had exempted from the log.
+
+    Such a session again expires one TTL after its last keepalive.
 
     Each session is given as (session id, serial number from its ``Rest`` command, nanoseconds since its last
     keepalive).
@@ -235,9 +237,9 @@ class Announce(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class ForgetMember(Command[None], fsm=SYSTEM):
-    """Deletes what a former member reported with ``Announce`` and ``ReportMemory``. Requires cluster level 3.
+    """Deletes the stored addresses, plugin versions and memory size of a former member. Requires cluster level 3.
 
-    If that peer joins again, it finds its rows missing and reports them again.
+    If that peer joins again, it notices that they are missing, and sends ``Announce`` and ``ReportMemory`` again.
     """
 
     peer_id: str
@@ -247,8 +249,9 @@ class ForgetMember(Command[None], fsm=SYSTEM):
 class UseToken(Command[None], fsm=SYSTEM):
     """Records that ``peer_id`` has used a join token, unless ``uses`` other peers have already done so (SAFETY 35).
 
-    An empty ``peer_id`` revokes the token. The fields have defaults only so that they count as new fields, which keeps
-    the command out of the log until all members can read it (docs/internals/releases.md).
+    An empty ``peer_id`` revokes the token. The fields have defaults only for compatibility. The leader treats such
+    fields as additions, and keeps the command out of the log until all members can read them
+    (docs/internals/releases.md).
     """
 
     number: str = ""
@@ -263,14 +266,15 @@ class SetQuota(Command[None], fsm=SYSTEM):
     """Sets the size limit of the state at an operator's request. 0 means no limit. Requires cluster level 3."""
 
     size_bytes: int
-    is_automatic: bool  # if true, the leader keeps it suited to the members' memory
+    is_automatic: bool  # if true, the leader adapts the quota to the members' memory
 
 
 @dataclass(frozen=True, slots=True)
 class AdaptQuota(Command[None], fsm=SYSTEM):
-    """Adjusts an automatic quota, and the extra space reserved for locks above it. Requires cluster level 3.
+    """Adapts the storage quota to the members' memory, and updates the reserve that locks may use above the quota.
 
-    The leader proposes this command automatically. It never overrides a quota that an operator has set.
+    The leader proposes this command automatically. It never overrides a quota that an operator has set. It requires
+    cluster level 3.
     """
 
     size_bytes: int

@@ -33,9 +33,8 @@ class Admission:
 
         Raise ``InvalidCommand`` if it is invalid, and ``Refused`` if the client's key lacks the necessary privileges.
 
-        The leader later applies the message that is decoded here, as the other replicas do, and never the caller's
-        object. That object may have an int where a float is declared, or a dict that the caller goes on changing
-        (SAFETY 39).
+        Like the other replicas, the leader later applies the decoded message and never the caller's original object.
+        The original may have an int where a float is declared, or a dict that the caller goes on changing (SAFETY 39).
         """
         if self._machine.level < levels.KEEPS_SCHEMAS and not BELOW_LEVEL_3.get():
             with at_level(self._machine.level):
@@ -87,9 +86,9 @@ class Admission:
         return admitted
 
     def _must_be_operators(self, item: Item, whole: Message[Any], message: Message[Any]) -> None:
-        """Raise ``Refused`` unless the command ``whole`` was sent by an operator.
+        """Raise ``Refused`` unless the command ``whole`` was sent with operator privileges.
 
-        ``message`` is the part of it that requires this, and may be the whole command.
+        ``message`` is the operator-only command, which is either ``whole`` itself or nested in it.
         """
         session = self._machine.sessions.get(item.session)
         # A new leader may not have applied the session's opening yet. The forwarding replica has then checked the

@@ -1,12 +1,12 @@
-"""Applies committed entries to the machine, in order and exactly once.
+"""Applies committed entries to the state machine, in order and exactly once.
 
-It passes the outcomes to the ``AppliedListener``, and calls those who wait for an index (``when_applied``). If an entry
-needs a plugin that this process lacks, it stops applying for good, while the replica still stores entries and votes
-(SAFETY 27).
+This module passes the outcomes to the ``AppliedListener``, and runs the callbacks that wait for an index
+(``when_applied``). If an entry needs a plugin that this process lacks, applying stops permanently, but the replica
+still stores entries and votes (SAFETY 27).
 
-It also replaces the whole state, either with a snapshot from the leader or, when a plugin's rows differ from the
-majority's, with the leader's state (docs/internals/releases.md). ``machine`` defines what entries mean, and
-``snapshots`` transfers the snapshots.
+The module also replaces the whole state when the leader sends a snapshot, and when a plugin's rows differ from the
+majority's (docs/internals/releases.md). ``machine`` defines what entries mean, and ``snapshots`` transfers the
+snapshots.
 
 While a large snapshot is loaded, the machine has no rows (``is_loading``). The replica then stores entries and votes,
 but does not lead, and committed entries wait in the log.
@@ -84,9 +84,10 @@ class Applying:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether this replica's state is missing or may be wrong, because a majority has not agreed with it.
+        """Whether this replica's state cannot be trusted now.
 
-        Replaying the log may repair the state.
+        That is so while a snapshot is loading, while diverged rows are being replaced, and while the replicas' states
+        differ and none has a majority. Replaying the log may repair the state.
         """
         return self.is_renewing or self.is_split or self.is_loading
 
@@ -245,7 +246,7 @@ class Applying:
         return ""
 
     def renew(self, plugins: str) -> None:
-        """Begin to replace the rows of ``plugins`` with the leader's, which the majority agrees with."""
+        """Start replacing this replica's rows of ``plugins``, which differ from the majority's, with the leader's."""
         _log.warning("the rows of %s differ from those of the majority; copying them from the leader", plugins)
         self.is_renewing = True
         self._raft.never_lead()  # until the rows are replaced
@@ -267,17 +268,17 @@ class Applying:
             self._begin_loading(meta)
         else:
             self._snapshots.restore(meta, self._machine)
-        # Otherwise this replica, once it leads, would send others its own older snapshot with the rows that differed.
+        # Otherwise this replica, once it leads, would send its older snapshot, which has the diverged rows.
         self._log.snapshot = meta
         if not self.is_loading:
             self._resume()
         return False
 
     def stop_renewing(self) -> None:
-        """Continue with this replica's own rows, because there is no leader to copy the state from.
+        """Stop waiting to replace this replica's diverged rows, because there is no leader to copy them from.
 
-        This replica may be the only one whose log is long enough to win an election. As after a restart, the next
-        leader detects the difference again.
+        The replica continues with its own rows, because it may be the only one whose log is long enough to win an
+        election. The next leader detects the divergence again, as it would after a restart.
         """
         _log.warning(
             "there is no leader to copy the majority's rows from; this replica keeps its own rows until there is one"

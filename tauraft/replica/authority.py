@@ -44,7 +44,10 @@ def refused_to_delegate(rank: Rank) -> Refused | None:
 
 
 def watch_refusal(authority: Authority | None, peer_id: str, rank: Rank, table: str) -> Refused | None:
-    """Return a ``Refused`` error unless the client, or the caller that ``table`` names, may watch that table."""
+    """Return a ``Refused`` error if the client may not watch ``table``, or None if it may.
+
+    A gateway appends its caller's identity to ``table``. The permissions of that caller are then checked.
+    """
     table, caller = split_watcher(table)
     if caller is None:
         return None if authority is None else authority(peer_id, rank, f"watch:{table}")

@@ -157,9 +157,10 @@ class ClusterClock:
         return seen_now_ns if now_ns < seen_now_ns < now_ns + MAX_LEAD_NS else now_ns
 
     def set_wall_back(self, wall_ns: int) -> int | None:
-        """Set the cluster's wall clock, now at ``wall_ns``, back if a majority of the voters are far behind it.
+        """Set the cluster's wall clock back if the clocks of a majority of the voters are far behind it.
 
-        Return the new value, which is used from now on, or None if no correction is needed.
+        ``wall_ns`` is its current value. Return the new value, which is used from now on, or None if no correction is
+        needed.
         """
         # Require a majority of all voters, not only of those that replied. One wrong clock and one silent voter must
         # not be enough.
@@ -176,8 +177,8 @@ class ClusterClock:
     def until_now_ns(self, deadline_ns: int) -> int | None:
         """Return the local time remaining until the cluster time reaches ``deadline_ns``.
 
-        Return None if that cannot happen before a quorum answers another heartbeat round. The cluster time may be
-        standing still, so a caller that simply waited for the difference would repeatedly wake too early.
+        Return None if the deadline cannot be reached until a quorum answers another heartbeat round. The cluster time
+        stops without such answers, so a caller that slept for the remaining time would repeatedly wake too early.
         """
         if deadline_ns <= self._greatest_now:
             return 0

@@ -234,8 +234,9 @@ class Compaction:
     def ask_leader(self, *, above: Index, is_urgent: bool = False) -> None:
         """Ask the leader to offer its newest snapshot, if that snapshot's index is greater than ``above``.
 
-        With ``is_urgent``, the leader takes a new snapshot if it has no such one. Nothing is sent while a snapshot is
-        being received. A newer one would replace it, so over a slow link none would ever arrive (SAFETY 47).
+        With ``is_urgent``, the leader takes a new snapshot if its newest one is too old. No request is sent while a
+        snapshot is being received. A newer snapshot would restart the transfer, which over a slow link would then never
+        finish (SAFETY 47).
         """
         raft = self._raft
         leader = raft.leader

@@ -134,9 +134,9 @@ class LeaderClones:
         self._has_asked = True
 
     def leads(self, term: int) -> bool:
-        """Record a heartbeat from the leader.
+        """Record a heartbeat from the leader, and return whether the leader appears to be cloned.
 
-        Return True if its heartbeats and vote requests have alternated too often.
+        It does if its heartbeats have alternated with vote requests ``SUSPICIOUS_CHANGES`` times in this term.
         """
         if term != self._term:
             self._term, self._has_asked, self._turns = term, False, 0
@@ -178,9 +178,10 @@ class DiskTrust:
         return self._incarnations.get(member.peer_id, 0) not in (0, member.incarnation)
 
     def mismatch_to_tell(self, sender: Member, now_ns: int) -> int | None:
-        """Return the incarnation that the membership records for ``sender``, or 0 if it has none (SAFETY 14).
+        """Return the incarnation to report to ``sender``, whose incarnation differs from the membership's (SAFETY 14).
 
-        The caller sends it to a peer whose incarnation differs. Return None if that was done within the last second.
+        The result is the incarnation that the membership records for that peer, or 0 if it records none. Return None if
+        a mismatch was already reported to that peer within the last second.
         """
         if now_ns - self._told_ns.get(sender.peer_id, -SECOND_NS) < SECOND_NS:
             return None
@@ -249,9 +250,9 @@ class DiskTrust:
         return last_index if led_term == term else 0
 
     def is_tail_back(self, term: Term, commit: Index) -> bool:
-        """Return whether this replica has committed everything that the leader of ``term`` last reported having.
+        """Return whether ``commit`` has reached the last log index that the leader of ``term`` has reported.
 
-        If so, it has also regained any entries that it had acknowledged and then lost.
+        If so, this replica has regained any entries that it had acknowledged and then lost.
         """
         led_term, last_index = self._leader_had
         return led_term == term and commit >= last_index

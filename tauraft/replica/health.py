@@ -105,11 +105,11 @@ ONLY_CONNECTED: Final = ObservedHealth(
 
 
 def spare_voters(membership: Membership, health: Mapping[Member, ObservedHealth]) -> int:
-    """Return how many more voters can fail while writes still work. The result is negative if they do not work now.
+    """Return how many more voters can fail while writes still work. The result is negative if writes fail already.
 
     A majority must store entries promptly, and one voter must be ready to lead. A voter that lacks a plugin helps to
-    commit, but it can block an election: it never leads, and refuses its vote to a candidate with a shorter log. It
-    therefore adds nothing to the reserve. A member that is not in ``health`` counts as failed.
+    commit, but it can block an election: it never leads, and refuses its vote to a candidate with a shorter log. Such a
+    voter therefore does not raise the result. A member that is not in ``health`` counts as failed.
     """
 
     def spare(voters: frozenset[Member]) -> int:

@@ -52,8 +52,8 @@ class View:
     """The health of all members, as the leader sends it to a follower.
 
     ``version`` increases within a term whenever a member's condition changes, but not for changes in lag or timing
-    alone. ``boot`` and ``answers_ns`` identify the follower's report that this answers. If ``wants_report`` is set, the
-    leader resends the view until the follower confirms it with a report.
+    alone. This view answers the follower's ``Report`` that has the same ``boot`` and was sent at ``answers_ns``. If
+    ``wants_report`` is set, the leader resends the view until the follower confirms it with a report.
     """
 
     term: Term

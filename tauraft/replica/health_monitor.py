@@ -1,8 +1,9 @@
 """Keeps one replica's knowledge of its own health and of the other members' (``Replica.health``).
 
-Each replica assesses its own disk, plugins and applying. The leader assesses the others (``health_of_cluster``). A
-follower sends the leader a ``Report`` and gets the leader's ``View`` in return. It reports when its own condition or
-the leader changes, and once a second while commands arrive, so an idle cluster exchanges nothing.
+Each replica checks its own disk, its plugins and its progress in applying the log. The leader assesses the others
+(``health_of_cluster``). A follower sends the leader a ``Report`` and gets the leader's ``View`` in return. The follower
+reports when its own condition or the leader changes, and once a second while commands arrive, so an idle cluster
+exchanges nothing.
 
 The exchange also shows a follower whether its knowledge is current. On a congested link, heartbeats queue behind
 entries and still arrive regularly, but they describe the past. A report that stays unanswered reveals this.
@@ -76,7 +77,7 @@ class HealthMonitor:
         return {member: self._other(member, now_ns) for member in others} | {me: self._own(now_ns)}
 
     def failures_tolerated(self) -> int:
-        """Return how many more voters can fail while writes still work. It is also 0 if they do not work now."""
+        """Return how many more voters can fail while writes still work, or 0 if writes fail already."""
         replica = self._replica
         # A voter that only the leader can reach is of no use to this replica once the leader has failed.
         usable = {
@@ -115,7 +116,7 @@ class HealthMonitor:
         return None if follower is None or report is None else (report, follower.report_ns)
 
     def ask_for_reports(self) -> None:
-        """Make the followers of this leader report, even if no commands arrive."""
+        """If this replica is the leader, request a health report from each follower, even if the cluster is idle."""
         if self._cluster is not None:
             self._cluster.ask_for_reports()
             self._settled_at = None
@@ -147,7 +148,11 @@ class HealthMonitor:
         return replace(seen, lag_bytes=max(seen.lag_bytes, own.lag_bytes), lag_s=max(seen.lag_s, own.lag_s))
 
     def _doubted(self, doubt: ObservedHealth, own: ObservedHealth, now_ns: int) -> ObservedHealth:
-        """Add this replica's lag figures to the condition ``doubt``. The lag is at least the time without contact."""
+        """Return the health to report for a follower that has lost contact with its leader.
+
+        The state comes from ``doubt``, and the lag and disk timing from ``own``. The reported lag is at least the time
+        without contact.
+        """
         since_s = self._out_of_touch_ns(now_ns) / SECOND_NS
         return replace(
             doubt, lag_bytes=own.lag_bytes, lag_s=max(own.lag_s, since_s), sync_ns=own.sync_ns, since_s=since_s
@@ -358,7 +363,7 @@ class HealthMonitor:
         return health.SLOW_DISK if self._is_disk_slow else health.HEALTHY
 
     def _snapshot_condition(self, now_ns: int) -> ObservedHealth | None:
-        """Return this replica's condition if a snapshot is arriving or has just failed to fit on the disk."""
+        """Return this replica's health if it is receiving a snapshot or just lacked disk space for one, else None."""
         snapshots, applied = self._replica.snapshots, self._applied
         if snapshots.full_ns is not None and now_ns - snapshots.full_ns <= self.limits.no_space_ns:
             return health.DISK_FULL

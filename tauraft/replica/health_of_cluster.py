@@ -1,4 +1,4 @@
-"""Assesses all members on the leader, shares the result with them, and says which learners are stable enough to vote.
+"""Runs on the leader: assesses each member's health, shares the result, and decides which learners may be promoted.
 
 The leader sends its ``View`` when an assessment changes and in answer to each ``Report``. It repeats a changed view
 until the member has confirmed it, so an idle cluster exchanges nothing.
@@ -30,7 +30,7 @@ BACKLOG_BYTES: Final = 1 << 20
 
 
 def shares_health(replica: Replica, member: Member) -> bool:
-    """Return whether ``member`` runs a release that supports health reports."""
+    """Return whether ``member`` runs a tauraft version that supports health reports."""
     row = replica.machine.system.replicas.get(member.peer_id)
     return row is not None and levels.newest_of(row.supported) >= levels.SHARES_HEALTH
 
@@ -55,12 +55,12 @@ class ClusterHealth:
         self._membership: Membership | None = None
         self._summary: list[object] = []
         self._version = 0
-        self._is_view_confirmed = False  # by every member that can
+        self._is_view_confirmed = False  # by every member that supports health reports
 
     def assess(self, own: ObservedHealth, now_ns: int) -> None:
-        """Reassess each follower's health, and send the result to those that lack it.
+        """Reassess each follower's health, and send the result to the followers that do not have it yet.
 
-        ``own`` is the leader's own state.
+        ``own`` is the leader's own health.
         """
         replica = self._replica
         if replica.raft.membership is not self._membership:
@@ -176,7 +176,7 @@ class ClusterHealth:
         return self._is_view_confirmed and all(one.condition.is_ready for one in self.followers.values())
 
     def is_stable(self, member: Member, now_ns: int) -> bool:
-        """Return whether ``member`` has been ready for long enough, and is close enough now, to become a voter."""
+        """Return whether ``member`` may become a voter: it has been healthy for long enough, and is not lagging now."""
         follower = self.followers.get(member)
         if follower is None or follower.ready_since_ns is None:
             return False

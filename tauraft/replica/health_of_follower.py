@@ -1,8 +1,8 @@
-"""Assesses one follower on the leader, from its heartbeat replies, its acknowledged entries and its own reports.
+"""Runs on the leader: assesses one follower's health from its heartbeat replies, acknowledgements and reports.
 
-The leader sees for itself whether a follower answers and stores. Only the follower knows whether its disk is full or
-slow and how far it has applied. A follower of release 0.3.0 or earlier sends no reports, so it is assessed without
-them. This module does no I/O.
+The leader sees for itself whether a follower answers heartbeats and stores entries. Only the follower knows whether its
+disk is full or slow and how far it has applied the log. A follower that runs tauraft 0.3.0 or earlier sends no reports,
+so it is assessed without them. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ class FollowerHealth:
         return self._unanswered > 1
 
     def answered(self, says: MemberSays, now_ns: int) -> bool:
-        """Record the reply to a heartbeat, and return whether the member has started or returned since the last one."""
+        """Record a heartbeat reply, and return whether the member has just appeared or come back.
+
+        The result is True for the member's first reply, and for its first reply after a restart or an absence.
+        """
         has_returned = self._says is None or self._says.boot != says.boot or self._is_away
         if has_returned:
             self.stored.restart(self._timeline.newest, now_ns)

@@ -32,8 +32,9 @@ REMEMBERED_ROUNDS = 100  # answers to older rounds are ignored
 class LeaderSays:
     """The payload of a leader's heartbeat.
 
-    ``asked`` is the index of the checkpoint whose state digest the leader wants, or 0 for the newest. ``verdict`` is
-    the index at which a majority agreed on ``digest``, or 0 if there is none (see ``machine.divergence``).
+    Members detect divergence by comparing hashes (*digests*) of their states at certain log indexes. ``asked`` is the
+    index whose digest the leader wants in the reply, or 0 for the newest. ``digest`` is the value on which a majority
+    agreed at the index ``verdict``, which is 0 if nothing is agreed yet (see ``machine.divergence``).
     """
 
     round: int
@@ -92,7 +93,7 @@ _TYPES_OF: Mapping[type, list[Any]] = {kind: list(get_type_hints(kind).values())
 
 @transient
 class _Reading:
-    """A voter's clocks, relative to the leader's clock at the time when the answered heartbeat was sent."""
+    """A voter's clock readings from one heartbeat reply, relative to the leader's clock when it sent that heartbeat."""
 
     round: int
     boot: int
@@ -165,7 +166,7 @@ class Rounds:
         return _Reading(says.round, says.boot, offset_ns - lead_ns, lead_ns, says.wall_ns - sent_ns)
 
     def leads(self, voters: Iterable[Member]) -> list[int]:
-        """Return how much more time has passed on each recently heard voter's clock than on the leader's."""
+        """Return how far each voter's clock has run ahead of the leader's, for the voters that replied recently."""
         return [reading.lead_ns for reading in self._recent(voters)]
 
     def walls(self, voters: Iterable[Member]) -> list[int]:

@@ -30,7 +30,7 @@ def unavailable_reason(replica: Replica) -> str:
 
 
 def voters_running(replica: Replica) -> str:
-    """Say how many voters a replica without a leader can reach, and name the others."""
+    """Return a status message for a replica without a leader: how many voters it can reach, and which it cannot."""
     count, away = len(replica.raft.membership.voters), _voters_away(replica)
     if not away:
         return "waiting: all members are running, but no leader has been elected yet"
@@ -44,7 +44,7 @@ def _voters_away(replica: Replica) -> list[Member]:
 
 
 def _possible_blockers(replica: Replica, running: list[Member]) -> str:
-    """Return a clause that names the running voters that lack a plugin, or "" if they cannot be the cause.
+    """Return text for an error message that names the voters that may block an election by lacking a plugin, or "".
 
     Such a voter never leads. If its log is the longest, it also votes for nobody, because it may hold committed entries
     that the others lack (SAFETY 27).
@@ -58,9 +58,9 @@ def _possible_blockers(replica: Replica, running: list[Member]) -> str:
 
 
 def name_of(replica: Replica, member: Member) -> str:
-    """Return a readable name for a member: its host, and its label if that is unique there.
+    """Return a readable name for a member: its host name, plus its label if no other member on that host has it.
 
-    Without such a label, the end of the peer id distinguishes the members of one host.
+    If members share a host and have no unique label, the last characters of the peer id are added instead.
     """
     rows = replica.machine.system.replicas
     row = rows.get(member.peer_id)

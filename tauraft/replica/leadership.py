@@ -46,7 +46,7 @@ class Leadership:
         self._raft.withhold_from_all_but(frozenset())
 
     def _confirm_alone(self) -> None:
-        """Confirm the cluster's clock without heartbeats if this replica is the only voter, and thus a quorum."""
+        """Let the cluster's clock advance without heartbeat replies if this replica is the only voter."""
         voters = self._raft.membership.voters
         if len(voters) == 1 and self._raft.me in voters:
             self._cluster_clock.confirmed((), ())
@@ -94,9 +94,10 @@ class Leadership:
             self._proposer.look_at_timers()
 
     def lapsed_rests(self) -> list[EndRest]:
-        """Return a command that resumes normal expiry for idle sessions whose member is silent or was removed.
+        """Return an ``EndRest`` command for the idle sessions whose member has gone silent or was removed, if any.
 
-        That member was answering their keepalives, and can no longer report if they stop.
+        That member was answering the sessions' keepalives without writing to the log. It can no longer report if the
+        keepalives stop, so the sessions must return to normal expiry.
         """
         now_ns = self._cluster_clock.greatest_now_ns
         if now_ns < self._check_rests_ns:
@@ -111,7 +112,7 @@ class Leadership:
 
     @property
     def is_comparing_states(self) -> bool:
-        """Whether a member's digest has differed, and the members are being asked for details."""
+        """Whether a member's state hash has differed, and the leader is collecting detailed hashes from all members."""
         return bool(self._jury.asked)
 
     @property

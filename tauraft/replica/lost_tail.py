@@ -33,8 +33,8 @@ class LostTail:
     def _is_read(self, index: Index | None) -> None:
         """Allow voting again if the replica has caught up with the leader. Called when a linearizable read completes.
 
-        The read proves only that all entries committed before it are applied here, so the rest of the leader's log is
-        checked separately.
+        The read proves only that this replica has applied the entries that were committed before the read began. The
+        leader's later entries are therefore checked separately.
         """
         self._is_reading = False
         if index is None or not self._trust.is_tail_back(self._raft.term, self._raft.commit):

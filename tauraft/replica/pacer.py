@@ -5,8 +5,8 @@ ticks when a heartbeat arrives, so that an idle follower wakes only once for bot
 heartbeat is late. One call may stand for several ticks, so timeouts, which are counted in ticks, keep their length. A
 replica without peers ticks rarely.
 
-While a replica is *quiescent* (``quiescence``), its ticks stay due at the same times, but the node's shared timer waits
-for them. Any tick that the replica performs itself ends that state.
+An idle replica may be *quiescent* (see ``quiescence``). Its ticks are then due at the same times, but the node's shared
+timer triggers them. The replica stops being quiescent as soon as it ticks without that timer.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Pacer:
         self.has_heard_leader = True
 
     def quiesce_until(self, next_tick_ns: int) -> None:
-        """Put an idle leader on the node's shared heartbeat timer, and schedule its next tick for when that fires."""
+        """Mark an idle leader as driven by the node's shared heartbeat timer, which next fires at ``next_tick_ns``."""
         self.is_quiescent, self.next_tick_ns, self._pace = True, next_tick_ns, IDLE_PACE
 
     def heard_brief_heartbeat(self, now_ns: int) -> None:

@@ -138,7 +138,10 @@ class ProposalQueue:
         self._bytes += size
 
     def add_first(self, item: Item) -> None:
-        """Put a system command or a returned command at the front of the queue, ignoring the queue's limits."""
+        """Put a command at the front of the queue, ignoring the queue's limits.
+
+        This is for system commands, and for commands that were taken from the queue but could not be proposed.
+        """
         self._first.appendleft(item)
         self.count += 1
         self._bytes += len(item.payload)
@@ -146,7 +149,7 @@ class ProposalQueue:
     def may_wait(self, time_ns: int) -> bool:
         """Return whether all queued commands can be delayed by ``time_ns``.
 
-        Only keepalives can, up to their ``wait_ns``.
+        Only a keepalive can be delayed, and by at most its ``wait_ns``.
         """
         if len(self._sessions) > (0 in self._sessions):
             return False  # keepalives are queued under session 0, the system's
@@ -217,8 +220,9 @@ class ProposalQueue:
     def _take(self, most_ns: float, may_be_heavy: bool, many: int) -> tuple[list[Item], float, int, bool]:
         """Remove a batch of commands with an estimated cost of up to ``most_ns``, serving sessions round-robin.
 
-        Return the batch, its estimated cost, the factor for the pause after it (0 unless it is heavy), and whether any
-        heavy commands were held back.
+        Return (batch, estimated cost, pause factor, whether any heavy command was held back). A command is *heavy* if
+        it is slow to apply or its session has a large backlog. The pause after a heavy batch is the time for which the
+        batch kept the replicas busy, multiplied by the pause factor. For any other batch the factor is 0.
         """
         batch: list[Item] = []
         size, cost_ns, turn, has_backlog, has_left = 0, 0.0, 0, False, False
@@ -266,17 +270,18 @@ class ProposalQueue:
         return batch, cost_ns, REST_AFTER_MANY if has_backlog else REST_AFTER_LARGE if is_large else 0, has_left
 
     def _is_closed(self, item: Item) -> bool:
-        """Return whether ``item`` must wait because its plugin has a backlog of timers.
+        """Return whether ``item`` must wait because its plugin is throttled for having too many overdue timers.
 
-        A command with nested parts always waits, because it may contain commands of any plugin.
+        While any plugin is throttled, a command with nested parts waits too, because the parts may belong to any
+        plugin.
         """
         return item.message is not None and (item.message.fsm in self.closed or bool(item.message.encoded_parts))
 
     def took(self, messages: Sequence[Message[Any] | None], began_ns: int, ended_ns: int) -> None:
         """Update the cost estimates after an entry with these ``messages`` was applied between the given times.
 
-        The estimates of all kinds in the entry are scaled by the same factor. Later entries with other mixtures tell
-        the kinds apart.
+        Only the entry's total time is known, so the estimates for all kinds of command in it are scaled by the same
+        factor. The individual estimates become accurate as later entries mix the kinds differently.
         """
         costs, took_ns = self._cost_ns, ended_ns - began_ns
         entry = self._under_way.popleft() if self._under_way else None
@@ -338,7 +343,8 @@ def _waits(item: Item, queue: deque[Item]) -> bool:
     """Return whether a duplicate of ``item`` is already in ``queue``.
 
     This may miss a duplicate that was queued out of order, which is harmless because a command runs only once. An item
-    with a ``kept`` list never counts as a duplicate, because the queued copy may lack that list.
+    that lists answers for the cluster to keep (``kept``) never counts as a duplicate, because the queued copy may lack
+    that list.
     """
     if not item.session or item.sequence > queue[-1].sequence or item.kept:
         return False

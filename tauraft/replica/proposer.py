@@ -95,7 +95,10 @@ class Proposer:
         self.no_timer_before_ns = 0
 
     def entries_applied(self) -> None:
-        """Force a new check for due timers if applying entries changed the next deadline or a timer was waiting."""
+        """Force a new check for due timers after entries were applied, if necessary.
+
+        It is necessary if the entries changed the next deadline, or if a due timer could not be proposed earlier.
+        """
         if self._timers_wait or self._machine.timers.next_deadlines_ns() != self._deadlines_ns:
             self.no_timer_before_ns = 0
 
@@ -116,8 +119,8 @@ class Proposer:
     def propose(self, *, is_settled: bool) -> None:
         """Propose log entries for all queued commands and due timers that may be proposed now.
 
-        ``is_settled`` says whether the plugins are active. Until they are, only the commands that activate them are
-        proposed.
+        ``is_settled`` is False until the cluster's plugins have been activated. Until then, only the commands that
+        activate plugins are proposed.
         """
         self._resumes_ns, self._timers_wait = NEVER_NS, False
         queue = self.queue
@@ -196,8 +199,8 @@ class Proposer:
     def propose_nothing(self) -> None:
         """Skip proposing for now, even for due timers.
 
-        The replica calls this instead of ``propose`` while no majority agrees on the state, or after the cluster is
-        dissolved.
+        The replica calls this instead of ``propose`` while the replicas' states have diverged and none has a majority,
+        and after the cluster is dissolved.
         """
         self._resumes_ns, self._timers_wait, self.no_timer_before_ns = NEVER_NS, True, 0
 
@@ -228,14 +231,15 @@ class Proposer:
     def _may_wait(self) -> bool:
         """Return whether all queued commands can wait for the next heartbeat.
 
-        Keepalives can if the heartbeat is due soon. An idle follower then wakes up and replies only once for both.
+        Only keepalives can wait, and only if the heartbeat is due soon. An idle follower then handles the keepalives
+        and the heartbeat in one wakeup and one reply.
         """
         if self._pacer.has_ticked or self._pacer.is_alone:
             return not self.queue.count
         return self.queue.may_wait(self._pacer.next_tick_ns - self._clock.monotonic_ns())
 
     def _tick_is_wanted(self) -> bool:
-        """Return whether an empty entry is needed to fire due timers. It is not if an entry is already in flight."""
+        """Return whether an empty entry is needed to fire due timers. Any entry in flight fires them too."""
         return self._raft.last_index <= self._machine.applied_index
 
     # When entries are applied or lost.

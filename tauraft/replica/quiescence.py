@@ -26,16 +26,16 @@ from tauraft.transport.transport import Channel
 
 # A quiescent leader performs an ordinary tick at least this often, for the maintenance that depends on time alone.
 REFRESH_NS: Final = 30 * SECOND_NS
-# Nearly all work arrives in a turn. Without one, a quiescent replica looks this often for the rest, such as a new address.
+# A quiescent replica checks this often for the rare work that does not wake it, such as announcing a new address.
 RECHECK_NS: Final = 2 * SECOND_NS
 AFTER_REFUSAL_NS: Final = 2 * SECOND_NS  # how long a member that refused a brief heartbeat gets ordinary ones
 
 
 class Quiescence:
-    """Connects one replica to its node's ``Coalescer``.
+    """Moves one replica onto its node's shared heartbeat timer (``Coalescer``) while it is idle, and back again.
 
-    ``has_work`` returns whether the replica has anything to do at its next tick, apart from Raft itself. ``wake``
-    schedules a turn. ``boot`` is the id of this process in heartbeat replies.
+    ``has_work`` returns whether the replica has anything to do at its next tick, apart from Raft itself. ``wake`` makes
+    the replica process its pending work. ``boot`` identifies this process in heartbeat replies.
     """
 
     def __init__(
@@ -192,7 +192,10 @@ class Quiescence:
             self._resume()
 
     def peer_closed(self, now_ns: int) -> None:
-        """Return to ordinary heartbeats for a while, because the peer may come back with another release."""
+        """Return to ordinary heartbeats for a while after a peer has disconnected.
+
+        The peer may restart with an older tauraft version, which ignores coalesced heartbeats.
+        """
         self._not_before_ns = now_ns + AFTER_REFUSAL_NS
         if self.pacer.is_quiescent:
             self._resume()

@@ -1,7 +1,7 @@
-"""Keeps an automatic quota suited to the members' memory, and logs when the state nears it (docs/internals/quota.md).
+"""Adapts the cluster's storage quota to the members' memory, and logs a warning when the state approaches the quota.
 
 Every replica reports how much memory it has, and the leader derives the quota from those reports. ``Upkeep`` proposes
-the commands that this module returns, and ``tauraft.machine.quota`` enforces the quota.
+the commands that this module returns, and ``tauraft.machine.quota`` enforces the quota. See docs/internals/quota.md.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class QuotaKeeper:
 
     @property
     def awaits_first_quota(self) -> bool:
-        """Whether this replica leads a new cluster that is about to get its quota."""
+        """Whether this replica leads a new cluster and is about to set the cluster's first storage quota."""
         machine = self._machine
         return (
             self._is_new_cluster
@@ -140,8 +140,8 @@ class QuotaKeeper:
     def automatic_bytes(self) -> int:
         """Return the quota that fits the member with the least memory, or 0 if no member's memory is known.
 
-        A learner that is already too small for the current state is ignored. Refusing all writes would not help it, and
-        the cluster works without it.
+        A learner whose memory is already too small for the current state is ignored. Refusing all writes would not help
+        that learner, and the cluster works without it.
         """
         quota, learners = self._machine.system.quota, self._raft.membership.learners
         needed_bytes = 0 if quota is None or not learners else min(quota.size_bytes, self._machine.tables.size_bytes())

@@ -1,12 +1,12 @@
 """Decides which learner replaces a dead voter (SAFETY 26).
 
 The decision uses the time at which each member was last heard from, the learners that have caught up, and each member's
-machine and disk. It yields at most one ``Replacement`` per ``DEAD_AFTER_NS``. A replacement swaps two roles, so the
-number of voters stays the same. The dead voter becomes a learner, and catches up if it returns.
+machine and disk. This module yields at most one ``Replacement`` per ``DEAD_AFTER_NS``. A replacement swaps two roles,
+so the number of voters stays the same. The dead voter becomes a learner, and catches up if it returns.
 
 A leader decides this from what it has heard during its own term. As the leader, it is in contact with a majority of the
-voters. It is also in contact with the learner, and thus with a majority of the new configuration. If that is in doubt,
-nothing is replaced.
+voters. It is also in contact with the learner, and thus with a majority of the new configuration. If the leader is not
+sure of that contact, it replaces nobody.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Replacement:
 class DeadVoters:
     """Tracks when a leader last heard from each member, and chooses replacements for dead voters.
 
-    Each term has its own.
+    The leader creates a new instance for each term.
     """
 
     def __init__(self, now_ns: int) -> None:

@@ -255,7 +255,7 @@ class Replica:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether this replica accepts commands, is in touch with its cluster, and has applied all that it knows of."""
+        """Whether this replica accepts commands, is in contact with its cluster, and has applied all known entries."""
         raft, leadership = self.raft, self._leads()
         if raft.leader is None or self.suspension is not None:
             return False
@@ -470,7 +470,10 @@ class Replica:
                 self._quiescence.leader_ticked(leadership, now)
 
     def _may_idle(self) -> bool:
-        """Return whether this replica leads a stable cluster without recent writes, and may send fewer heartbeats."""
+        """Return whether this replica is an idle leader, which may send fewer heartbeats.
+
+        That requires active plugins, no recent writes, no learners and no membership change in progress.
+        """
         if not self.is_leader or self.clock.monotonic_ns() - self.applying.news_ns <= QUIET_NS:
             return False
         membership = self.raft.membership

@@ -7,9 +7,10 @@ snapshot that it is being sent.
 
 The log is also kept from the previous snapshot, so that the replica can start from there if the new one is damaged.
 
-The retained log is limited to twice the snapshot's size, or ``KEPT_LOG_BYTES`` if that is more. A connection that can
-keep up with the writes transfers a snapshot before that many bytes are written. A member beyond the limit is therefore
-too slow for the log as well, or was stopped for a long time. It gets the next snapshot and the log after that.
+The retained log is limited to twice the snapshot's size, or ``KEPT_LOG_BYTES`` if that is more. A connection that is
+fast enough for the cluster's write rate transfers a snapshot before that many bytes are written. A member that falls
+further behind therefore either could not keep up with the log anyway, or was stopped for a long time. Such a member
+gets the next snapshot and the log after that.
 
 This module only computes the index up to which the log may be compacted. ``compaction`` does the compacting.
 """

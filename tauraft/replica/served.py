@@ -95,9 +95,9 @@ class ServedReplica(Protocol):
         """
 
     def has_grants(self, session: int, below: int, kept: Sequence[int], /) -> bool:
-        """Return whether any of these unacknowledged answers is a grant that the end of the session would undo.
+        """Return whether ending ``session`` would undo a grant, such as a lock, that its client has not acknowledged.
 
-        This considers the sequence numbers below ``below``, except those in ``kept``.
+        Only commands with a sequence number below ``below`` and not in ``kept`` are considered.
         """
 
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:

@@ -71,9 +71,10 @@ class _Wanted:
 
 @dataclass(frozen=True, slots=True)
 class _Ready:
-    """A snapshot that has been loaded into tables, or the error about the missing plugin that prevented loading it.
+    """A received snapshot that is ready to install.
 
-    A large snapshot has neither, because it has only been checked so far.
+    ``prepared`` holds its loaded tables, or ``missing`` holds the error if loading needs a plugin that is not
+    installed. For a large snapshot both are None, because it is verified first and loaded only later.
     """
 
     meta: SnapshotMeta
@@ -242,7 +243,7 @@ class SnapshotMover:
     async def _read_in_steps(
         self, reader: SnapshotReader, machine: Machine, progress: Progress, still: Callable[[], bool]
     ) -> _Ready | None:
-        """Do what ``_read`` does in many short calls to a worker thread, so that it can be cancelled in between.
+        """Load a snapshot's rows like ``_read``, but in short worker thread calls, so that loading can be cancelled.
 
         Return None as soon as ``still()`` returns False.
         """
@@ -335,9 +336,9 @@ class SnapshotMover:
             _log.warning("could not delete older snapshots: %s", full)
 
     async def _fold_digest(self, machine: Machine) -> None:
-        """Hash changed rows in slices before the state is frozen, so that freezing has little left to hash.
+        """Hash the changed rows in small batches before a snapshot is taken, so that starting the snapshot is quick.
 
-        Each slice hashes more rows than have changed since the previous one, so the loop terminates.
+        Each batch hashes more rows than have changed since the previous batch, so the loop terminates.
         """
         before = machine.tables.stale_rows
         while (stale := machine.tables.stale_rows) > ROWS_A_FOLD:

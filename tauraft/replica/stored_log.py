@@ -53,7 +53,10 @@ class StoredLog:
         return self._bytes_after(index) if index < self.store.last_index else 0
 
     def _estimate_bytes_after(self, index: int) -> int:
-        """Extrapolate from the first of the entries, for a plugin's store that cannot tell their size."""
+        """Estimate the size of the entries after ``index`` from a sample.
+
+        This is for third-party log stores that cannot report the size.
+        """
         sample = self.entries(index + 1, self.store.last_index + 1, SAMPLE_BYTES)
         return sum(len(entry.data) for entry in sample) * (self.store.last_index - index) // max(1, len(sample))
 

@@ -109,7 +109,10 @@ class TurnLoop:
         self._wakes_soon = deadline_ns - self._clock.monotonic_ns() <= SOON_NS
 
     def _sleep_until(self, deadline_ns: int) -> None:
-        """Move the next wake-up of ``run`` to ``deadline_ns``, unless that costs more than a wasted wake-up."""
+        """Move the next wakeup of ``run`` to ``deadline_ns``.
+
+        A wakeup is not postponed if resetting the timer would cost more than waking too early.
+        """
         if self._sleep is None:
             if deadline_ns < self._sleeps_until_ns:
                 self.wake()

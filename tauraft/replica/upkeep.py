@@ -186,10 +186,10 @@ class Upkeep:
         )  # fmt: skip
 
     def _parts_in_trials(self) -> Iterator[Message[Any]]:
-        """Yield the commands that report this replica's results of trial upgrades.
+        """Yield the commands that report this replica's results of trial upgrades (dry runs of a plugin's migration).
 
-        Request a new trial instead if this process has no result for a pending one, or if the trial failed before this
-        process started.
+        Yield a request for a new trial instead if this process has no result for a pending trial, or if the trial
+        failed before this process started.
         """
         for name, trial in self._machine.system.trials.items():
             if not self._registry.can_run(name, trial.version, trial.digest):
@@ -227,7 +227,10 @@ class Upkeep:
         return due
 
     def _former_members(self) -> list[ForgetMember]:
-        """Return a command for each peer that has rows but was removed, or belonged to the cluster of a backup."""
+        """Return a ``ForgetMember`` command for each peer that is still recorded in the state but is not a member.
+
+        Such a peer was removed, or belonged to the cluster from whose backup this one was restored.
+        """
         machine = self._machine
         if machine.level < levels.FORGETS_MEMBERS:
             return []
@@ -289,7 +292,7 @@ class Upkeep:
         return [step for activation in wanted if (step := self._next_step(activation)) is not None]
 
     def _due_resumptions(self) -> list[Resume]:
-        """Return ``Resume`` commands for plugins that were suspended because a restore ran without them."""
+        """Return a ``Resume`` command for each plugin that is suspended because it was missing during a restore."""
         return [Resume(name) for name, active in self._machine.system.manifest.items() if active.suspended == AWAITED]
 
     def _next_step(self, activation: Activate) -> Activate | TryVersion | None:
@@ -305,11 +308,11 @@ class Upkeep:
         return TryVersion(name, version, digest) if name in self._machine.system.manifest else activation
 
     def settles(self) -> bool:
-        """Return True at the moment when a new leader may start accepting commands. Call this after ``commands``.
+        """Return True once, when a new leader may start accepting client commands. Call this after ``commands``.
 
-        Commands are held back until the plugins are active, because they would otherwise be refused for a missing
-        plugin. In a new cluster they wait indefinitely. Later the wait is limited to ``SETTLE_TICKS``, so that an
-        activation that keeps failing cannot block them forever.
+        Client commands are held back until the plugins are active, because they would otherwise be refused for a
+        missing plugin. In a new cluster, they wait indefinitely. In an existing cluster, they wait at most
+        ``SETTLE_TICKS``, so that an activation that keeps failing cannot block them forever.
         """
         machine = self._machine
         if self.is_settled or (not machine.active_fsms() and not machine.system.trials and self._registry.supported()):
@@ -403,7 +406,7 @@ class Upkeep:
     def runs_all(self, member: Member) -> bool:
         """Return whether ``member`` supports the active version of every plugin.
 
-        A member that lacks one can vote but cannot lead.
+        A member that lacks a plugin can vote but cannot lead.
         """
         row = self._machine.system.replicas.get(member.peer_id)
         return row is not None and all(

@@ -40,7 +40,8 @@ class Withheld:
     def may_lag(self) -> bool:
         """Return whether this follower can tolerate delayed updates from the leader. Call this once per heartbeat.
 
-        It can if writes have arrived since the last heartbeat but no local client was watching or waiting for them.
+        The result is True if writes have arrived since the last heartbeat, but no local client was watching or waiting
+        for them.
         """
         may_lag = not self._is_attended and self._applying.news_ns != self._news_ns
         self._is_attended, self._news_ns = False, self._applying.news_ns
@@ -68,10 +69,10 @@ class Withheld:
             self._since_ns, self.due_ns = now_ns, now_ns + WITHHELD_NS
 
     def before_entry(self, now_ns: int) -> None:
-        """Send the messages deferred for slower followers together with the next log entry, or defer them further.
+        """Decide whether the messages that were deferred for some followers go out with the next log entry.
 
-        Sending them with an entry saves a separate message. Under a steady write load, they wait for the first entry
-        that is proposed after the allowed delay has passed.
+        Sending them with an entry saves a separate message. Under a steady write load, they are sent with the first
+        entry that is proposed after the allowed delay has passed.
         """
         if self.due_ns == NEVER_NS:
             return

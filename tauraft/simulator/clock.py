@@ -56,7 +56,10 @@ class WorldTime(trio.abc.Clock):
 
 
 class WorldAlarm(Alarm):
-    """An ``Alarm`` that is twice as fast, which matters because half of all simulated waits are for the next message."""
+    """An ``Alarm`` for simulated time that needs half as much CPU time as the ordinary one.
+
+    The saving matters because half of all waits in a simulation use an alarm, to wait for the next message.
+    """
 
     def __init__(self, time: WorldTime) -> None:
         self.time_s = math.inf

@@ -161,7 +161,7 @@ class SimulatedNode:
 
     @property
     def presence(self) -> str:
-        """The name that marks the node's current process as alive in its data directory (see ``storage.presence``)."""
+        """The simulated name of the current process's liveness lock (``storage.presence``). It changes at restart."""
         return f"life {self.lives}"
 
     def pause(self) -> None:
@@ -177,9 +177,10 @@ class SimulatedNode:
             self.world.pauses.end(self._task)
 
     def slow_disk(self, sync_s: Callable[[], float] | None) -> None:
-        """Make each sync of the present disk take ``sync_s()`` seconds. None makes syncs instant again.
+        """Make each sync of the node's disk take ``sync_s()`` seconds. None makes syncs instant again.
 
-        As in a real node, a sync of the log blocks the whole process, and a sync in a worker thread only that work.
+        As in a real node, a sync of the log blocks the whole process, whereas a sync in a worker thread delays only
+        that thread's work.
         """
         self.disk.slow_syncs(None if sync_s is None else lambda: self._wait_for_sync(sync_s()))
 
@@ -413,8 +414,9 @@ class World:
     ) -> SimulatedClient:
         """Create a simulated client. Use it with ``async with``.
 
-        If ``has_choice`` is true, the client switches to the leader. None decides that at random. With ``home``, the
-        client runs inside that node's process. With ``host``, it is another process that uses that node's socket.
+        If ``has_choice`` is True, the client reconnects to whichever node is the leader. If it is None, True or False
+        is chosen at random. Pass a node as ``home`` to run the client inside that node's process. Pass a node as
+        ``host`` to simulate a separate process that connects to that node's Unix socket.
         """
         self._clients += 1
         return SimulatedClient(self, f"client-{self._clients}", ttl_s, False if host else has_choice, home, host)

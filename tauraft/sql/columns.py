@@ -274,7 +274,7 @@ _SCALARS: Final[Mapping[str, SqlType]] = {
 
 
 def _common_type(values: Iterable[Any]) -> SqlType:
-    """Return the SQL type that all these values of a Literal or an enum have, or JSON if they differ."""
+    """Return the SQL type for the values of a ``Literal`` or an enum, or JSON if the values have different types."""
     present = [value for value in values if value is not None]
     kinds = {type(value).__name__ for value in present}
     if len(kinds) != 1:
@@ -342,7 +342,7 @@ def _record(fields: list[tuple[str, SqlType]]) -> SqlType:
 
 
 def _struct(fields: list[tuple[str, SqlType]], read: Callable[[Any], Iterable[Any]]) -> SqlType:
-    """Return the type of a dataclass or a fixed tuple. ``read`` returns a value's fields in order."""
+    """Return the SQL type of a dataclass or a fixed-length tuple. ``read(value)`` must return the fields in order."""
     if not fields:
         return SqlType("JSON", "JSON", lambda value: "{}")
     template = "{" + ",".join(f"{_quote(name)}:%s" for name, _ in fields) + "}"

@@ -182,7 +182,10 @@ class HistoryFiles:
     # Writing.
 
     def begin(self, stand: HistoryEnd, *, continues: bool) -> None:
-        """Start a new history file at ``stand``, and convert the previous one to Parquet. May raise ``OSError``."""
+        """Start a new history file at the position ``stand``, and convert the previous file to Parquet.
+
+        May raise ``OSError``.
+        """
         before, last = self._live, self.parts()
         self.sync()  # the new file implies that the previous one is complete
         self.close()
@@ -202,10 +205,10 @@ class HistoryFiles:
         self._reap()
 
     def append(self, lines: bytes, stand: HistoryEnd) -> None:
-        """Append change lines, and record that the history is now complete up to ``stand``.
+        """Append change lines, and record that the history is now complete up to the position ``stand``.
 
-        Pass the current ``stand`` for lines that end within a revision. If this raises, call ``open`` and ``begin``
-        before appending again.
+        If the lines end in the middle of a revision, pass the unchanged position, ``self.stand``. If this raises, call
+        ``open`` and ``begin`` before appending again.
         """
         assert self._file is not None
         for part in (_head(lines, stand), lines):  # not joined, because lines of large values take megabytes
@@ -294,7 +297,10 @@ def _finished_blocks(file: File) -> Iterator[tuple[HistoryEnd, int]]:
 
 
 def _read(file: File, start: int, end: int) -> Iterator[bytes]:
-    """Yield a range of a file in pieces. One revision can make a file, or an earlier release's block, of any size."""
+    """Yield a byte range of a file in pieces of 1 MiB, because the range may be too large for memory.
+
+    One revision can make a file arbitrarily large. Older tauraft versions did not limit the size of a block either.
+    """
     for offset in range(start, end, MIB):
         yield file.read(offset, min(MIB, end - offset))
 

@@ -278,10 +278,10 @@ class Recorder:
             self._segments[:0] = batch.segments  # a query may be cancelled before the worker has begun
 
     async def ask(self, question: Question, timeout_s: float) -> Result:
-        """Run a SQL query on the current state, or on a slightly later one.
+        """Run a SQL query on a state that is at least as new as the replica's state at the time of this call.
 
-        Raises the errors of ``Cursor.run``, ``Unavailable`` if the DuckDB process exits, and ``Refused`` if it cannot be
-        loaded.
+        Raises the errors of ``Cursor.run``, ``Unavailable`` if the DuckDB process exits, and ``Refused`` if the state
+        cannot be loaded into DuckDB.
         """
         from tauraft.sql.database import DatabaseGone
 
@@ -421,7 +421,10 @@ class Recorder:
                 self._files.sync()
 
     def _write_segment(self, segment: _Segment, batch: _Batch) -> None:
-        """Write the changes of one segment in blocks. After the last one, history is complete up to ``batch.stand``."""
+        """Write one run of consecutive changes to the history, in blocks.
+
+        After the batch's last segment, the history is complete up to the position ``batch.stand``.
+        """
         if segment.start is not None or segment.is_reshaped:
             self._drop_database()
         if segment.start is not None:

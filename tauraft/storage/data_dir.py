@@ -460,7 +460,10 @@ class DataDirectory:
 
 
 def is_held(path: str) -> bool:
-    """Return whether a process that is visible from here has locked the data directory ``path``."""
+    """Return whether a running process holds the lock on the data directory ``path``.
+
+    A process in another pid namespace, such as another container, may not be detected.
+    """
     pid = _pid_in(path)
     return pid is not None and locks(pid, os.path.join(path, "lock"))
 

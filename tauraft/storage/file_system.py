@@ -146,7 +146,7 @@ def write_checked(files: FileSystem, path: str, data: bytes) -> None:
 
 
 def with_checksum(data: bytes) -> bytes:
-    """Return the content of a file from which ``read_checked`` reads ``data``."""
+    """Return ``data`` followed by its checksum, which is the format that ``read_checked`` reads."""
     return data + crc32(data).to_bytes(4, "big")
 
 

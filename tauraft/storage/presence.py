@@ -63,9 +63,9 @@ class Presence:
 
 
 def has_ended(path: str, name: str) -> bool:
-    """Return whether the process that held the presence lock ``name`` in data directory ``path`` has released it.
+    """Return whether the process that held the liveness lock ``name`` in the data directory ``path`` is gone.
 
-    A process releases the lock when it exits or closes its ``Presence``. Return False if there is no proof either way.
+    The lock is released when the process exits or closes its ``Presence``. Return False if it cannot be checked.
     """
     if _GET is None:
         return False

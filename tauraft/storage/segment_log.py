@@ -590,7 +590,7 @@ def _first_frame(payload: bytes, number: int, synced_up_to: int) -> bytes:
 def _index_bytes(entry_count: int) -> int:
     """Return the number of bytes to reserve for a segment's INDEX frame.
 
-    A segment with so many different terms that the frame does not fit gets no index.
+    If a segment has entries of very many terms, the frame exceeds this reserve, and the segment gets no index.
     """
     return FRAME_OVERHEAD + 256 + 4 * entry_count
 

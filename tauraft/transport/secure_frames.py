@@ -87,9 +87,10 @@ class KeyRing:
         return self._made.get(rank, ())
 
     def proofs(self, keys: Sequence[Key], transcript: bytes) -> list[bytes]:
-        """Compute the responder's proof for each of ``keys``, which must come from ``of_rank``.
+        """Compute the responder's proofs that it holds each of ``keys``, which must be a result of ``of_rank``.
 
-        Proofs for ranks below member need a member's signature, so a ring without member keys returns none of them.
+        A proof for a less privileged key, such as a client's, must also be signed with a member key. If this ring has
+        no member keys, the result for such keys is empty.
         """
         tags = [_tag(key.secret, b"responder", transcript) for key in keys]
         if not keys or keys[0].rank is Rank.MEMBER:

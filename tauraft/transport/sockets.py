@@ -123,7 +123,10 @@ async def accept_each(listener: socket.socket, take: Callable[[socket.socket], o
 
 
 def is_among_the_last(sock: socket.socket, spare: int = 0) -> bool:
-    """Return whether ``sock`` uses one of the last file descriptors: those reserved for storage, or ``spare`` more."""
+    """Return whether ``sock`` has a descriptor number so high that the process is about to run out of descriptors.
+
+    The highest numbers are reserved for storage. ``spare`` enlarges that reserve.
+    """
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit == resource.RLIM_INFINITY:
         return False

@@ -173,7 +173,7 @@ class MessageStream(Protocol):
 
 
 def offer_to(stream: MessageStream, take: Callable[[list[bytes]], bool]) -> None:
-    """Pass frames directly to ``take`` while ``stream.receive`` is waiting, which saves one loop iteration.
+    """Register ``take`` to get the frames that arrive while ``stream.receive`` is waiting, saving a loop iteration.
 
     If ``take`` returns False, ``receive`` returns those frames. A stream without an ``offer_to`` method, such as one
     from a third-party transport, returns all frames from ``receive``.

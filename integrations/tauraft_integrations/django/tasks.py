@@ -330,8 +330,8 @@ class TauraftBackend(BaseTaskBackend):
     def _write(self, claim: tauraft.Claim, record: Record, ttl: float | None = None) -> None:
         """Store the task's record, retrying while the claim is valid, so that an election does not lose a result.
 
-        It also retries while the quota is exceeded. Returning the task to the queue would use up its attempts without
-        running it.
+        The write is also retried while the cluster's storage quota is exceeded. Giving up would return the task to the
+        queue, and the task would use up its attempts without ever running.
         """
         while True:
             try:

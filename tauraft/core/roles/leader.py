@@ -212,8 +212,8 @@ class Leader:
     def leave_office(self) -> None:
         """Transfer leadership to a voter that has the whole log, because this leader is no longer a voter.
 
-        Do nothing until such a voter exists. A voter that does not yet know that the change is committed still needs
-        this member's vote, and would never get it if this member had the longer log.
+        Do nothing until such a voter exists. A voter may not know yet that the membership change is committed. It then
+        still needs this member's vote to be elected, and this member would refuse a candidate with a shorter log.
         """
         self.is_leaving = True
         raft = self._raft
@@ -426,9 +426,10 @@ class Leader:
     # Spare members.
 
     def _find_spares(self, reached_by: Callable[[Member], int], reached: int) -> None:
-        """Mark as spare the members that have not reached the index or read round that a majority has ``reached``.
+        """Mark as *spare* the followers that the quorum does not currently need. Messages to them may be deferred.
 
-        Messages to spare members may be deferred, because the quorum does not currently depend on them.
+        ``reached`` is the log index or read round that a majority has acknowledged. A follower is spare if its own
+        value, ``reached_by(member)``, is lower.
         """
         prompt = self._raft.prompt_peers
         if prompt is None:

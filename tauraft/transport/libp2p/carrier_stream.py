@@ -304,9 +304,9 @@ class CarrierStream:
             self.carrier.flush()
 
     def _settle(self) -> bool:
-        """Report the buffered bytes to the carrier, and queue credit for the peer if any is due.
+        """Report this stream's buffered bytes to its connection, and grant the peer flow control credit if any is due.
 
-        Return True if credit was queued, which the caller must then flush.
+        Return True if a credit frame was queued. The caller must then flush the carrier.
         """
         kept_bytes = self._parts_bytes + self._unread_bytes + KEPT_WITH_EACH_BYTES * len(self._arrived)
         if kept_bytes != self._kept_bytes:

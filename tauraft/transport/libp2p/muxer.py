@@ -104,7 +104,7 @@ class Muxer:
         """Switch to the keys in ``ring``, and close the connections that use any other key.
 
         A peer that has one of the new keys reconnects, and any other peer stays locked out. Connections to members are
-        closed at random times, because followers that all lost their leader's connection at once would start an
+        closed after random delays. If all followers lost their connection to the leader at once, they would start an
         election.
         """
         self._ring = ring
@@ -147,10 +147,11 @@ class Muxer:
             del self._carriers[carrier.peer_id]
 
     def make_room(self, newcomer: Carrier) -> None:
-        """Close a connection if there are too many, now that ``newcomer`` has authenticated.
+        """Close one connection if there are too many. Call this when the new connection ``newcomer`` has authenticated.
 
-        The non-member peer with the most connections loses its newest one. An application that never closes its clients
-        is thus refused further connections, and cannot lock out anyone else.
+        Only incoming connections of non-members are closed. The choice is the host with the most connections, then its
+        peer with the most, and then that peer's newest connection. An application that never closes its clients is thus
+        refused further connections, and cannot lock out anyone else.
         """
         count, raw = len(self.carriers()), newcomer.raw
         if count <= MAX_CONNECTIONS and (raw is None or not is_among_the_last(raw.socket, spare=MAX_UNAUTHENTICATED)):
