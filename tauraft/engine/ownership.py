@@ -8,7 +8,8 @@ another task runs the resulting coroutine.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import partial, update_wrapper
+from types import MethodType
 from typing import Any, Final, Generic, TypeVar
 
 from tauraft.engine.bridge import has_ended, scope_here, task_number
@@ -61,29 +62,30 @@ class Acquisitions(Generic[T]):
 
 
 class RemembersCaller:
-    """Wraps an async method to record which task called it, because another task may run the resulting coroutine."""
+    """Wraps an async method to record which task called it, because another task may run the resulting coroutine.
+
+    An ``async def`` wrapper would run too late, and a plain function would not be recognized as a coroutine function.
+    This object therefore passes for the wrapped function, which ``inspect`` and ``unittest.mock`` rely on.
+    """
+
+    __wrapped__: Callable[..., Any]
 
     def __init__(self, method: Callable[..., Any]) -> None:
-        self.__wrapped__ = method
+        update_wrapper(self, method)
 
     def __get__(self, handle: object, owner: type | None = None) -> Callable[..., Any]:
-        return self.__wrapped__ if handle is None else _BoundMethod(self.__wrapped__, handle)
-
-
-class _BoundMethod(partial[Any]):
-    """A bound async method that records the task that calls it.
-
-    It subclasses ``partial`` so that ``inspect`` still recognizes it as a coroutine function.
-    """
+        return self.__wrapped__ if handle is None else MethodType(self, handle)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         here = scope_here()
-        return _run_for(_callers.get(here, here), partial(self.func, *self.args, *args, **kwargs))
+        return _run_for(_callers.get(here, here), partial(self.__wrapped__, *args, **kwargs))
 
     def __getattr__(self, name: str) -> Any:
-        if name not in ("__name__", "__qualname__"):
-            raise AttributeError(name)
-        return getattr(self.func, name)
+        return getattr(self.__wrapped__, name)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self.__wrapped__)
 
 
 async def _run_for(caller: int, call: Callable[[], Awaitable[T]]) -> T:

@@ -9,10 +9,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from typing import Any
+from unittest import mock
 
 import anyio
 import pytest
 
+import tauraft
 from tauraft import errors
 from tauraft.commands import Ack, Enqueue
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
@@ -278,3 +280,13 @@ def test_the_acknowledgement_of_a_later_item_with_the_same_id_does_not_count(clu
         queue.put(b"second", id="same")
         with queue.claim() as later:
             cluster.transaction(Ack(later.token))
+
+
+@pytest.mark.parametrize(
+    ("kind", "method"),
+    [(tauraft.AsyncLock, "release"), (tauraft.AsyncLock, "acquire"), (tauraft.AsyncDoubleBarrier, "leave")],
+)
+def test_an_application_can_mock_a_handle_with_autospec(kind: type, method: str) -> None:
+    mocked = getattr(mock.create_autospec(kind, instance=True), method)
+    asyncio.run(mocked())
+    mocked.assert_awaited_once_with()
