@@ -275,7 +275,7 @@ def test_a_release_with_no_protocol_in_common_is_refused_and_both_ends_say_what_
     peer_id = running.ask("cluster.peer_id")
     assert refused.value.message.startswith(peer_id)
     assert f"does not know /tauraft/mux/{another}" in refused.value.message
-    was_called = f"asks for '/tauraft/mux/{another}' and not for /tauraft/mux/{PROTOCOLS[0]}"
+    was_called = f"asks for '/tauraft/mux/{another}' instead of /tauraft/mux/{PROTOCOLS[0]}"
     has_called = f"does not know /tauraft/mux/{PROTOCOLS[0]}"
     assert any(f"runs another release of tauraft: it {what}" in running.errors for what in (was_called, has_called))
     assert running.ask("cluster.kv.put('goes', b'on') and None") is None

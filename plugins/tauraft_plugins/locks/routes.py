@@ -53,8 +53,8 @@ async def acquire_lock(
         return Acquired((await call.wait_for(command)).token)
     except WaitTimeout:
         raise WaitTimeout(
-            f"the lock {name!r} was not free within the seconds in ?wait= (0 by default), so this request did not get "
-            "it. A session that already holds the lock cannot acquire it again"
+            f"the lock {name!r} is held, by this session or by another, and was not acquired; to wait longer for it, "
+            "set ?wait=SECONDS (the default is 0)"
         ) from None
 
 

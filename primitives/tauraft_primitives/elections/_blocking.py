@@ -351,7 +351,7 @@ class Election:
 
 
 class RaftLeadership(Leading):
-    """Leadership that follows the Raft leader: ``with cluster.raft_leadership() as term``.
+    """Held while this node is the Raft leader: ``with cluster.raft_leadership() as term``.
 
     Only a process that uses the Raft leader's node is elected. The block is cancelled when the process learns that
     another node leads Raft, or when its session is lost. Any process can find the current leader with ``leader`` and

@@ -350,7 +350,7 @@ class AsyncElection:
 
 
 class AsyncRaftLeadership(AsyncLeading):
-    """Leadership that follows the Raft leader: ``async with cluster.raft_leadership() as term``.
+    """Held while this node is the Raft leader: ``async with cluster.raft_leadership() as term``.
 
     Only a process that uses the Raft leader's node is elected. The block is cancelled when the process learns that
     another node leads Raft, or when its session is lost. Any process can find the current leader with ``leader`` and

@@ -102,7 +102,7 @@ class TestLocks:
     def test_a_request_for_a_held_lock_is_told_how_to_wait(self, api: Served) -> None:
         with api.cluster.lock("busy"):
             reply = api.send("POST", "/locks/busy/acquire", **api.session())
-        assert "the lock 'busy' was not free within the seconds in ?wait=" in reply.json["error"]["message"]
+        assert "the lock 'busy' is held, by this session or by another" in reply.json["error"]["message"]
 
     def test_a_lock_passes_between_python_and_http_with_growing_tokens(self, api: Served) -> None:
         session, lock = api.session(), api.cluster.lock("orders/42")
