@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
 from typing import Final, TypeAlias
 
-from tauraft.typed import clean
+from tauraft.user_input import clean
 
 # The members of a cluster, each as its peer id and its addresses.
 Contacts: TypeAlias = tuple[tuple[str, tuple[str, ...]], ...]

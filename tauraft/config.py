@@ -7,7 +7,7 @@ An option is taken from the first of these sources that sets it: the constructor
 invalid value raises ``InvalidOption`` (or ``InvalidNamespace``), which names the option and its source. These functions
 do no I/O apart from reading ``tauraft.toml``, the environment and a key file.
 
-``tauraft.typed`` converts strings from the environment and the file to the option's type. An empty variable counts as
+``tauraft.user_input`` converts strings from the environment and the file to the option's type. An empty variable counts as
 unset, unless an empty value is valid for its option. Unknown ``TAURAFT_*`` variables and unknown entries in the file
 are rejected, so that a mistyped option is not silently ignored.
 """
@@ -28,8 +28,8 @@ from tauraft.limits import MAX_DURATION_S, MIN_SQL_MEMORY_BYTES, SQL_MEMORY_BYTE
 from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name, meant_namespace
 from tauraft.records import dataclass
-from tauraft.typed import boolean, clean, decode, listed, meant, number, seconds, whole
 from tauraft.types import as_seconds
+from tauraft.user_input import boolean, clean, decode, listed, meant, number, seconds, whole
 
 _T = TypeVar("_T")
 _log = get_logger("tauraft.config")

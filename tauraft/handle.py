@@ -56,8 +56,8 @@ from tauraft.fsm.checks import check_name
 from tauraft.fsm.payloads import decode_answer as decode_part, encode_message as encode_part
 from tauraft.fsm.uncollected import never_collect
 from tauraft.limits import MAX_DURATION_S
-from tauraft.typed import clean as clean_text, seconds as parse_seconds
 from tauraft.types import Consistency, Owner, as_seconds
+from tauraft.user_input import clean as clean_text, seconds as parse_seconds
 
 if TYPE_CHECKING:
     from types import TracebackType

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from tauraft.errors import InvalidNamespace, Refused
-from tauraft.typed import clean
+from tauraft.user_input import clean
 
 MAX_NAMESPACE_BYTES: Final = 255
 SYSTEM: Final = "tauraft.system"  # the owner of the tables, timers and commands that belong to no plugin

@@ -23,8 +23,8 @@ import tooz
 from tooz import coordination, locking, utils
 
 import tauraft
-from tauraft.typed import boolean
 from tauraft.types import as_seconds
+from tauraft.user_input import boolean
 from tauraft_integrations.clusters import START_S, Address, AnyCluster
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -14,8 +14,8 @@ from tauraft.limits import MAX_QUOTA_BYTES, QUOTA_WARN_PERCENT
 from tauraft.machine import reserve_bytes
 from tauraft.protocol.system import SetQuota
 from tauraft.replica import Replica, name_of
-from tauraft.typed import format_size
 from tauraft.types import Sample
+from tauraft.user_input import format_size
 
 
 def quota_bytes(replica: Replica) -> int | None:

@@ -15,7 +15,7 @@ from tauraft.cli.target import Seconds
 from tauraft.errors import NoLeader, Refused
 from tauraft.facade.status import status_of
 from tauraft.names import SHORT_ID_LENGTH, peer_id_named
-from tauraft.typed import format_size
+from tauraft.user_input import format_size
 
 if TYPE_CHECKING:
     from tauraft import Client

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from tauraft.cli import Target, pass_target
-from tauraft.cli.ways_back import keep_ids_option
+from tauraft.cli.recovery import keep_ids_option
 
 LOOK_AGAIN_S = 0.2
 PAGE = 500

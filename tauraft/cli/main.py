@@ -22,7 +22,7 @@ import click
 from tauraft.cli.groups import LazyGroup
 from tauraft.cli.output import AS_JSON, discard_output, print_error, warnings_shown
 from tauraft.cli.target import global_options
-from tauraft.typed import listed
+from tauraft.user_input import listed
 
 # The built-in commands, each with where it is defined and its summary. `tauraft --help` imports none of them.
 COMMANDS = {
@@ -41,12 +41,12 @@ COMMANDS = {
     "quota": ("tauraft.cli.quota:quota", "Show the size of the state and what uses the space."),
     "set-quota": ("tauraft.cli.quota:set_quota", "Set the quota on the state."),
     "snapshot": ("tauraft.cli.cluster:snapshot", "Make the node write a snapshot now."),
-    "backup": ("tauraft.cli.ways_back:backup", "Write the whole state to a file."),
-    "restore": ("tauraft.cli.ways_back:restore", "Start a new cluster from a backup."),
-    "recover": ("tauraft.cli.ways_back:recover", "Start a new cluster from this disk after losing the quorum."),
-    "migrate": ("tauraft.cli.ways_back:migrate", "Convert a data directory of the first release."),
-    "set-aside": ("tauraft.cli.ways_back:set_aside", "Move this node's data aside, to rejoin as a new member."),
-    "adopt": ("tauraft.cli.ways_back:adopt", "Run a node whose disk was moved to this machine."),
+    "backup": ("tauraft.cli.recovery:backup", "Write the whole state to a file."),
+    "restore": ("tauraft.cli.recovery:restore", "Start a new cluster from a backup."),
+    "recover": ("tauraft.cli.recovery:recover", "Start a new cluster from this disk after losing the quorum."),
+    "migrate": ("tauraft.cli.recovery:migrate", "Convert a data directory of the first release."),
+    "set-aside": ("tauraft.cli.recovery:set_aside", "Move this node's data aside, to rejoin as a new member."),
+    "adopt": ("tauraft.cli.recovery:adopt", "Run a node whose disk was moved to this machine."),
     "heal": ("tauraft.cli.heal:heal", "Resolve a split brain by keeping one of two clusters."),
     "key": ("tauraft.cli.key:key", "Create, rotate and inspect keys and join tokens."),
     "explain": ("tauraft.cli.explain:explain", "Show why something is in its current state."),

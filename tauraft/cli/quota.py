@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal
 import click
 
 from tauraft.cli import Output, Target, format_table, pass_client, pass_target, to_json
-from tauraft.typed import clean, format_size, whole
+from tauraft.user_input import clean, format_size, whole
 
 if TYPE_CHECKING:
     from tauraft import Client

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeAlias,
 import click
 
 from tauraft.cli.output import AS_JSON, to_json, warnings_hidden
-from tauraft.typed import clean, seconds
+from tauraft.user_input import clean, seconds
 
 if TYPE_CHECKING:
     from datetime import timedelta

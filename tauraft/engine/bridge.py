@@ -431,7 +431,7 @@ class Completions:
             mailbox.wake()
 
 
-class Way(Protocol):
+class EnginePort(Protocol):
     """The part of the engine's interface that callers use to post calls and receive results."""
 
     completions: Completions
@@ -450,7 +450,7 @@ class Reply(Waiter):
 
     __slots__ = ("_abandon", "_is_given_up", "_taken", "_way", "ask", "blocks", "data", "error", "held", "session")
 
-    def __init__(self, way: Way, ask: Any, abandon: Call, taken: Call | None = None) -> None:
+    def __init__(self, way: EnginePort, ask: Any, abandon: Call, taken: Call | None = None) -> None:
         super().__init__(self._mailbox())
         self._way = way
         self._abandon = abandon
@@ -664,7 +664,7 @@ class SignalState(OfThisProcess, Awaited):
 
     def add_callback(self, call: Callable[[], object]) -> None:
         self.must_be_own()
-        self.add_hook(partial(run_apart, call))
+        self.add_hook(partial(run_callback_in_thread, call))
 
     def _has_come(self) -> bool:
         return self.is_set
@@ -690,7 +690,7 @@ def _taken_from(things: dict[T, None]) -> Iterator[T]:
             yield thing
 
 
-class Bodies:
+class CancellableBlocks:
     """Counts the running ``with`` blocks that must be cancelled if their lock, lease or leadership is lost.
 
     Any thread may use the counter. It needs no mutex; the docstring of ``Awaited`` explains why it avoids one.
@@ -727,7 +727,7 @@ class Work:
 
     __slots__ = ("_of", "number")
 
-    def __init__(self, of: WorkInHand) -> None:
+    def __init__(self, of: InFlightWork) -> None:
         self._of = of
         self.number = next(_numbers)
 
@@ -739,7 +739,7 @@ class Work:
             self.ended()
 
 
-class WorkInHand:
+class InFlightWork:
     """Tracks the unfinished ``Work`` of one cluster object, so that closing the object can wait for that work.
 
     Any thread may use it. It has no lock, for the reason given in ``Awaited``.
@@ -842,7 +842,7 @@ class Feed(Awaited):
         return bool(self._things) or self._error is not None or self._is_interrupted
 
 
-def run_apart(call: Callable[[], object]) -> None:
+def run_callback_in_thread(call: Callable[[], object]) -> None:
     """Run a user's callback on a new thread.
 
     On the engine thread it could block every session of the process, and on a shared thread it could block other

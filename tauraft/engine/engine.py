@@ -40,7 +40,7 @@ from tauraft import errors, forks
 from tauraft.engine import lane
 from tauraft.engine.beat import next_beat
 from tauraft.engine.bridge import Call, Completions, Mailbox, Reply, begin_engine
-from tauraft.engine.exits import heed_ends
+from tauraft.engine.exits import close_at_worker_exit
 from tauraft.engine.memory_limit import memory_limit_bytes
 from tauraft.logs import get_logger, handled_apart
 
@@ -496,7 +496,7 @@ def acquire(user: Any) -> Engine:
         engine.users.add(user)
         engine.start()
         _engine = engine
-        heed_ends(_at_exit)
+        close_at_worker_exit(_at_exit)
         return engine
 
 

@@ -24,7 +24,7 @@ _heeded_in = 0
 _kept: list[Any] = []  # keeps the ctypes callbacks alive, because C holds no reference to them
 
 
-def heed_ends(close: Callable[[], object]) -> None:
+def close_at_worker_exit(close: Callable[[], object]) -> None:
     """Arrange for ``close`` to run when this process exits as a multiprocessing, Celery or uWSGI worker.
 
     Call this once there is something to close.

@@ -30,15 +30,15 @@ from tauraft.client.waiters import NEVER, Request, Submission
 from tauraft.client.watch import WINDOW_BYTES, Subscription, WatchRequest
 from tauraft.engine import engine, switch_interval
 from tauraft.engine.bridge import (
-    Bodies,
+    CancellableBlocks,
     Completions,
     Feed,
+    InFlightWork,
     OfThisProcess,
     Pending,
     Reply,
     SignalState,
-    WorkInHand,
-    run_apart,
+    run_callback_in_thread,
 )
 from tauraft.engine.engine import Engine
 from tauraft.facade.hold_renewals import HoldRenewals
@@ -137,8 +137,8 @@ class CallerCore(OfThisProcess):
         self.connector: Connector | None = None
         self.has_stopped = SignalState(None)  # closed, or ended by ``failure``
         self._standing = RaftStanding(False, SignalState(None))
-        self.bodies = Bodies(self.post_if_open)
-        self.work = WorkInHand(self.post_if_open)
+        self.bodies = CancellableBlocks(self.post_if_open)
+        self.work = InFlightWork(self.post_if_open)
         self._takes_no_work = False
         self._takers: set[Reply] = set()  # calls that are waiting for work, such as a queue item
         self._closing: trio.Event | None = None
@@ -731,7 +731,7 @@ class CallerCore(OfThisProcess):
             self._release()
             return True
         if self._engine.is_engine_thread:  # by a finalizer, which the garbage collector happened to run there
-            run_apart(self.close_at_exit)
+            run_callback_in_thread(self.close_at_exit)
             return True
         return False
 

@@ -20,7 +20,7 @@ from typing import Any, Final, Literal, Self, TypeVar, overload
 import tauraft
 from tauraft import errors
 from tauraft.client.watch import Frame, State, watch_request
-from tauraft.engine.bridge import Work, run_apart
+from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.facade.background import AsyncBackground
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.caller_core import check_consistency
@@ -126,7 +126,7 @@ class AsyncPrimitives(AsyncWith):
         self._caller = caller
         if on_session is not None:
             check_callback(on_session, "on_session", ["session"])
-            caller.on_session = lambda: run_apart(lambda: on_session(self.session))
+            caller.on_session = lambda: run_callback_in_thread(lambda: on_session(self.session))
         self._kv: tauraft.AsyncKV | None = None
         self._background = AsyncBackground()
         self._heeds_signals = signals

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tauraft.limits import QUOTA_URGENT_PERCENT
-from tauraft.typed import format_size
 from tauraft.types import Finding
+from tauraft.user_input import format_size
 
 
 def quota_findings(told: Sequence[Mapping[str, Any]]) -> dict[str, Finding]:

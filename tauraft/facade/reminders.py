@@ -18,7 +18,7 @@ import trio
 
 from tauraft import errors
 from tauraft.client.waiters import Step
-from tauraft.engine.bridge import Reply, run_apart
+from tauraft.engine.bridge import Reply, run_callback_in_thread
 from tauraft.engine.engine import Engine
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.handle import Reminder
@@ -93,7 +93,7 @@ class Reminders:
             return False
         sessions = [one.life.session for one in self._callers]
         others = sum(session.count_reminded() for session in sessions if session is not None) - 1
-        run_apart(lambda: _log(reminder, found[0], others))
+        run_callback_in_thread(lambda: _log(reminder, found[0], others))
         return True
 
 

@@ -13,7 +13,7 @@ from tauraft.errors import QuotaExceeded
 from tauraft.fsm.tables import TableSet
 from tauraft.limits import MIB
 from tauraft.machine.tables import QuotaRow
-from tauraft.typed import format_size
+from tauraft.user_input import format_size
 
 MIN_RESERVE_BYTES: Final = 8 * MIB
 # Revisions, times and counters take more bytes as they rise, so a row that is merely updated may grow by this much.

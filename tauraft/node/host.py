@@ -247,7 +247,7 @@ class NodeHost:
             files.sync_directory(os.path.dirname(path))
         return files, NamespacePaths(root)
 
-    async def run_apart(self, work: Callable[[], Any]) -> Any:
+    async def run_in_thread(self, work: Callable[[], Any]) -> Any:
         """Run ``work`` in a worker thread. A node in memory runs it directly, because it does no I/O."""
         if not self.is_in_memory:
             return await run_in_thread(work)

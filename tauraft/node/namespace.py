@@ -359,7 +359,7 @@ class Namespace:
         options, node, genesis = self.options, self.node, formed.genesis
         timing = options.timing
         snapshots = SnapshotStore(paths.snapshots, files=files, secret=node.snapshot_secret)
-        mover = SnapshotMover(snapshots, node.clock, node.run_apart, options.namespace)
+        mover = SnapshotMover(snapshots, node.clock, node.run_in_thread, options.namespace)
         parts = ReplicaConfig(
             options.namespace,
             node.clock,
@@ -495,7 +495,7 @@ class Namespace:
             marker.acknowledge()
             raise Shutdown(text)
         # The engine's thread only queues its log records, and this process may die before they are written.
-        await self.node.run_apart(lambda: _log.error("%s: %s", self.options.namespace, text))
+        await self.node.run_in_thread(lambda: _log.error("%s: %s", self.options.namespace, text))
 
     async def _serve_clients(
         self, replica: Replica, service: CommandService, transport: Transport, scope: trio.CancelScope

@@ -14,7 +14,7 @@ from typing import Final
 
 from tauraft.core import Member, Membership
 from tauraft.records import dataclass
-from tauraft.typed import format_size
+from tauraft.user_input import format_size
 
 
 class HealthState(StrEnum):

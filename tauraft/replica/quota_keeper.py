@@ -16,7 +16,7 @@ from tauraft.logs import get_logger
 from tauraft.machine import Machine, MemoryRow, levels, reserve_bytes
 from tauraft.protocol.system import AdaptQuota, ReportMemory
 from tauraft.replica.clock import Clock
-from tauraft.typed import format_size
+from tauraft.user_input import format_size
 
 # The state may take a quarter of the memory. The rest is for the reserve, and for the deleted rows that a snapshot and
 # history have not written yet (docs/internals/quota.md).

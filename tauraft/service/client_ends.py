@@ -1,4 +1,4 @@
-"""The server side of client connections, either within this process (``LocalEnd``) or over a stream (``StreamEnd``).
+"""The server side of client connections, either within this process (``LocalConnection``) or over a stream (``StreamConnection``).
 
 These classes deliver the service's messages to a client, and close the connection when the service asks them to. If a
 client stops reading, its messages are buffered for a while and then the connection is closed.
@@ -28,12 +28,12 @@ class Host(Protocol):
 
     peer_id: str
 
-    def receive(self, end: LocalEnd, message: ToReplica) -> None: ...
+    def receive(self, end: LocalConnection, message: ToReplica) -> None: ...
 
-    def forget(self, end: ClientEnd) -> object: ...
+    def forget(self, end: ClientConnection) -> object: ...
 
 
-class ClientEnd(Protocol):
+class ClientConnection(Protocol):
     """The interface through which the service talks to one client connection."""
 
     hello: Hello  # until the client sends Hello, a default that every release understands
@@ -65,7 +65,7 @@ class ClientEnd(Protocol):
         """
 
 
-class LocalEnd:
+class LocalConnection:
     """The server side of a connection to a client in the same process."""
 
     def __init__(self, host: Host, user: LinkUser, peer_id: str, presence: str) -> None:
@@ -104,7 +104,7 @@ class _LocalLink:
     is_local = is_of_host = True
     protocol = PROTOCOLS[0]
 
-    def __init__(self, end: LocalEnd) -> None:
+    def __init__(self, end: LocalConnection) -> None:
         self._end = end
         self._host = end.host
 
@@ -122,7 +122,7 @@ class _LocalLink:
         self._host.forget(self._end)
 
 
-class StreamEnd:
+class StreamConnection:
     """The server side of a connection to a client over a stream.
 
     The stream's send queue is bounded, and a client may request more data than fits in it. The excess is buffered and

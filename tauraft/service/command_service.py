@@ -80,7 +80,7 @@ from tauraft.protocol import (
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
 from tauraft.protocol.delegation import split_watcher
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
-from tauraft.service.client_ends import ClientEnd, LocalEnd, StreamEnd
+from tauraft.service.client_ends import ClientConnection, LocalConnection, StreamConnection
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.keepalives import KeepAlives
 from tauraft.service.reason_teller import ReasonTeller
@@ -88,7 +88,7 @@ from tauraft.service.relay import Relay
 from tauraft.service.relay_calls import RELAY_CALLS
 from tauraft.service.requests import Administer, Requests, plain
 from tauraft.service.rests import Rests
-from tauraft.service.shares import Shares, too_many
+from tauraft.service.shares import FairLimit, too_many
 from tauraft.service.watch_service import WatchService
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.transport import MessageStream, StreamClosed, offer_to
@@ -118,7 +118,7 @@ class _Pending:
 
     __slots__ = ("end", "is_proposed", "item", "kind", "next_try_ns", "tries")
 
-    def __init__(self, end: ClientEnd, item: Item, is_withdrawal: bool, now: int) -> None:
+    def __init__(self, end: ClientConnection, item: Item, is_withdrawal: bool, now: int) -> None:
         self.end = end
         self.item = item
         self.kind = Withdraw if is_withdrawal else Submit
@@ -135,7 +135,7 @@ class _Changing:
 
     __slots__ = ("end", "item", "next_try_ns")
 
-    def __init__(self, end: ClientEnd | None, item: Item, next_try_ns: int) -> None:
+    def __init__(self, end: ClientConnection | None, item: Item, next_try_ns: int) -> None:
         self.end = end
         self.item = item
         self.next_try_ns = next_try_ns
@@ -179,14 +179,16 @@ class CommandService:
         self._authority = authority
         self._replica, self.peer_id, self._administer = replica, replica.peer_id, call
         self._clock = clock
-        self._commands = Shares(MAX_PENDING, MAX_PENDING_BYTES)
-        self._opening = Shares(MAX_OPENING)
-        self._incoming: deque[tuple[ClientEnd, ToReplica]] = deque()
+        self._commands = FairLimit(MAX_PENDING, MAX_PENDING_BYTES)
+        self._opening = FairLimit(MAX_OPENING)
+        self._incoming: deque[tuple[ClientConnection, ToReplica]] = deque()
         # Connections in order of arrival, each with an increasing number. The order keeps seeded runs reproducible.
-        self._ends: dict[ClientEnd, int] = {}
+        self._ends: dict[ClientConnection, int] = {}
         self._last_end = 0
-        self._by_session: dict[int, ClientEnd] = {}  # the newest link of each session
-        self._last_ended: dict[ClientEnd, int] = {}  # the last session that ended while it was attached to each link
+        self._by_session: dict[int, ClientConnection] = {}  # the newest link of each session
+        self._last_ended: dict[
+            ClientConnection, int
+        ] = {}  # the last session that ended while it was attached to each link
         self._pending: dict[Key, _Pending] = {}
         self._tickets: dict[Key, _Pending] = {}
         self._opens: dict[bytes, _Changing] = {}
@@ -205,7 +207,7 @@ class CommandService:
         self._unavailable_reason = ReasonTeller(replica, clock, self._ends, self._relayed)
         self._wake = trio.Event()
         self._is_in_turn = False
-        self._speaker: ClientEnd | None = None  # the client that sent the latest message
+        self._speaker: ClientConnection | None = None  # the client that sent the latest message
         self._in_a_row = 0
         self._timer = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -243,7 +245,7 @@ class CommandService:
         ``user`` is the object that receives the replies. Its methods are called only in the engine's loop, and messages
         are passed without being serialized.
         """
-        end = LocalEnd(self, user, peer_id or self._replica.peer_id, presence)
+        end = LocalConnection(self, user, peer_id or self._replica.peer_id, presence)
         self._ends[end] = self._last_end = self._last_end + 1
         return end.link
 
@@ -253,14 +255,14 @@ class CommandService:
         For a client on this host, ``presence`` is the presence id of its process (``storage.presence``). With it, the
         client's sessions can be closed as soon as the process exits.
         """
-        end = StreamEnd(stream, stream.peer_id, presence, self._start, self._peer_log)
+        end = StreamConnection(stream, stream.peer_id, presence, self._start, self._peer_log)
         self._ends[end] = self._last_end = self._last_end + 1
         offer_to(stream, partial(self._take_at_once, end))
         try:
             with end.scope:
                 while True:
                     count = size = 0
-                    await self._has_room(end)
+                    await self._wait_for_capacity(end)
                     frames = await stream.receive()
                     end.slice_begins()
                     for frame in frames:
@@ -270,7 +272,7 @@ class CommandService:
                             count = size = 0
                             self._wake.set()
                             await trio.lowlevel.checkpoint()  # let these messages be handled, and other clients be read
-                            await self._has_room(end)
+                            await self._wait_for_capacity(end)
                             end.slice_begins()
                     self._heard(end)
         except StreamClosed:
@@ -280,7 +282,7 @@ class CommandService:
         finally:
             self._dead_processes.lost_link(self.forget(end), presence)
 
-    def _take_at_once(self, end: StreamEnd, frames: list[bytes]) -> bool:
+    def _take_at_once(self, end: StreamConnection, frames: list[bytes]) -> bool:
         """Accept a few frames directly in the task that received them.
 
         Return False to leave them to ``serve_stream``, which handles large bursts, backpressure and malformed frames.
@@ -302,7 +304,7 @@ class CommandService:
         for end in list(self._ends):
             end.deliver(Moved(self._replica.cluster_id, had_data))
 
-    async def _has_room(self, end: ClientEnd) -> None:
+    async def _wait_for_capacity(self, end: ClientConnection) -> None:
         """Apply backpressure while a client has more unanswered commands than tauraft's own client ever sends.
 
         Whatever the client sends in the meantime fills its connection's buffers, not this node's memory.
@@ -312,7 +314,7 @@ class CommandService:
                 return  # stale reads can still be answered; commands beyond the quota are refused
             await trio.sleep(ROOM_PAUSE_S)
 
-    def _has_too_much(self, end: ClientEnd) -> bool:
+    def _has_too_much(self, end: ClientConnection) -> bool:
         commands = self._commands
         return commands.of(end) > MAX_UNANSWERED or commands.bytes_of(end) > MAX_UNANSWERED_BYTES
 
@@ -320,7 +322,7 @@ class CommandService:
         if self._nursery is not None:  # otherwise the service and its connections are closing
             self._nursery.start_soon(task)
 
-    def _heard(self, end: ClientEnd) -> None:
+    def _heard(self, end: ClientConnection) -> None:
         """Process the messages that a client just sent: at once if no other client is active, otherwise batched."""
         if end is not self._speaker:
             self._speaker, self._in_a_row = end, 0
@@ -330,7 +332,7 @@ class CommandService:
         else:
             self._turn_soon()
 
-    def receive(self, end: LocalEnd, message: ToReplica) -> None:
+    def receive(self, end: LocalConnection, message: ToReplica) -> None:
         self._incoming.append((end, message))
         self._turn_soon()
 
@@ -340,7 +342,7 @@ class CommandService:
         else:
             self._wake.set()
 
-    def forget(self, end: ClientEnd) -> list[int]:
+    def forget(self, end: ClientConnection) -> list[int]:
         """Drop the requests of a closed connection, and return the sessions that are left without a connection.
 
         The client sends the requests again when it reconnects.
@@ -374,7 +376,7 @@ class CommandService:
         for end in [end for end in self._ends if not end.is_closed]:
             end.turn_away(why)
 
-    def serve_here(self, messages: Sequence[tuple[ClientEnd, ToReplica]]) -> None:
+    def serve_here(self, messages: Sequence[tuple[ClientConnection, ToReplica]]) -> None:
         self._incoming.extendleft(reversed(messages))
         self._wake.set()
 
@@ -565,7 +567,7 @@ class CommandService:
 
     # ---- messages of clients ----
 
-    def _hello(self, end: ClientEnd, hello: Hello) -> None:
+    def _hello(self, end: ClientConnection, hello: Hello) -> None:
         if end.is_greeted:
             end.fail("the client sent Hello twice on one connection")
             return
@@ -577,9 +579,9 @@ class CommandService:
                 self.relay.greets(end, self._start)
             self._nursery.start_soon(self._welcome, end)
 
-    async def _welcome(self, end: ClientEnd) -> None:
+    async def _welcome(self, end: ClientConnection) -> None:
         members: tuple[MemberAddress, ...] = ()
-        if not isinstance(end, LocalEnd):
+        if not isinstance(end, LocalConnection):
             try:
                 told = await self._administer("members", {})
                 members = tuple(
@@ -613,7 +615,7 @@ class CommandService:
                 if end.sessions and not end.is_of_host:
                     self._nursery.start_soon(self._welcome, end)
 
-    def _open(self, end: ClientEnd, message: Open) -> None:
+    def _open(self, end: ClientConnection, message: Open) -> None:
         asked = self._opens.get(message.nonce)
         if asked is not None and asked.end is not None and self._ends[asked.end] >= self._ends[end]:
             return  # it is being opened
@@ -625,7 +627,7 @@ class CommandService:
             )
             self._refuse_session(end, wrong)
             return
-        if len(end.sessions) >= MAX_SESSIONS_OF_A_LINK or not self._opening.take(end):
+        if len(end.sessions) >= MAX_SESSIONS_OF_A_LINK or not self._opening.try_acquire(end):
             end.fail("it opens too many sessions")
             return
         self._stop_opening(message.nonce)  # the client has abandoned the connection of its earlier request
@@ -641,28 +643,28 @@ class CommandService:
         else:
             self._propose_open(message.nonce, opening)
 
-    def _refuse_session(self, end: ClientEnd, error: errors.TauraftError) -> None:
+    def _refuse_session(self, end: ClientConnection, error: errors.TauraftError) -> None:
         end.deliver(Failed(0, 0, 0, errors.encode(error, with_details=True)))
 
-    def _stop_opening(self, nonce: bytes) -> ClientEnd | None:
+    def _stop_opening(self, nonce: bytes) -> ClientConnection | None:
         """Stop tracking the request to open a session, and return the connection that made it."""
         opening = self._opens.pop(nonce, None)
         if opening is None or opening.end is None:
             return None
-        self._opening.give_back(opening.end)
+        self._opening.release(opening.end)
         return opening.end
 
     def _propose_open(self, nonce: bytes, opening: _Changing) -> None:
         if self._opens.get(nonce) is opening:  # its client still waits
             self._propose_change(opening)
 
-    def _attach(self, end: ClientEnd, message: Attach) -> None:
+    def _attach(self, end: ClientConnection, message: Attach) -> None:
         if message.seen_index <= self._replica.applied_index:
             self._attach_now(end, message)
         elif not self._requests.when_caught_up(end, lambda: self._attach_now(end, message)):
             end.fail("too many of its requests wait for this replica to catch up")
 
-    def _attach_now(self, end: ClientEnd, message: Attach) -> None:
+    def _attach_now(self, end: ClientConnection, message: Attach) -> None:
         is_possible = message.seen_index <= self._replica.applied_index
         if not is_possible or not self._replica.may_attach(message.session, message.secret, end.peer_id):
             end.deliver(Gone(message.session))
@@ -675,7 +677,7 @@ class CommandService:
         self._keepalives.session_attached()
         end.deliver(Attached(message.session, self._replica.applied_index))
 
-    def _is_attached(self, end: ClientEnd, session: int) -> bool:
+    def _is_attached(self, end: ClientConnection, session: int) -> bool:
         """Return whether ``end`` is the session's current connection.
 
         If the session was not attached to ``end``, the client has violated the protocol, and ``end`` is closed. The
@@ -691,7 +693,7 @@ class CommandService:
             end.fail("the client used a session that is not attached to this connection")
         return self._by_session.get(session) is end
 
-    def _submit(self, end: ClientEnd, message: Submit) -> None:
+    def _submit(self, end: ClientConnection, message: Submit) -> None:
         if not self._is_attached(end, message.session):
             return
         if message.payload == ACKNOWLEDGEMENT and not self._replica.has_grants(
@@ -714,20 +716,22 @@ class CommandService:
             None,
             message.kept,
         )
-        self._take(end, item, is_withdrawal=False)
+        self._accept_submission(end, item, is_withdrawal=False)
 
-    def _refusal(self, end: ClientEnd, verb: str, payload: bytes) -> errors.Refused | None:
+    def _refusal(self, end: ClientConnection, verb: str, payload: bytes) -> errors.Refused | None:
         if self._authority is None:
             return None
         return refusal(self._authority, self._replica.decode, end.peer_id, end.rank, verb, payload)
 
-    def _withdraw(self, end: ClientEnd, message: Withdraw) -> None:
+    def _withdraw(self, end: ClientConnection, message: Withdraw) -> None:
         if not self._is_attached(end, message.session):
             return
         item = _system_item(system.Withdraw(message.session, message.sequence, message.acked_below))
-        self._take(end, item, is_withdrawal=True, key=(message.session, message.sequence))
+        self._accept_submission(end, item, is_withdrawal=True, key=(message.session, message.sequence))
 
-    def _take(self, end: ClientEnd, item: Item, *, is_withdrawal: bool, key: Key | None = None) -> None:
+    def _accept_submission(
+        self, end: ClientConnection, item: Item, *, is_withdrawal: bool, key: Key | None = None
+    ) -> None:
         key = key or (item.session, item.sequence)
         self._drop(key)
         pending = _Pending(end, item, is_withdrawal, self._clock())
@@ -735,7 +739,7 @@ class CommandService:
         if suspension is not None:
             self._refuse_for_now(end, key, suspension.error())
             return
-        if not self._commands.take(end, len(item.payload)):
+        if not self._commands.try_acquire(end, len(item.payload)):
             self._refuse_for_now(end, key, too_many(self._commands.of(end), "commands"))
             return
         self._pending[key] = pending
@@ -744,7 +748,7 @@ class CommandService:
             self._to_propose.append(item)
             self._sweep_soon()
 
-    def _refuse_for_now(self, end: ClientEnd, key: Key, error: errors.TauraftError) -> None:
+    def _refuse_for_now(self, end: ClientConnection, key: Key, error: errors.TauraftError) -> None:
         if self._rests is not None:
             self._rests.command_refused(key[0], self._ends[end])
         end.deliver(Failed(0, *key, errors.encode(error, with_details=True)))
@@ -778,10 +782,10 @@ class CommandService:
     def _drop(self, key: Key) -> _Pending | None:
         pending = self._pending.pop(key, None) or self._tickets.pop(key, None)
         if pending is not None:
-            self._commands.give_back(pending.end, len(pending.item.payload))
+            self._commands.release(pending.end, len(pending.item.payload))
         return pending
 
-    def _keep_alive(self, end: ClientEnd, message: KeepAlive) -> None:
+    def _keep_alive(self, end: ClientConnection, message: KeepAlive) -> None:
         if not self._is_attached(end, message.session):
             return
         rests, is_busy = self._rests, bool(self._pending)
@@ -790,11 +794,11 @@ class CommandService:
         else:
             self._keepalives.add(message)
 
-    def _close(self, end: ClientEnd, message: Close) -> None:
+    def _close(self, end: ClientConnection, message: Close) -> None:
         if self._is_attached(end, message.session):
             self._propose_close(end, message.session)
 
-    def _propose_close(self, end: ClientEnd | None, session: int) -> None:
+    def _propose_close(self, end: ClientConnection | None, session: int) -> None:
         closing = self._closes[session] = _Changing(end, _system_item(system.Close(session)), NEVER)
         self._propose_change(closing)
 
@@ -806,14 +810,14 @@ class CommandService:
 
     # ---- their watches and other requests ----
 
-    def _watch(self, end: ClientEnd, watch: Watch) -> None:
+    def _watch(self, end: ClientConnection, watch: Watch) -> None:
         refusal = watch_refusal(self._authority, end.peer_id, end.rank, watch.table)
         if refusal is not None:
             self._requests.fail(end, watch.watch, refusal)
         else:
             self._watches.watch(end, replace(watch, table=split_watcher(watch.table)[0]))
 
-    def _call(self, end: ClientEnd, call: Call) -> None:
+    def _call(self, end: ClientConnection, call: Call) -> None:
         if call.method in RELAY_CALLS and self.relay is not None:
             end.deliver(self.relay.answer(end, call, self._close_once))
         else:
@@ -828,7 +832,7 @@ class CommandService:
     def applied(self, index: int, outcomes: Sequence[Outcome], events: Sequence[SessionEvent]) -> None:
         pending_of, tickets = self._pending, self._tickets
         # Hold each answer back until we know whether the next is for the same client, so that they can share a write.
-        last: tuple[ClientEnd, Answer] | None = None
+        last: tuple[ClientConnection, Answer] | None = None
         for outcome in outcomes:
             key = (outcome.session, outcome.sequence)
             pending = pending_of.get(key) or tickets.get(key)

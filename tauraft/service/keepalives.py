@@ -13,7 +13,7 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.limits import SECOND_NS
 from tauraft.machine import Item
 from tauraft.protocol import KeepAlive, RenewNow, system
-from tauraft.service.client_ends import ClientEnd
+from tauraft.service.client_ends import ClientConnection
 from tauraft.service.rests import Rests
 
 NEVER: Final = 1 << 62
@@ -32,7 +32,7 @@ class KeepAlives:
     def __init__(
         self,
         clock: Callable[[], int],
-        attached: Mapping[int, ClientEnd],
+        attached: Mapping[int, ClientConnection],
         rests: Rests | None,
         *,
         propose: Callable[[list[Item]], object],

@@ -11,7 +11,7 @@ from typing import Final
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.replica import LeaderInfo, ServedReplica
-from tauraft.service.client_ends import ClientEnd, not_served
+from tauraft.service.client_ends import ClientConnection, not_served
 
 _log = get_logger("tauraft.command_service")
 LOOK_EVERY_NS: Final = SECOND_NS
@@ -29,8 +29,8 @@ class ReasonTeller:
         self,
         replica: ServedReplica,
         clock: Callable[[], int],
-        ends: Collection[ClientEnd],
-        relayed: Collection[ClientEnd],
+        ends: Collection[ClientConnection],
+        relayed: Collection[ClientConnection],
     ) -> None:
         self._replica, self._clock, self._ends, self._relayed = replica, clock, ends, relayed
         self.due_ns = 0 if replica.leader is None else NEVER
@@ -52,7 +52,7 @@ class ReasonTeller:
             what = "is not served here" if is_only_here else "has no leader, so nothing is written"
             _log.warning("%s %s: %s", self._replica.namespace, what, reason)
 
-    def tell(self, end: ClientEnd) -> None:
+    def tell(self, end: ClientConnection) -> None:
         """Send the current reason for the outage, if any, to a client that has just connected."""
         if self._told:
             end.deliver(not_served(self._told))

@@ -24,7 +24,7 @@ from tauraft.keys import Rank
 from tauraft.limits import MAX_HELD_BYTES
 from tauraft.protocol import Ask, Call, Failed, Hello, Open, Response, Submit, ToReplica, Watch, encode
 from tauraft.replica import Authority, Replica, refusal, watch_refusal
-from tauraft.service.client_ends import ClientEnd, LocalEnd
+from tauraft.service.client_ends import ClientConnection, LocalConnection
 from tauraft.service.relay_calls import answer_relay_call
 from tauraft.service.relay_route import RelayRoute
 from tauraft.service.relayed_link import RelayedLink
@@ -47,7 +47,7 @@ class RelayHost(Protocol):
     def stop_serving_here(self, why: str) -> None:
         """Disconnect all clients and drop all work, because the replica applies no more entries."""
 
-    def serve_here(self, messages: Sequence[tuple[ClientEnd, ToReplica]]) -> None:
+    def serve_here(self, messages: Sequence[tuple[ClientConnection, ToReplica]]) -> None:
         """Process on the local member the messages that were queued for relaying, before any newer messages."""
 
     def relay_ended(self) -> None: ...
@@ -69,13 +69,13 @@ class Relay:
     ) -> None:
         self._replica, self._transport, self._authority = replica, transport, authority
         self.route = RelayRoute(replica, self._connect, has_ended)
-        self.links: dict[ClientEnd, RelayedLink] = {}
+        self.links: dict[ClientConnection, RelayedLink] = {}
         self.is_engaged = False  # If this is False, ``takes`` would return False.
         self._host: RelayHost
         self._hold_until_s: float | None = None
-        self._held: list[tuple[ClientEnd, ToReplica]] = []
+        self._held: list[tuple[ClientConnection, ToReplica]] = []
         self._held_bytes = 0
-        self._unopened: dict[ClientEnd, Open] = {}
+        self._unopened: dict[ClientConnection, Open] = {}
         self._has_closed_dead_sessions = False
         replica.on_disk_full = self._became_unable
 
@@ -92,7 +92,7 @@ class Relay:
             host.stop_serving_here(str(self._replica.missing_plugin))
             self._became_unable()
 
-    def greets(self, end: ClientEnd, start: Callable[[Callable[[], Awaitable[object]]], object]) -> None:
+    def greets(self, end: ClientConnection, start: Callable[[Callable[[], Awaitable[object]]], object]) -> None:
         """Decide whether a new connection is served locally or relayed.
 
         ``start`` is a function that starts a background task.
@@ -103,7 +103,7 @@ class Relay:
             link = self.links[end] = RelayedLink(end, self._replica, partial(self._connect, self.route.through))
             start(link.run)
 
-    def takes(self, end: ClientEnd, message: ToReplica) -> bool:
+    def takes(self, end: ClientConnection, message: ToReplica) -> bool:
         """Relay, queue or refuse a message from a client on this host.
 
         Return False if none of these applies, so that the local member must handle the message.
@@ -115,7 +115,7 @@ class Relay:
                 return False
             end.turn_away(str(missing))
             return True
-        if self._stays_here(message):
+        if self._is_served_locally(message):
             return False
         if link is None:
             self._hold(end, message)
@@ -127,7 +127,7 @@ class Relay:
             link.send(message)
         return True
 
-    def forget(self, end: ClientEnd) -> None:
+    def forget(self, end: ClientConnection) -> None:
         """Discard the relaying state of a connection that has closed."""
         self._unopened.pop(end, None)
         link = self.links.pop(end, None)
@@ -140,7 +140,7 @@ class Relay:
         self._has_closed_dead_sessions = True
         self._open_sessions()
 
-    def answer(self, end: ClientEnd, call: Call, close: Callable[[int], object]) -> Response | Failed:
+    def answer(self, end: ClientConnection, call: Call, close: Callable[[int], object]) -> Response | Failed:
         """Answer one of ``RELAY_CALLS`` from a member that uses this one as its relay target.
 
         ``close`` closes a session.
@@ -172,7 +172,7 @@ class Relay:
 
     # Messages.
 
-    def _stays_here(self, message: ToReplica) -> bool:
+    def _is_served_locally(self, message: ToReplica) -> bool:
         """Return whether a message needs no relaying: it asks about this member, or the local state can answer it."""
         match message:
             case Hello():
@@ -188,7 +188,7 @@ class Relay:
                 return has_state and message.seen_index <= replica.applied_index
         return False
 
-    def _refusal(self, end: ClientEnd, message: ToReplica) -> Failed | None:
+    def _refusal(self, end: ClientConnection, message: ToReplica) -> Failed | None:
         """Return a refusal if this node's ``tauraft_authorize`` hooks forbid the message, and otherwise None.
 
         The check is made here because the relay target may not have these hooks (SAFETY 43).
@@ -214,7 +214,7 @@ class Relay:
         return None if error is None else Failed(*about, errors.encode(error, with_details=True))
 
     def _refusal_of(
-        self, authority: Authority, end: ClientEnd, verb: str, payload: bytes
+        self, authority: Authority, end: ClientConnection, verb: str, payload: bytes
     ) -> errors.TauraftError | None:
         # ``refusal`` lets a message pass if it cannot be decoded, because this member would reject it later. The other
         # member may have its plugin and run it, so such a message must be rejected now.
@@ -231,7 +231,7 @@ class Relay:
 
     # New sessions.
 
-    def _may_open(self, end: ClientEnd) -> bool:
+    def _may_open(self, end: ClientConnection) -> bool:
         """Return whether a new session may be opened through the relay now.
 
         Every new session waits until the sessions of dead processes are closed (SAFETY 44). A session in the node's own
@@ -241,7 +241,7 @@ class Relay:
         replica = self._replica
         can_catch_up = replica.leader is not None and replica.suspension is None and replica.missing_plugin is None
         is_catching_up = self.route.is_starting and can_catch_up
-        return self._has_closed_dead_sessions and not (is_catching_up and isinstance(end, LocalEnd))
+        return self._has_closed_dead_sessions and not (is_catching_up and isinstance(end, LocalConnection))
 
     def _open_sessions(self) -> None:
         for end in list(filter(self._may_open, self._unopened)):
@@ -259,7 +259,7 @@ class Relay:
         elif self._replica.missing_plugin is not None:
             self._stop_holding()
 
-    def _hold(self, end: ClientEnd, message: ToReplica) -> None:
+    def _hold(self, end: ClientConnection, message: ToReplica) -> None:
         self._held.append((end, message))
         self._held_bytes += len(encode(message)) + HELD_OVERHEAD_BYTES
         if self._held_bytes > MAX_HELD_BYTES:

@@ -35,7 +35,7 @@ from tauraft.protocol import (
     encode,
 )
 from tauraft.protocol.probe import PROBE, PROBE_ANSWER
-from tauraft.service.client_ends import ClientEnd
+from tauraft.service.client_ends import ClientConnection
 from tauraft.transport.transport import MessageStream, protocol_of
 
 SET_PRESENCE: Final = "relay_presence"
@@ -48,7 +48,7 @@ CLOSING_PAUSE_S: Final = 0.05
 
 
 def answer_relay_call(
-    end: ClientEnd, call: Call, presences: Callable[[str], Mapping[int, str]], close: Callable[[int], object]
+    end: ClientConnection, call: Call, presences: Callable[[str], Mapping[int, str]], close: Callable[[int], object]
 ) -> Response | Failed:
     """Answer one of ``RELAY_CALLS`` on the relay target.
 

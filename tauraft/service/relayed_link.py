@@ -22,7 +22,7 @@ from tauraft.client.requests import IDEMPOTENT_CALLS
 from tauraft.limits import MAX_HELD_BYTES
 from tauraft.protocol import Call, Failed, LeaderIs, Response, ToClient, ToReplica, Welcome, decode_to_client, encode
 from tauraft.replica import ServedReplica
-from tauraft.service.client_ends import ClientEnd
+from tauraft.service.client_ends import ClientConnection
 from tauraft.service.relay_calls import REQUEST, SET_PRESENCE
 from tauraft.service.relay_route import CONNECTION_ERRORS
 from tauraft.transport.transport import MessageStream, StreamClosed, StreamOverloaded, protocol_of
@@ -37,7 +37,9 @@ class RelayedLink:
     local status therefore works even if no other member is reachable.
     """
 
-    def __init__(self, end: ClientEnd, replica: ServedReplica, connect: Callable[[], Awaitable[MessageStream]]) -> None:
+    def __init__(
+        self, end: ClientConnection, replica: ServedReplica, connect: Callable[[], Awaitable[MessageStream]]
+    ) -> None:
         self._end, self._replica, self._connect = end, replica, connect
         self.calls_in_flight: set[int] = set()  # The unanswered calls that the client would not resend.
         self._unsent: deque[bytes] = deque()

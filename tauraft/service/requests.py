@@ -26,8 +26,8 @@ from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, Failed, Response
 from tauraft.protocol.delegation import AskFor, DelegatedQuery
 from tauraft.records import transient
 from tauraft.replica import Authority, ServedReplica, refusal, refused_to, refused_to_delegate
-from tauraft.service.client_ends import ClientEnd
-from tauraft.service.shares import Shares, too_many
+from tauraft.service.client_ends import ClientConnection
+from tauraft.service.shares import FairLimit, too_many
 from tauraft.service.sql_turns import SqlTurns
 
 MAX_CALLS: Final = 64
@@ -45,7 +45,7 @@ FOR_OPERATORS: Final = frozenset(
 class _Waiting:
     """An action to run once this replica has applied every committed entry."""
 
-    end: ClientEnd
+    end: ClientConnection
     size: int
     do: Callable[[], object]
     refuse: Callable[[errors.TauraftError], object] | None  # if None, keep waiting while the replica is suspended
@@ -68,7 +68,7 @@ class Requests:
         retry_soon: Callable[[], object],
     ) -> None:
         self._replica, self._administer, self._authority, self._retry_soon = replica, administer, authority, retry_soon
-        self._shares = Shares(MAX_PENDING, MAX_PENDING_BYTES)
+        self._shares = FairLimit(MAX_PENDING, MAX_PENDING_BYTES)
         self._waiting: list[_Waiting] = []
         self.asked: dict[int, int] = {}  # the value of ``_sweeps`` at each unanswered request for a read index
         self._asks = self._sweeps = 0
@@ -79,17 +79,17 @@ class Requests:
     def is_confirming(self) -> bool:
         return bool(self._waiting)
 
-    def forget(self, end: ClientEnd) -> None:
+    def forget(self, end: ClientConnection) -> None:
         """Drop the requests of a connection that has closed."""
         self._sql_turns.forget(end)
         for waiting in self._waiting:
             if waiting.end is end:
-                self._shares.give_back(end, waiting.size)
+                self._shares.release(end, waiting.size)
         self._waiting = [waiting for waiting in self._waiting if waiting.end is not end]
 
     # Queries.
 
-    def ask(self, end: ClientEnd, ask: Ask) -> None:
+    def ask(self, end: ClientConnection, ask: Ask) -> None:
         suspension = self._replica.suspension
         if suspension is not None and not (suspension.serves_stale and ask.consistency == "stale"):
             self.fail(end, ask.request, suspension.error())
@@ -111,7 +111,7 @@ class Requests:
 
     def when_caught_up(
         self,
-        end: ClientEnd,
+        end: ClientConnection,
         do: Callable[[], object],
         size: int = 0,
         refuse: Callable[[errors.TauraftError], object] | None = None,
@@ -120,7 +120,7 @@ class Requests:
 
         Return False if the client already has too many requests waiting.
         """
-        if not self._shares.take(end, size):
+        if not self._shares.try_acquire(end, size):
             return False
         self._waiting.append(_Waiting(end, size, do, refuse))
         return True
@@ -149,7 +149,7 @@ class Requests:
                 self._waiting.append(waiting)
                 self._retry_soon()
                 continue
-            self._shares.give_back(waiting.end, waiting.size)
+            self._shares.release(waiting.end, waiting.size)
             if waiting.end.is_closed:
                 continue
             if suspension is not None and waiting.refuse is not None:
@@ -157,7 +157,7 @@ class Requests:
             else:
                 waiting.do()
 
-    def _serve(self, end: ClientEnd, ask: Ask) -> None:
+    def _serve(self, end: ClientConnection, ask: Ask) -> None:
         """Run a query once the connection has capacity for its answer, since a client may request more than fits."""
         if not end.postpone(partial(self._serve_now, end, ask), len(ask.payload) + 100):
             self.fail(
@@ -168,7 +168,7 @@ class Requests:
                 ),
             )
 
-    def _serve_now(self, end: ClientEnd, ask: Ask) -> None:
+    def _serve_now(self, end: ClientConnection, ask: Ask) -> None:
         replica = self._replica
         index = replica.applied_index
         if ask.seen_index > index:
@@ -214,12 +214,14 @@ class Requests:
         self._plugin_errors.tell(error, "a query failed")
         return errors.encode(errors.CommandFailed(f"the query's handler raised {type(error).__name__}"))
 
-    def fail(self, end: ClientEnd, request: int, error: errors.TauraftError) -> None:
+    def fail(self, end: ClientConnection, request: int, error: errors.TauraftError) -> None:
         end.deliver(Failed(request, 0, 0, errors.encode(error, with_details=True)))
 
     # Calls.
 
-    def call(self, end: ClientEnd, call: Call, start: Callable[[Callable[[], Awaitable[object]]], object]) -> None:
+    def call(
+        self, end: ClientConnection, call: Call, start: Callable[[Callable[[], Awaitable[object]]], object]
+    ) -> None:
         if end.calls >= MAX_CALLS:
             self.fail(
                 end,
@@ -243,7 +245,7 @@ class Requests:
         end.calls += 1
         start(lambda: self._run_call(end, call, arguments))
 
-    async def _run_call(self, end: ClientEnd, call: Call, arguments: dict[str, Any]) -> None:
+    async def _run_call(self, end: ClientConnection, call: Call, arguments: dict[str, Any]) -> None:
         async def ask() -> Any:
             return await self._administer(call.method, arguments)
 
@@ -265,7 +267,7 @@ class Requests:
             end.calls -= 1
 
 
-def asked_by(end: ClientEnd, call: Call) -> tuple[str, Rank]:
+def asked_by(end: ClientConnection, call: Call) -> tuple[str, Rank]:
     """Return the peer id and rank of the client that made a call.
 
     A forwarded call names its original client. That claim is trusted only if it comes from a member.

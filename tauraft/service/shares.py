@@ -15,7 +15,7 @@ from tauraft.errors import Overloaded
 NO_LIMIT: Final = 1 << 62
 
 
-class Shares:
+class FairLimit:
     """A pool of ``count`` slots, holding at most ``size_bytes`` in total, that is shared fairly between clients."""
 
     def __init__(self, count: int, size_bytes: int = NO_LIMIT) -> None:
@@ -23,26 +23,26 @@ class Shares:
         self._free_bytes = size_bytes
         self._taken: dict[object, tuple[int, int]] = {}
 
-    def of(self, taker: object) -> int:
-        return self._taken.get(taker, (0, 0))[0]
+    def of(self, client: object) -> int:
+        return self._taken.get(client, (0, 0))[0]
 
-    def bytes_of(self, taker: object) -> int:
-        return self._taken.get(taker, (0, 0))[1]
+    def bytes_of(self, client: object) -> int:
+        return self._taken.get(client, (0, 0))[1]
 
-    def take(self, taker: object, size_bytes: int = 0) -> bool:
-        """Acquire a slot for the client ``taker``. Return False if that would exceed its share."""
-        count, size = self._taken.get(taker, (0, 0))
+    def try_acquire(self, client: object, size_bytes: int = 0) -> bool:
+        """Acquire a slot for ``client``. Return False if that would exceed its share."""
+        count, size = self._taken.get(client, (0, 0))
         if count >= self.free or size + size_bytes > self._free_bytes:
             return False
-        self._taken[taker] = count + 1, size + size_bytes
+        self._taken[client] = count + 1, size + size_bytes
         self.free -= 1
         self._free_bytes -= size_bytes
         return True
 
-    def give_back(self, taker: object, size_bytes: int = 0) -> None:
-        count, size = self._taken.pop(taker)
+    def release(self, client: object, size_bytes: int = 0) -> None:
+        count, size = self._taken.pop(client)
         if count > 1:
-            self._taken[taker] = count - 1, size - size_bytes
+            self._taken[client] = count - 1, size - size_bytes
         self.free += 1
         self._free_bytes += size_bytes
 

@@ -14,14 +14,14 @@ import trio
 
 from tauraft.errors import Overloaded
 from tauraft.limits import MAX_SQL_QUERIES, SQL_TIMEOUT_S
-from tauraft.service.shares import Shares
+from tauraft.service.shares import FairLimit
 
 
 class SqlTurns:
     """Schedules the SQL queries of one replica. A ``client`` is any object that identifies a connection."""
 
     def __init__(self) -> None:
-        self._places = Shares(MAX_SQL_QUERIES)
+        self._places = FairLimit(MAX_SQL_QUERIES)
         self._one_ended = trio.Event()
         self._of_clients: dict[object, set[trio.CancelScope]] = {}
 
@@ -38,7 +38,7 @@ class SqlTurns:
                 try:
                     return await ask()
                 finally:
-                    self._places.give_back(client)
+                    self._places.release(client)
                     ended, self._one_ended = self._one_ended, trio.Event()
                     ended.set()
             finally:
@@ -53,7 +53,7 @@ class SqlTurns:
     async def _wait_for_turn(self, client: object, timeout: object) -> None:
         timeout_s = timeout if isinstance(timeout, int | float) and timeout > 0 else SQL_TIMEOUT_S
         with trio.move_on_after(timeout_s):
-            while not self._places.take(client):
+            while not self._places.try_acquire(client):
                 await self._one_ended.wait()
             return
         raise Overloaded(

@@ -39,7 +39,7 @@ from tauraft.protocol import (
     encode_records,
 )
 from tauraft.replica import ServedReplica
-from tauraft.service.shares import Shares
+from tauraft.service.shares import FairLimit
 
 MESSAGE_BYTES: Final = 64 << 10  # the approximate size of a message of events; a larger row is sent alone
 IN_FLIGHT_BYTES: Final = 4 << 20
@@ -116,7 +116,7 @@ class WatchService:
     def __init__(self, replica: ServedReplica) -> None:
         self._replica = replica
         self._links: dict[End, _Link] = {}
-        self._watches = Shares(MAX_WATCHES)
+        self._watches = FairLimit(MAX_WATCHES)
         self._unconfirmed: list[_Watcher] = []
         self._exact: dict[str, dict[Any, dict[_Watcher, None]]] = {}
         self._ranges: dict[str, dict[_Watcher, _Range]] = {}
@@ -145,7 +145,7 @@ class WatchService:
     def watch(self, end: End, message: Watch) -> None:
         link = self._links.setdefault(end, _Link(end))
         self._drop(link.watchers.get(message.watch))
-        if not self._watches.take(link):
+        if not self._watches.try_acquire(link):
             full = errors.Overloaded(
                 f"{len(link.watchers)} watches are open on this connection, which is its quota; this one was not "
                 "opened: watch a range of keys instead of each key",
@@ -259,7 +259,7 @@ class WatchService:
         link, table = watcher.link, watcher.message.table
         link.in_flight -= watcher.sent - watcher.received
         del link.watchers[watcher.number]
-        self._watches.give_back(link)
+        self._watches.release(link)
         self._ranges.get(table, {}).pop(watcher, None)
         keys = self._exact.get(table)
         if keys is not None and watcher.range is not None:

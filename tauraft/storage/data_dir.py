@@ -42,7 +42,7 @@ from tauraft.storage import first_release, machine
 from tauraft.storage.file_system import RealFileSystem, is_transient, read_whole, write_atomically, write_checked
 from tauraft.storage.processes import is_stopped, locks
 from tauraft.storage.volume import take_back
-from tauraft.typed import clean
+from tauraft.user_input import clean
 
 FORMAT = 1
 

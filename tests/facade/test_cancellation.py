@@ -416,7 +416,7 @@ class Interrupter:
         is_ours = self._is_ours.get(code)
         if is_ours is None:
             is_ours = self._is_ours[code] = any(part in code.co_filename for part in OURS)
-        if not is_ours or code.co_name == "run_apart" or is_in_finalizer(frame):
+        if not is_ours or code.co_name == "run_callback_in_thread" or is_in_finalizer(frame):
             return None
         if (
             event == "line"

@@ -18,7 +18,7 @@ import trio
 import tauraft
 from tauraft import errors
 from tauraft.commands import Ack, CheckHold, Enqueue, Put
-from tauraft.engine.bridge import SignalState, Work, WorkInHand
+from tauraft.engine.bridge import InFlightWork, SignalState, Work
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.primitives import AsyncPrimitives
 from tauraft.handle import Holder
@@ -574,7 +574,7 @@ class Interrupted(Holder):
         return SimpleNamespace(state=SignalState(None), is_lost=False, end=lambda: None)
 
     def begin_work(self) -> Work:
-        return WorkInHand(lambda call, argument: None).begin()
+        return InFlightWork(lambda call, argument: None).begin()
 
 
 def test_claims_interrupted_before_they_are_handed_out_are_given_back_by_the_engine() -> None:

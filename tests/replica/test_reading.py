@@ -11,7 +11,7 @@ import trio.testing
 
 from tauraft.keys import Rank
 from tauraft.protocol import Response, decode_to_client
-from tauraft.service.client_ends import READING_TIMEOUT_S, StreamEnd
+from tauraft.service.client_ends import READING_TIMEOUT_S, StreamConnection
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.transport import StreamOverloaded
 
@@ -52,7 +52,7 @@ def run(story: Any) -> None:
 def test_what_finds_no_room_is_sent_in_its_order_as_the_client_reads_on() -> None:
     async def story(nursery: trio.Nursery) -> None:
         stream: Any = Narrow(2)
-        end = StreamEnd(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
         served = []
         for number in range(5):
             end.deliver(Response(number, 0, b"", 0))
@@ -73,7 +73,7 @@ def test_while_a_full_connection_is_not_read_no_answer_is_made_for_it() -> None:
 
     async def story(nursery: trio.Nursery) -> None:
         stream: Any = Narrow(0)
-        end = StreamEnd(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
         served = list[int]()
         for number in range(3):
             assert end.postpone(lambda number=number: served.append(number), 10)
@@ -106,7 +106,7 @@ class Slow(Narrow):
 def test_who_reads_slowly_is_not_cut_off() -> None:
     async def story(nursery: trio.Nursery) -> None:
         stream: Any = Slow(1)
-        end = StreamEnd(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
         end.deliver(Response(1, 0, b"", 0))
         await trio.sleep(3 * READING_TIMEOUT_S + 1)
         assert len(stream.sent) == 1 and not end.is_closed
@@ -117,7 +117,7 @@ def test_who_reads_slowly_is_not_cut_off() -> None:
 def test_who_reads_nothing_is_cut_off() -> None:
     async def story(nursery: trio.Nursery) -> None:
         stream: Any = Narrow(1)
-        end = StreamEnd(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
         for number in range(3):
             end.deliver(Response(number, 0, b"", 0))
         await trio.sleep(READING_TIMEOUT_S - 1)
@@ -135,7 +135,7 @@ def test_answers_that_are_made_together_travel_together() -> None:
         stream: Any = Narrow(5)
         later: list[bytes] = []
         stream.send_later = later.append
-        end = StreamEnd(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
         end.deliver(Response(1, 0, b"", 0), is_followed=True)
         end.deliver(Response(2, 0, b"", 0))
         assert (len(later), len(stream.sent)) == (1, 1)

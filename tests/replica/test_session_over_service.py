@@ -42,7 +42,7 @@ from tauraft.protocol import (
     ToReplica,
 )
 from tauraft.service.command_service import CommandService
-from tauraft.service.shares import Shares
+from tauraft.service.shares import FairLimit
 from tests.replica.memory_replica import Add, BreakingDialer, Count, Give, MemoryReplica, S, Take, clock
 
 
@@ -253,7 +253,7 @@ def test_a_client_that_asks_for_all_leaves_places_to_others() -> None:
     async def story() -> None:
         async with world() as here:
             await attached(here)
-            here.service._requests._shares = Shares(100)
+            here.service._requests._shares = FairLimit(100)
             here.replica.lose_leader()
             refused = 0
             for result in [ask(here, "linearizable") for _ in range(200)]:

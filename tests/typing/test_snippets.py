@@ -1,6 +1,6 @@
 """What a user's type checker says of the code in ``snippets`` and of the examples: nothing, in its strictest mode. They are not run.
 
-Nor is what the pages mark as ``typed``; the files of the tutorial are checked here too.
+Nor is what the pages mark as ``user_input``; the files of the tutorial are checked here too.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from typing import Any, Final, Literal, Self, TypeVar, overload
 import tauraft
 from tauraft import errors
 from tauraft.client.watch import Frame, State, watch_request
-from tauraft.engine.bridge import Work, run_apart
+from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.facade._blocking.background import Background
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller_core import check_consistency
@@ -127,7 +127,7 @@ class Primitives(With):
         self._caller = caller
         if on_session is not None:
             check_callback(on_session, "on_session", ["session"])
-            caller.on_session = lambda: run_apart(lambda: on_session(self.session))
+            caller.on_session = lambda: run_callback_in_thread(lambda: on_session(self.session))
         self._kv: tauraft.KV | None = None
         self._background = Background()
         self._heeds_signals = signals

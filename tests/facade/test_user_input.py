@@ -1,4 +1,4 @@
-"""What people type and save works like the clean form, or the message names the cause (``tauraft.typed`` and all that uses it)."""
+"""What people type and save works like the clean form, or the message names the cause (``tauraft.user_input`` and all that uses it)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tauraft.addresses import normal
 from tauraft.cli import Seconds, Target
 from tauraft.config import is_set_outside
 from tauraft.keys import Invitation, Key, Rank, parse_keys, read_key_file
-from tauraft.typed import boolean, clean, decode, listed, meant, seconds, whole
+from tauraft.user_input import boolean, clean, decode, listed, meant, seconds, whole
 
 KEY = "0123456789abcdef" * 4
 MEMBERS = Key(Rank.MEMBER, bytes.fromhex(KEY))
