@@ -138,7 +138,7 @@ def actions_of(message: Delegated) -> tuple[str, ...]:
 
 
 def watcher_suffix(peer_id: str, rank: Rank) -> str:
-    """Return the suffix for ``Watch.table`` that tells the replica on whose behalf a gateway is watching."""
+    """Return the suffix that a gateway appends to ``Watch.table`` to name the caller who asked for the watch."""
     return f"{_SEPARATOR}{rank.word}{_SEPARATOR}{peer_id}"
 
 

@@ -90,10 +90,10 @@ class Rests:
         return False
 
     def command_refused(self, session_id: int, link: int) -> None:
-        """Send this session's later keepalives on this connection through the Raft log, instead of answering locally.
+        """Record that this replica refused a command that the session sent on the connection ``link``.
 
-        This replica has refused one of the session's commands, but a copy sent on an earlier connection may still be
-        applied.
+        Later keepalives from that connection are written to the log instead of being answered locally. The client may
+        have sent the same command on an earlier connection, so the session could still acquire a lock through that copy.
         """
         self._refused[session_id] = link
 
