@@ -84,8 +84,9 @@ class Target:
         With ``stale``, the client only reads, from one node's own state, and needs no leader. Such a client fails after
         a second if this host's node is not running, unless ``--timeout`` or ``connect_s`` is set.
 
-        Set ``waits`` if the command uses ``wait_timeout``, so that a very short ``--timeout`` still leaves time to
-        connect. ``connect_s`` is the minimum time to wait for the connection, for a node that is still starting.
+        Set ``waits`` for a command in which ``--timeout`` limits a wait, such as the wait for a lock. Connecting may then
+        take at least the default timeout, even with ``--timeout 0``. ``connect_s`` is the minimum time to wait for a
+        node that is still starting.
         """
         import tauraft
         from tauraft.types import as_seconds

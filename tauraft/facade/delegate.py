@@ -65,12 +65,15 @@ class SessionGrant:
 
 
 class Delegate:
-    """Acts for one caller. It is cheap to create, and can be awaited in any asyncio or trio loop.
+    """Sends commands and queries for a caller that has no connection of its own, such as an HTTP client.
+
+    They are authorized with that caller's name and rank. A delegate is cheap to create, and works in any asyncio or trio
+    loop.
 
     Args:
         cluster: A started cluster object, sync or async, that has a member's key.
-        peer: The caller's name for ``tauraft_authorize``. It must be the same at every member, because it is the scope
-            of the request ids that have no session.
+        peer: The caller's name for ``tauraft_authorize``. It must be the same at every member, because a retry
+            without a session is recognized by this name and its request id.
         rank: The rank of the key that the caller has proven.
     """
 

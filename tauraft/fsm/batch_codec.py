@@ -48,7 +48,8 @@ def _verifying(codec: ValueCodec) -> Callable[[bytes], Any]:
         value = codec.decode(data)
         if codec.encode_accepted(value) != data:
             raise CodecError(
-                "the value changes when it is read, so its __post_init__ or its decode function was edited"
+                "decoding gives a different value from the one that was stored, because the type's __post_init__ or "
+                "decode function has been edited since; undo that edit"
             )
         return value
 

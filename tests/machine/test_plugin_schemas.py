@@ -117,7 +117,7 @@ def test_a_post_init_that_would_change_stored_rows_is_refused():
 
     before = record("Note", ("text", str))
     after = record("Note", ("text", str), namespace={"__post_init__": shout})
-    with pytest.raises(PluginMissing, match="changes when it is read"):
+    with pytest.raises(PluginMissing, match="a different value from the one that was stored"):
         restarted(running(plugin_of(before), before("quiet")), plugin_of(after))
 
 
