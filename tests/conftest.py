@@ -10,7 +10,7 @@ import sys
 import tempfile
 from collections.abc import Generator, Iterator
 
-import hypothesis
+import hypothesis.strategies
 import pytest
 
 # A shell starts what is to run in the background with Ctrl-C ignored, and so would all that is started here.
@@ -19,8 +19,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Nodes without a data directory, and all that find each other on this host, do so here: not in the user's home, nor beside another worker's.
 STATE_HOME = os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="state-")
 
-# Every property test draws the same examples in each run, and none depends on the machine's speed. Hypothesis must be
-# imported before the collector is frozen, because it asks the collector who refers to a random number generator.
+# Every property test draws the same examples in each run, and none depends on the machine's speed.
 hypothesis.settings.load_profile("ci")
 
 
@@ -40,6 +39,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def pytest_collection_finish() -> None:
     """All that was imported and collected stays to the end: no full pass of Python's collector need look at it again."""
+    # On its first run, Hypothesis asks the collector who refers to its random number generator. Frozen objects would
+    # not be reported, and it would warn.
+    hypothesis.given(hypothesis.strategies.none())(lambda _: None)()
     gc.collect()
     gc.freeze()
 
