@@ -32,6 +32,7 @@ START_S: Final = 1_000.0  # real monotonic clocks do not start at zero either
 EPOCH_NS: Final = 1_700_000_000 * SECOND_NS
 LONGEST_CALL_S: Final = 120.0
 HOOKS_AT_END_S: Final = 5.0  # in real time; a real node waits as long
+SETTLE_S: Final = 1.0  # in real time; the engine may have stopped, or may be waiting for the test's thread
 ROUNDING_S: Final = 10e-6  # a replica wakes slightly after a deadline; that still counts as the same moment
 
 
@@ -111,7 +112,27 @@ class SteppedEngine(Engine):
         self.pass_in_calls()
 
     def post(self, call: Call, argument: Any, /) -> None:
-        super().post(partial(self._take_call, call) if isinstance(argument, Reply) else call, argument)
+        if isinstance(argument, Reply):
+            super().post(partial(self._take_call, call), argument)
+        elif self._passes_in_calls and threading.current_thread() is self._test_thread:
+            self._post_and_settle(call, argument)
+        else:
+            super().post(call, argument)
+
+    def _post_and_settle(self, call: Call, argument: Any) -> None:
+        """Post a call that has no reply, such as a lock's release, and wait until the engine is idle again.
+
+        Otherwise the test's next call would arrive at a random moment of the engine's work on this one.
+        """
+        is_idle = threading.Event()
+
+        def run(argument: Any) -> None:
+            self.when_idle(is_idle.set)
+            call(argument)
+
+        super().post(run, argument)
+        if not self._has_run:
+            is_idle.wait(SETTLE_S)
 
     def do(self, task: Callable[[], Awaitable[Any]], *, passes: bool = False) -> Any:
         """Run ``task`` in the engine and return its result.
@@ -131,7 +152,7 @@ class SteppedEngine(Engine):
                 self._under_way[id(ended)] = self.time.now_s, None
             self.spawn(task, done)
 
-        self.post(begin, None)
+        super().post(begin, None)
         while not ended.wait(0.2):
             self.must_be_usable()
         result, error = told[0]

@@ -100,6 +100,16 @@ def test_the_story_is_the_same_if_the_caller_is_quicker_than_the_engine(monkeypa
     assert times_of_a_story() == usual
 
 
+def test_the_next_call_does_not_race_with_the_release_of_a_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    wake_callers, idle_moments = SteppedEngine._call_all, []
+    monkeypatch.setattr(SteppedEngine, "_call_all", lambda engine: (idle_moments.append(1), wake_callers(engine)))
+    with SimulatedCluster() as cluster:
+        client = cluster.client()
+        with client.lock("l"):
+            before, now = len(idle_moments), client.now()
+        assert len(idle_moments) > before and client.now() == now
+
+
 def test_tasks_run_in_the_same_order_beside_another_loop_of_trio() -> None:
     def order_of_tasks(beside) -> list[int]:
         order = []
