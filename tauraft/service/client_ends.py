@@ -250,6 +250,11 @@ class StreamConnection:
         self.scope.cancel()
 
 
+def failure(request: int, session: int, sequence: int, *, error: errors.TauraftError) -> Failed:
+    """Build the message that reports ``error`` to a client, with all its attributes, such as ``retry_after``."""
+    return Failed(request, session, sequence, errors.encode(error, with_details=True))
+
+
 def not_served(why: str) -> Failed:
     """Build the message that tells a client why this replica cannot serve it at present. The client keeps retrying."""
     return Failed(0, 0, 0, errors.encode(errors.NoLeader(why)))

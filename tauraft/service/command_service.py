@@ -54,7 +54,6 @@ from tauraft.protocol import (
     Close,
     Closed,
     Credit,
-    Failed,
     Gone,
     Hello,
     KeepAlive,
@@ -80,7 +79,7 @@ from tauraft.protocol import (
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
 from tauraft.protocol.delegation import split_watcher
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
-from tauraft.service.client_ends import ClientConnection, LocalConnection, StreamConnection
+from tauraft.service.client_ends import ClientConnection, LocalConnection, StreamConnection, failure
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.keepalives import KeepAlives
 from tauraft.service.reason_teller import ReasonTeller
@@ -503,7 +502,7 @@ class CommandService:
                         f"a retry of the command was refused: {error}; the first attempt may still take effect",
                         outcome="unknown",
                     )
-                pending.end.deliver(Failed(0, *key, errors.encode(told, with_details=True)))
+                pending.end.deliver(failure(0, *key, error=told))
             # An older member may not understand the command yet; the open is retried later.
             for opening in self._opens.values():
                 if opening.item is items[0] and opening.end is not None:
@@ -644,7 +643,7 @@ class CommandService:
             self._propose_open(message.nonce, opening)
 
     def _refuse_session(self, end: ClientConnection, error: errors.TauraftError) -> None:
-        end.deliver(Failed(0, 0, 0, errors.encode(error, with_details=True)))
+        end.deliver(failure(0, 0, 0, error=error))
 
     def _stop_opening(self, nonce: bytes) -> ClientConnection | None:
         """Stop tracking the request to open a session, and return the connection that made it."""
@@ -705,7 +704,7 @@ class CommandService:
             return
         refusal = self._refusal(end, "submit", message.payload)
         if refusal is not None:
-            end.deliver(Failed(0, message.session, message.sequence, errors.encode(refusal, with_details=True)))
+            end.deliver(failure(0, message.session, message.sequence, error=refusal))
             return
         item = Item(
             message.session,
@@ -751,7 +750,7 @@ class CommandService:
     def _refuse_for_now(self, end: ClientConnection, key: Key, error: errors.TauraftError) -> None:
         if self._rests is not None:
             self._rests.command_refused(key[0], self._ends[end])
-        end.deliver(Failed(0, *key, errors.encode(error, with_details=True)))
+        end.deliver(failure(0, *key, error=error))
 
     def _look(self, key: Key, pending: _Pending) -> bool:
         """Answer a command from the applied state if possible. Return True if it still has to be proposed."""

@@ -24,7 +24,7 @@ from tauraft.keys import Rank
 from tauraft.limits import MAX_HELD_BYTES
 from tauraft.protocol import Ask, Call, Failed, Hello, Open, Response, Submit, ToReplica, Watch, encode
 from tauraft.replica import Authority, Replica, refusal, watch_refusal
-from tauraft.service.client_ends import ClientConnection, LocalConnection
+from tauraft.service.client_ends import ClientConnection, LocalConnection, failure
 from tauraft.service.relay_calls import answer_relay_call
 from tauraft.service.relay_route import RelayRoute
 from tauraft.service.relayed_link import RelayedLink
@@ -211,7 +211,7 @@ class Relay:
                 error, about = authority(*asked_by(end, message), f"call:{message.method}"), (message.request, 0, 0)
             case _:
                 return None
-        return None if error is None else Failed(*about, errors.encode(error, with_details=True))
+        return None if error is None else failure(*about, error=error)
 
     def _refusal_of(
         self, authority: Authority, end: ClientConnection, verb: str, payload: bytes

@@ -35,7 +35,7 @@ from tauraft.protocol import (
     encode,
 )
 from tauraft.protocol.probe import PROBE, PROBE_ANSWER
-from tauraft.service.client_ends import ClientConnection
+from tauraft.service.client_ends import ClientConnection, failure
 from tauraft.transport.transport import MessageStream, protocol_of
 
 SET_PRESENCE: Final = "relay_presence"
@@ -56,7 +56,7 @@ def answer_relay_call(
     """
     if end.rank is not Rank.MEMBER or end.is_of_host:
         refused = errors.Refused("not-authorized", f"only another member may call {call.method}; nothing changed")
-        return Failed(call.request, 0, 0, errors.encode(refused, with_details=True))
+        return failure(call.request, 0, 0, error=refused)
     match call.arguments:
         case {"presence": str(presence)} if call.method == SET_PRESENCE and len(presence) <= MAX_PRESENCE_LENGTH:
             end.presence = presence

@@ -26,7 +26,7 @@ from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, Failed, Response
 from tauraft.protocol.delegation import AskFor, DelegatedQuery
 from tauraft.records import transient
 from tauraft.replica import Authority, ServedReplica, refusal, refused_to, refused_to_delegate
-from tauraft.service.client_ends import ClientConnection
+from tauraft.service.client_ends import ClientConnection, failure
 from tauraft.service.shares import FairLimit, too_many
 from tauraft.service.sql_turns import SqlTurns
 
@@ -215,7 +215,7 @@ class Requests:
         return errors.encode(errors.CommandFailed(f"the query's handler raised {type(error).__name__}"))
 
     def fail(self, end: ClientConnection, request: int, error: errors.TauraftError) -> None:
-        end.deliver(Failed(request, 0, 0, errors.encode(error, with_details=True)))
+        end.deliver(failure(request, 0, 0, error=error))
 
     # Calls.
 

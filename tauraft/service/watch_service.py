@@ -29,7 +29,6 @@ from tauraft.machine import ChangeLog, RevisionChanges
 from tauraft.protocol import (
     Credit,
     Events,
-    Failed,
     Record,
     ToClient,
     Unwatch,
@@ -39,6 +38,7 @@ from tauraft.protocol import (
     encode_records,
 )
 from tauraft.replica import ServedReplica
+from tauraft.service.client_ends import failure
 from tauraft.service.shares import FairLimit
 
 MESSAGE_BYTES: Final = 64 << 10  # the approximate size of a message of events; a larger row is sent alone
@@ -245,7 +245,7 @@ class WatchService:
         self._queue(watcher)
 
     def _refuse(self, end: End, number: int, error: errors.TauraftError) -> None:
-        end.deliver(Failed(number, 0, 0, errors.encode(error, with_details=True)))
+        end.deliver(failure(number, 0, 0, error=error))
 
     def _end(self, watcher: _Watcher, error: errors.TauraftError) -> None:
         self._drop(watcher)
