@@ -171,15 +171,16 @@ class HookCalls:
         self._tell("started", self._calls("tauraft_node_started", node=node))
 
     async def node_stopping(self, host: NodeHost) -> None:
-        """Notify the plugins, pass them the last samples, and wait for them."""
+        """Deliver the waiting notifications, then the last samples, then ``tauraft_node_stopping``."""
         node, self._started = self._started, None
         if node is None:
             return
-        last = [*self._sink_calls(host), *self._calls("tauraft_node_stopping", node=node)]
         with trio.move_on_after(STOPPING_TIMEOUT_S) as waited:
             async with self._turn:
-                for calls in [*self._news.values(), last]:
+                for calls in list(self._news.values()):
                     await self._call_apart(calls)
+                # The samples are taken only now, so that they count the failures of the calls above.
+                await self._call_apart([*self._sink_calls(host), *self._calls("tauraft_node_stopping", node=node)])
                 self._news.clear()
         if waited.cancelled_caught:
             _log.warning("a plugin's tauraft_node_stopping took longer than %g s; the node closes", STOPPING_TIMEOUT_S)

@@ -137,6 +137,19 @@ def test_a_plugin_that_fails_when_told_is_counted_and_the_node_goes_on() -> None
     assert plugin.value("tauraft_hook_failures_total") == 2
 
 
+def test_the_last_samples_count_the_failures_of_notifications_that_were_still_waiting() -> None:
+    class SlowToFail(Broken):
+        @hookimpl
+        def tauraft_node_started(self) -> None:
+            time.sleep(0.2)
+            raise RuntimeError("at the start")
+
+    plugin = SlowToFail()
+    with MemoryCluster(plugins=[plugin]):
+        pass
+    assert plugin.value("tauraft_hook_failures_total") == 2
+
+
 # ---- authorize ----
 
 
