@@ -326,6 +326,9 @@ class Rows(Sequence[tuple[Any, ...]]):
         """Convert the rows to an Arrow table, for use with ``to_arrow().to_pandas()`` or ``polars.from_arrow(...)``.
 
         Times are in UTC. Raises ``ModuleNotFoundError`` unless the extra ``tauraft[arrow]`` is installed.
+
+        Columns keep their types even if there are no rows. ``HUGEINT`` becomes ``decimal256``, and ``UUID`` and
+        ``JSON`` become strings.
         """
         from tauraft.arrow import table_of
 

@@ -67,6 +67,12 @@ class AsyncSession:
 
     ``lost`` is set when the session is lost, before the cluster grants the session's locks and other holds to anyone
     else. The cluster object then opens a new session.
+
+    This process computes its own deadline for the session. It takes the time at which it sent the last keepalive that
+    the cluster acknowledged, adds the TTL, and subtracts a safety margin of 3 % (at least 100 ms).
+
+    Keepalives are sent three times per TTL. Each is a log entry, except while the cluster is idle and the session holds
+    nothing.
     """
 
     def __init__(self, caller: AsyncCaller) -> None:
@@ -460,6 +466,10 @@ class AsyncPrimitives(AsyncWith):
         It can be used before or after the start, and returns the function unchanged. The function takes one ``Tick``. A
         plain function runs on a worker thread. In an event loop, a coroutine function runs as a task.
 
+        If the function calls ``sys.exit()``, or raises another ``BaseException`` such as a stray ``CancelledError``,
+        the run fails as after any exception and the process continues. Ctrl-C and the exceptions of signal handlers
+        still reach the application.
+
         - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or
           ``@every 30s``, a ``timedelta`` as an interval, or a single moment. None uses the schedule that
           ``schedules.put(name, ...)`` declared. A wrong spec raises ``InvalidSpec``, whose ``field`` names the wrong
@@ -619,6 +629,9 @@ class AsyncPrimitives(AsyncWith):
 
         Use it as ``async with cluster.raft_leadership() as term``. The block starts once this process is elected. The
         term is lost when another node becomes the Raft leader, or when the session is lost.
+
+        If the elected process is disconnected from the cluster, the next process is elected only after the
+        disconnected process's session has expired.
         """
         return tauraft.AsyncRaftLeadership(self)
 
@@ -701,6 +714,13 @@ class AsyncPrimitives(AsyncWith):
             await past.sql("SELECT * FROM locks")
 
         This call does no I/O.
+
+        A node's history has a gap wherever the node received a snapshot, or could not record changes for lack of time,
+        memory or disk space. The node logs a warning and keeps running. Queries for a moment before the latest gap
+        raise ``Compacted``, but the older rows remain in the ``history`` view.
+
+        A plugin's tables cannot be queried for a moment before that plugin was upgraded or retired. If the cluster
+        level is below 3, or the history is kept in memory, no table at all can be queried for such a moment.
         """
         return AsyncPast(self, _check_moment(time, revision))
 

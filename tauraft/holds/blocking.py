@@ -616,6 +616,10 @@ class HoldDecorator(DecoratorOnly):
     ``several``, a list of names. ``make`` builds a handle from the name. The constructor calls ``make`` once with a
     placeholder, so that invalid options are reported early. ``accessor`` is the name of the cluster method, such as
     ``lock``, for error messages.
+
+    ``compute`` runs before the lock is acquired, and must be synchronous. If all of its parameters are named after
+    parameters of the decorated function, it receives just those arguments, which may include ``self``. Otherwise it
+    receives all arguments by position. In both cases, default values are filled in.
     """
 
     def __init__(

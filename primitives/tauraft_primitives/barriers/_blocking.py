@@ -147,6 +147,9 @@ class DoubleBarrier:
     Each task or thread that enters is one party. ``with barrier:`` enters and leaves. If the block raises an
     exception, the party leaves without waiting for the others. Creating the handle does no I/O, and tasks and threads
     may share it.
+
+    The next round starts only after all parties have left. The cluster deletes a barrier that has no parties and
+    expects none to return.
     """
 
     def __init__(self, holder: Holder, name: str, parties: int, *, on_loss: OnLoss = "break") -> None:
@@ -163,6 +166,9 @@ class DoubleBarrier:
 
         After a timeout, this party has not entered. Raises ``BrokenBarrier`` if a waiting party is lost and ``on_loss``
         is ``"break"``, and ``Mismatch`` if the barrier is in use with different options.
+
+        If this call times out or is cancelled, the other parties wait for a replacement. This party may enter again at
+        once, and is not counted twice.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
@@ -266,6 +272,9 @@ class CyclicBarrier:
     ``action`` is called once per round, after all parties have arrived and before any continues. Of the parties that
     have an action, the last to arrive runs it. If the action raises, the barrier stays broken until ``reset``, like a
     ``threading.Barrier``. Creating the handle does no I/O, and tasks and threads may share it.
+
+    A failed action is never retried, and its exception is raised by ``wait`` in the party that ran it. The cluster
+    deletes a barrier that has no parties and expects none to return.
     """
 
     def __init__(

@@ -210,7 +210,10 @@ class AsyncSchedules:
         return await self._ask(NextTicks(name, n))
 
     async def history(self, name: str, n: int = 100) -> Sequence[TickRow]:
-        """Return the last ``n`` runs of the job called ``name``, newest first, even if the job was deleted."""
+        """Return the last ``n`` runs of the job called ``name``, newest first, even if the job was deleted.
+
+        The cluster keeps the records of up to 1,000 runs for each job, and 50,000 for all jobs together.
+        """
         check_count(n, "n", 1_000_000)
         found: list[TickRow] = []
         before: int | None = None

@@ -315,6 +315,9 @@ class Election:
         Raises ``NotHolder`` if this handle does not lead. Raises ``NoCandidate`` if the session is not a candidate, in
         which case this handle still leads.
 
+        As with ``Term.resign``, the next term starts only after the current leader's block or function has
+        finished.
+
         - ``to``: The public id of the candidate's session.
         """
         check_id(to, "to")

@@ -314,6 +314,9 @@ class AsyncElection:
         Raises ``NotHolder`` if this handle does not lead. Raises ``NoCandidate`` if the session is not a candidate, in
         which case this handle still leads.
 
+        As with ``AsyncTerm.resign``, the next term starts only after the current leader's block or function has
+        finished.
+
         - ``to``: The public id of the candidate's session.
         """
         check_id(to, "to")

@@ -59,6 +59,8 @@ class Membership(Hold):
     If the session is lost, the other members see this one leave, ``lost`` is set, and ``check`` raises. As soon as
     there is a new session, the member rejoins automatically with the same id and metadata, and gets a new ``token`` and
     a new ``lost`` signal.
+
+    If another member has taken the id in the meantime, this process logs the conflict instead of rejoining.
     """
 
     def __init__(self, holder: Holder, group: str, joined: Joined, metadata: bytes, started: float) -> None:
@@ -160,6 +162,8 @@ class Group:
         """Return a watch that yields all members, sorted by id, at first and again after each change.
 
         The watch survives reconnects. Changes made at the same revision are reported together.
+
+        If a session with many members ends, they leave in batches of up to 100 per revision.
         """
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)

@@ -58,6 +58,8 @@ class AsyncMembership(AsyncHold):
     If the session is lost, the other members see this one leave, ``lost`` is set, and ``check`` raises. As soon as
     there is a new session, the member rejoins automatically with the same id and metadata, and gets a new ``token`` and
     a new ``lost`` signal.
+
+    If another member has taken the id in the meantime, this process logs the conflict instead of rejoining.
     """
 
     def __init__(self, holder: AsyncHolder, group: str, joined: Joined, metadata: bytes, started: float) -> None:
@@ -159,6 +161,8 @@ class AsyncGroup:
         """Return a watch that yields all members, sorted by id, at first and again after each change.
 
         The watch survives reconnects. Changes made at the same revision are reported together.
+
+        If a session with many members ends, they leave in batches of up to 100 per revision.
         """
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)

@@ -167,6 +167,8 @@ class AsyncKV:
         Pass exactly one of ``key``, ``prefix`` and ``range``. By default the deletion is atomic and delays other
         commands while it runs, so more than 50,000 keys raise ``TooLarge``.
 
+        Other commands wait about 10 ms for every 1,000 deleted keys, plus 2 ms for every MiB of deleted values.
+
         - ``key``: Delete this key.
         - ``prefix``: Delete all keys that start with this. The empty string matches every key.
         - ``range``: A pair ``(low, high)``. Delete the keys with ``low <= key < high``.

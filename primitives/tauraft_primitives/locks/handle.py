@@ -48,7 +48,18 @@ _reentrant: WeakKeyDictionary[object, dict[tuple[str, str, object], AsyncHold]] 
 
 
 class AsyncLock(AsyncAcquirable[AsyncHold]):
-    """A named distributed lock. Creating the handle does no I/O, and tasks and threads may share it."""
+    """A named distributed lock. Creating the handle does no I/O, and tasks and threads may share it.
+
+    The handle can decorate a function, so that the lock is held during each call. If the function returns a lazy
+    object, such as a generator expression, a ``map`` or a Django ``QuerySet``, the items are computed after the lock is
+    released. Return a list instead.
+
+    You cannot decorate a generator or a ``@contextmanager`` function. Acquire the lock in a block inside its body
+    instead. Such a generator may be resumed in another thread or task.
+
+    In an asynchronous generator that its caller may abandon, pass ``on_loss="signal"``. Otherwise, losing the lock
+    cancels the task that started the generator.
+    """
 
     def __init__(
         self,
@@ -84,6 +95,10 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
 
         Waiters of equal priority are served in order of arrival. Raises ``WaitTimeout`` if the timeout expires, in
         which case the lock is not held, and ``Deadlock`` if waiting would create a cycle.
+
+        Acquiring a non-reentrant lock that you already hold raises ``Deadlock``, or ``WaitTimeout`` if you passed a
+        timeout. Deadlock detection ignores locks that were acquired with ``renew=False``, because they expire by
+        themselves.
 
         - ``timeout``: How many seconds to wait. None uses the timeout of this handle, which by default is to wait
           forever.

@@ -76,7 +76,10 @@ class AsyncOnce:
         waiter runs the work. If this process loses its turn, a coroutine is cancelled, while a blocking function must
         check ``turn.lost`` itself. The call then raises ``LockLost``.
 
-        - ``work``: A function that takes an ``AsyncTurn`` and returns the result. None is stored as empty bytes.
+        ``work`` may return None, or up to 1 MiB of bytes or text. Any other type raises ``TypeError``, and the work
+        counts as not done. The result is resent until it is committed, even if the caller is interrupted.
+
+        - ``work``: A function that takes the ``AsyncTurn`` and returns the result. None is stored as empty bytes.
         - ``timeout``: How many seconds to wait for another process before raising ``WaitTimeout``. None waits forever.
         """
         AsyncCalls.check(work, "work", ["turn"])

@@ -264,6 +264,9 @@ class Queue:
     An item that has been claimed ``max_attempts`` times without an acknowledgement is dead-lettered. The setting
     applies to the whole queue from the first use of this handle, and the latest setting wins. None keeps the queue's
     current limit, which is 20 by default. Creating the handle does no I/O, and tasks and threads may share it.
+
+    Putting, claiming and acknowledging an item take O(log n) time. An empty queue takes no space, unless it is paused
+    or has its own ``max_attempts``.
     """
 
     def __init__(self, holder: Holder, name: str, *, max_attempts: int | None = None) -> None:
@@ -393,6 +396,9 @@ class Queue:
         A ready or delayed item keeps its position, its attempts and its ``ttl``. A dead-lettered one goes to the end of
         the queue with its attempts reset, as with ``redrive``. The result is false if the item is claimed, finished or
         unknown, and its ``previous_state`` says which. This needs cluster level 3.
+
+        Later items of the same group wait for a delayed item. A dead-lettered item gets a new ``revision`` when it is
+        rescheduled.
 
         - ``id``: The item's id.
         - ``delay``: Seconds before the item can be claimed. This replaces any earlier delay.

@@ -52,7 +52,11 @@ class AsyncRateLimit:
         return await self._holder.submit(TryTokens(self.name, self._rate, self._burst, n))
 
     async def retune(self, rate: float, burst: int) -> None:
-        """Change the ``rate`` and ``burst`` for all users. Handles created with the old values keep working."""
+        """Change the ``rate`` and ``burst`` for all users. Handles created with the old values keep working.
+
+        The cluster stores a retuned limit permanently. It may forget any other limit once the bucket is full, and the
+        next caller can then pass a new rate and burst without getting ``Mismatch``.
+        """
         check_bucket(rate, burst)
         await self._holder.submit(Retune(self.name, float(rate), burst, self._rate, self._burst))
         self._rate, self._burst = float(rate), burst
