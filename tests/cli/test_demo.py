@@ -11,7 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tauraft.cli.demo import Verdict, story
 from tests.cli.test_lock import is_alive, wait_until
+from tests.docs.outputs import ANY_NUMBER, matches, shown_outputs
+from tests.docs.pages import ROOT
 
 
 @pytest.mark.middle
@@ -34,6 +37,10 @@ def test_the_demo_ends_with_a_verdict_that_holds(tmp_path: Path) -> None:
     assert verdict["tokens_increase"] is True
     assert 0 < verdict["gap_around_kill_ms"] < 20_000
     assert list(tmp_path.iterdir()) == [], "the demo left something behind"
+
+    (shown,) = [one for one in shown_outputs(ROOT / "README.md") if one.command == "tauraft demo"]
+    printed = story(Verdict(**verdict))  # what the demo ends with when --json is not passed
+    assert matches(shown.text, printed, ANY_NUMBER), f"{shown.where}:\n{printed}"
 
 
 @pytest.mark.middle

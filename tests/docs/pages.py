@@ -14,7 +14,8 @@ DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), *(page for page in DOCS.rglob("*.md") if "_build" not in page.parts)])
 
 _FENCE = re.compile(
-    r"(?:^<!-- (?P<mark>[a-z]+)(?:: (?P<note>[^>]*))? -->\n)?^```(?P<language>\w+)\n(?P<text>.*?)^```$",
+    r"(?:^ *<!-- (?P<mark>[a-z]+)(?:: (?P<note>[^>]*))? -->\n)?"
+    r"^(?P<indent> *)```(?P<language>\w+)\n(?P<text>.*?)^(?P=indent)```$",
     flags=re.DOTALL | re.MULTILINE,
 )
 
@@ -46,7 +47,7 @@ def snippets(page: Path, *languages: str) -> list[Snippet]:
             page,
             text.count("\n", 0, found.start("text")),
             found["language"],
-            found["text"],
+            re.sub(rf"(?m)^{found['indent']}", "", found["text"]),  # a fence in a list item is indented
             found["mark"] or "",
             found["note"] or "",
         )
