@@ -104,6 +104,7 @@ def test_where_the_first_caller_waits_no_more_the_next_is_told(
                 cluster, *[lambda cluster, name=name: cluster.lock(name).acquire() for name in "abb"]
             )
             cluster.advance(5.5)  # the turn of "a"
+            wait_until("the first is in the log", lambda: len(caplog.records) == 1)  # each line has its own thread
             await held.release()
             cluster.advance(1)
             wait_until("both are in the log", lambda: len(caplog.records) == 2)
