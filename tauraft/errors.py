@@ -109,6 +109,21 @@ class Refused(TauraftError):
 
     A plugin's handler raises ``Refused(code, message, **attributes)``, or a subclass with any constructor. The caller
     gets the same class, message and attributes.
+
+    An attribute can be a number, str, bytes, ``Decimal``, ``UUID``, date, time, enum or dataclass, or a list, tuple,
+    set or dict of these. A datetime keeps its UTC offset, but not its time zone's name. An attribute arrives as None if
+    it has any other type, has over 10,000 items, or would make the error too large.
+
+    The caller's process never unpickles or imports anything to rebuild the error. If the caller has not imported the
+    error's class, it gets the nearest base class that it has imported, with the same code, message and attributes.
+    Likewise, an unknown enum arrives as its value, and an unknown dataclass as a dict.
+
+    If the client or any member runs tauraft 0.3.0 or earlier, two limits apply. The caller gets only the attributes
+    that the class lists in ``wire_attributes``. The error also keeps its class only if its code is the class name in
+    kebab-case.
+
+    In every tauraft version, the attributes listed in ``wire_attributes`` arrive in plain form: a dataclass as a dict,
+    and a list as a tuple.
     """
 
     def __init__(self, code: str, message: str = "", **attributes: Any) -> None:

@@ -441,7 +441,15 @@ class AsyncBackgroundWork(_BackgroundWork):
 
 
 class BackgroundWork(_BackgroundWork):
-    """The sync version of ``AsyncBackgroundWork``, whose ``tasks`` are threads."""
+    """The sync version of ``AsyncBackgroundWork``, whose ``tasks`` are threads.
+
+    Override ``on_start``, and run long work with ``self.tasks.start(function)``. Threads cannot be cancelled, so the
+    function must return when ``tasks.is_closed`` becomes true. To let a job finish during a graceful close, call
+    ``work = self.holder.begin_work()`` before the job, and ``work.ended()`` after it.
+
+    Closing the cluster object calls ``on_closing``, tells the tasks to stop, calls ``on_stop``, ends the session, and
+    finally calls ``wait_stopped``. Exceptions from these three methods are logged.
+    """
 
     def __init__(self, holder: Holder) -> None:
         self.holder = holder

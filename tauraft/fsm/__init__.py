@@ -63,7 +63,27 @@ S = TypeVar("S")  # an FSM, or a mixin that several FSMs share
 
 
 class Message(Generic[R_co]):
-    """The base class of commands and queries. The type parameter is the type of the answer."""
+    """The base class of commands and queries. The type parameter is the type of the answer.
+
+    A subclass takes these class options, as in ``class Add(Command[int], fsm="acme.counter")``:
+
+    - ``fsm``: The name of the state machine that handles the message.
+    - ``tag``: The message's permanent name on the wire and on disk. It defaults to the class name.
+    - ``by_timer``: Only the state machine's own timers can send the command.
+    - ``by_operator``: The sender needs an operator key or a member key.
+    - ``declares``: The command only carries settings that the program sends again at each start. A cluster that has
+      applied only such commands counts as empty, so it may still merge into another cluster of the same name.
+    - ``takes_work``: The command fetches a work item, so a cluster object does not send it while closing.
+    - ``only_listens``: The command only waits for a notification, and acquires nothing. Its session therefore still
+      counts as idle, and the session's keepalives are not written to the log.
+
+    A command can carry other encoded commands, which its handler runs with ``context.run``. List the fields that
+    contain them in the class attribute ``encoded_parts``, so that ``tauraft_authorize`` is called for each nested
+    command.
+
+    A field of type ``Any`` can contain only None, bool, int, float, str, bytes, and lists and dicts of these. A field's
+    ``default_factory`` must be a class that always returns the same value, such as ``tuple``, ``dict`` or a dataclass.
+    """
 
     __slots__ = ()
     fsm: ClassVar[str]  # the name of the target FSM, so that a client does not need the FSM's class
@@ -185,6 +205,11 @@ class withdraws(Generic[C]):
     The handler is called when the caller times out, is cancelled or loses its session. It is also called if the command
     was answered but the caller never received the answer, and must then release whatever the answer granted. If the
     session was lost, ``context.session`` is None, and it is unknown whether the caller received and used the answer.
+
+    The handler is never called once the client has acknowledged the answer. A client does so with its next command,
+    when it closes, or after a quarter of a second at the latest. An answered command is therefore withdrawn for a lost
+    session only in rare cases: the client was killed or cut off just as the answer arrived, or it closed before the
+    answer.
     """
 
     def __init__(self, kind: type[C]) -> None:
@@ -392,6 +417,8 @@ class FSM:
     A new version may subclass the previous one: ``class Counter2(Counter, version=2)``. It inherits all tables and
     handlers, except those that it redeclares, lists in ``drops=``, or sets to None. Do not edit the old class
     afterwards, because that would change both versions.
+
+    Keep all state in tables. A handler that sets any other attribute causes a warning in the log.
     """
 
     fsm_name: ClassVar[str] = ""

@@ -6,6 +6,9 @@ where ``check`` takes the value and the field's name. A wrong type raises ``Type
 
 A float field that is checked by ``check_seconds``, such as one of type ``Seconds``, also accepts a ``timedelta``. It is
 stored and sent as seconds, so handlers and older members see only floats.
+
+To accept a ``timedelta`` in the methods of a handle, use ``check_timeout``, ``check_patience``, ``check_ttl`` or
+``as_seconds`` from ``tauraft.handle``.
 """
 
 from __future__ import annotations

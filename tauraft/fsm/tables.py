@@ -85,6 +85,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     The map is sorted by key. ``range``, ``count``, ``first`` and ``last`` take O(log n), and ``len`` takes O(1). Only
     command handlers may write to it. Adding or removing keys during iteration raises ``RuntimeError``. A key or row of
     the wrong type raises ``TypeError``, and one that is too large raises ``TooLarge``.
+
+    For a table with a single row, use the key type ``None``.
+
+    To empty a table, call ``clear()``. Assigning to the state machine's attribute for the table raises an error.
     """
 
     __slots__ = (

@@ -11,6 +11,26 @@ helpers for the state machine.
   ``AsyncHoldBlock`` provides only the block. Both also decorate functions, and ``AsyncHoldDecorator`` does so with a
   name that is computed for each call.
 
+A handle that is built from these helpers behaves as follows:
+
+- If a wait times out or is interrupted, the request is withdrawn, and a grant that was on its way is released. The
+  cluster object's next call takes effect after the withdrawal.
+- If the session is lost during a wait, the request is repeated in the next session.
+- If the hold is lost before its block begins, the block raises ``LockLost``, and its body does not run.
+- If the session is lost during a block, ``hold.lost`` is set before anybody else is granted the hold. An async body is
+  cancelled, and the block raises ``LockLost``.
+- If the cluster object is closed, running blocks get up to 5 seconds to finish before the session ends.
+
+The bundled locks and semaphores show how to add these features:
+
+- For a hold that expires, pass ``ttl`` and ``renewal`` to ``tenure()``, and ``ttl`` and ``renewals`` to
+  ``acquire_hold()``.
+- For a hold that can be revoked, pass a ``tauraft.handle.Recall`` to ``tenure()``. The state machine must notify the
+  holder, and may grant the hold again only after the holder has released it.
+- For a ``release()`` method on the handle itself, record each hold in a ``tauraft.handle.Acquisitions``. That class
+  finds the caller's hold even if the handle's methods run in another task, as they may under ``asyncio.wait_for``.
+- For a resource with several holders, use the wait queue ``tauraft.fsm.turns.GivenInTurn`` in the state machine.
+
 Leaving a block does not wait for the cluster. The engine sends the release until it is accepted, ahead of anything else
 that this process submits (docs/internals/commands.md). ``release()`` does wait.
 
@@ -18,8 +38,8 @@ Members whose names begin with an underscore are hidden from the users of a hand
 member, subclasses can rely on it.
 
 ``tauraft.holds.blocking`` is the sync version, generated from ``tauraft.holds``. When ``tauraft twin`` generates a sync
-handle, it rewrites the imports to that module. For this to work, write ``from tauraft.holds import ...``, and do not
-import the module itself.
+handle, it rewrites the handle's imports to use the sync version. For this to work, import each helper by its name with
+a ``from`` statement, and do not import the module itself.
 """
 
 from __future__ import annotations

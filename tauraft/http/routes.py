@@ -152,6 +152,22 @@ def route(
     - ``waits``: Accept ``?wait=``, and cancel the function if the client disconnects. See ``Call.wait_for``.
 
     Raises ``TypeError`` if the declaration is not valid.
+
+    If the route raises ``Refused``, the response has the status 409, or 404 for the code ``not-found``.
+    ``InvalidArgument`` gives the status 400. To stream the changes of a large range of rows, use
+    ``Call.watch_changes``.
+
+    Values have these forms in JSON:
+
+    - An ``int`` is a decimal string. Declare a field or parameter as ``tauraft.http.Int32`` to make it a number.
+    - A ``float`` is a number. In a response, it can also be the string ``NaN``, ``Infinity`` or ``-Infinity``.
+    - A ``bytes`` field named ``x`` becomes two fields, ``x`` for text and ``x_base64``. Other bytes are base64 strings.
+    - A ``datetime``, ``date`` or ``time`` is an ISO 8601 string, and a ``datetime`` needs a time zone.
+    - A ``timedelta`` is a number of seconds.
+    - A ``Decimal`` or ``UUID`` is a string, and an enum or ``Literal`` is its value.
+    - A mapping is an object if its keys are strings, and otherwise an array of pairs.
+    - A union other than ``X | None`` is ``{"type": "ClassName", "value": ...}``.
+    - A type from ``register_type`` has the form of its ``stored_as`` type.
     """
 
     def declare(function: Callable[..., Any]) -> Route:
@@ -213,6 +229,8 @@ def expose(*exposed: type[FSM] | type[Message[Any]]) -> list[Route]:
     ``Add`` of ``acme.counter`` becomes ``POST /v1/acme.counter/Add``. The body has the message's fields, and the
     response has the message's answer. A command that only timers may send is left out. A command with
     ``by_operator=True`` needs an operator's token.
+
+    An answer that is not a dataclass is returned in the field ``result``. The routes of commands accept ``?wait=``.
     """
     kinds: list[type[Message[Any]]] = []
     for one in exposed:

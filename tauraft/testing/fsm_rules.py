@@ -25,8 +25,18 @@ from tauraft.testing.fsm_values import facts_in
 class FSMViolation(AssertionError):
     """A state machine broke a rule of ``check_fsm``. The message lists the steps that reproduce it.
 
-    ``rule`` is one of ``clock``, ``random``, ``io``, ``state``, ``undo``, ``determinism``, ``snapshot``,
-    ``hash-order``, ``declaration`` and ``unreached``.
+    ``rule`` is one of these names:
+
+    - ``clock``, ``random``, ``io``: A handler read a clock, drew a random number without ``context.random``, or did
+      I/O.
+    - ``state``: A handler changed an attribute or a global variable. All state must be in tables.
+    - ``undo``: A waiting caller gave up, but its ticket was not removed from a table.
+    - ``determinism``: A second replica got different answers or rows from the same commands.
+    - ``snapshot``: A replica that was restored from a snapshot got different answers or rows.
+    - ``hash-order``: A result depends on the iteration order of a set, or on the local time zone.
+    - ``declaration``: A field or table is declared in a way that would lose data, so a cluster would refuse the plugin.
+    - ``unreached``: A handler never succeeded, and ``unreached="raise"`` was passed. Handlers include timers,
+      ``@withdraws``, ``@session_ended`` and ``upgrade``.
     """
 
     def __init__(self, rule: str, message: str) -> None:
