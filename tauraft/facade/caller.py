@@ -29,7 +29,8 @@ from tauraft.handle import AsyncSignal, Reminder
 
 R = TypeVar("R")
 
-# Ending a session takes two round trips, so even a close that is cancelled or has no time left waits this long for it.
+# The minimum time that a close waits for the session to end, which takes two round trips. It applies even if the close
+# is cancelled or its timeout has expired.
 CLOSE_GRACE_S: Final = 0.5
 
 
@@ -45,9 +46,9 @@ class AsyncCaller(CallerCore):
             if reply.error is not None:
                 raise reply.error
             if self.has_ended:
-                raise errors.AlreadyClosed("this object was closed while it started; make a new one")
+                raise errors.AlreadyClosed("this object was closed while it was starting; create a new one")
         except BaseException:
-            # Whatever ended the start early: leave the host before the exception goes on.
+            # The start was interrupted or has failed. Close the host before the exception propagates.
             if not self.has_ended:
                 await self._tell(AsyncPending, self._begin_close).comes_within(CLOSE_TIMEOUT_S, is_shielded=True)
             self._is_start_due = False
@@ -135,4 +136,4 @@ class AsyncCaller(CallerCore):
 
 
 class AsyncHostKeeper(HostKeeperCore, AsyncCaller):
-    """Starts and closes a ``Node`` object, which keeps a node running but has no session."""
+    """Starts and closes the node behind a ``Node`` object. Unlike a cluster object, a ``Node`` has no session."""

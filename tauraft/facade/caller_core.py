@@ -63,7 +63,7 @@ CLOSE_TIMEOUT_S: Final = 5.0
 WORK_TIMEOUT_S: Final = 5.0  # how long a close waits for work in progress before it ends the session
 BODIES_TIMEOUT_S: Final = 1.0
 RETRY_PAUSE_S: Final = 0.25
-QUOTA_PAUSE_S: Final = 2.0  # longer, because each attempt that the quota refuses is a log entry
+QUOTA_PAUSE_S: Final = 2.0  # a longer pause, because each attempt that the quota refuses adds a log entry
 START_REMINDER_S: Final = 5.0
 check_consistency: Final = one_of(Consistency)
 _NEW, _STARTING, _RUNNING, _CLOSED = "new", "starting", "running", "closed"
@@ -81,7 +81,7 @@ class Host(Protocol):
 
     @property
     def unavailable_reason(self) -> str:
-        """Why no replica is serving at the moment, worded for an error message. Empty if one is, or if unknown."""
+        """The reason why no replica is serving, for use in an error message. Empty if there is no known problem."""
 
 
 class Life:
@@ -119,35 +119,39 @@ class CallerCore(OfThisProcess):
         self.timeout = timeout
         self.session_ttl = session_ttl
         self.only_reads = only_reads
-        self.waits_for_plugins = False  # at the start: a node that lacks a plugin votes, and does not raise
+        # If True, a node that lacks a plugin starts anyway and only votes, instead of raising ``PluginMissing``.
+        self.waits_for_plugins = False
         self.host: Host | None = None
         self.phase = _NEW
         self.failure: BaseException | None = None
         self._is_released = False
-        # ``close`` may come from another thread at any moment of a start.
+        # Set by ``close``, which another thread may call at any point during the start.
         self._is_to_close = False
-        self._is_start_due = False  # the start has acquired the engine, but the engine has not run it yet
+        # The starting thread has acquired the engine, but the engine has not begun the start yet.
+        self._is_start_due = False
         self._open_host = open_host
         self._hello = Hello(PROTOCOLS[0], label or "", socket.gethostname(), os.getpid())
-        self.own_engine: Engine | None = None  # used in place of the process's engine; whoever sets it also stops it
+        # An engine to use instead of the process's shared one. The code that sets it must also stop it.
+        self.own_engine: Engine | None = None
         self._engine: Engine | None = None
         self.life = Life(None)
         # Called in the engine when a session has taken the place of a lost one.
         self.on_session: Callable[[], object] | None = None
         self.connector: Connector | None = None
-        self.has_stopped = SignalState(None)  # closed, or ended by ``failure``
+        self.has_stopped = SignalState(None)  # set after a close, or after ``failure`` has stopped this object
         self._standing = RaftStanding(False, SignalState(None))
         self.bodies = CancellableBlocks(self.post_if_open)
         self.work = InFlightWork(self.post_if_open)
         self._takes_no_work = False
         self._takers: set[Reply] = set()  # calls that are waiting for work, such as a queue item
         self._closing: trio.Event | None = None
-        self._starting = trio.CancelScope()  # of ``_say_what_it_waits_for``
+        self._starting = trio.CancelScope()  # cancels ``_say_what_it_waits_for``
         self.namespace = "the cluster"
         self._opened: list[Reply] = []
         self._recall_listeners: dict[Any, RecallListener] = {}
         self._plain_ns = int(timeout * 1e9)
-        # The callbacks of ``Tenure.when_applied``, by class first, because not every command can be hashed.
+        # The callbacks of ``Tenure.when_applied``, keyed by command class and then by command. Looking up the class
+        # first avoids hashing commands that are not hashable.
         self.expected: dict[type[Any], dict[Command[Any], Callable[[], object]]] = {}
 
     # ---- used by handles ----
@@ -233,7 +237,7 @@ class CallerCore(OfThisProcess):
         if self.host is not None and self.host.fatal_error is not None:
             return self.host.fatal_error
         why = self._why_not_served()
-        missing = "no answer from a node" if self.only_reads else "no leader and session"
+        missing = "no answer from a node" if self.only_reads else "could not reach a leader and open a session"
         return errors.NoLeader(f"{missing} within {timeout:g} s{': ' + why if why else ''}; this process gave up")
 
     def _why_not_served(self) -> str:
@@ -263,7 +267,7 @@ class CallerCore(OfThisProcess):
         return self.session.place
 
     def named_leader(self) -> str:
-        """Return the peer id of the leader that the session was last told of, or "" if there is none."""
+        """Return the peer id of the Raft leader that was last reported to this session, or "" if none was."""
         leader = self.session.leader
         return "" if leader is None else leader.peer_id
 
@@ -291,7 +295,8 @@ class CallerCore(OfThisProcess):
 
     def _begin_soon(self, payload: bytes) -> None:
         assert self._engine is not None
-        self._engine.expect_successor()  # ``engine`` would raise here, in the engine, if this was closed meanwhile
+        # Use ``_engine`` directly, because the ``engine`` property raises if this object has been closed meanwhile.
+        self._engine.expect_successor()
         self._begin_unwatched(payload)
 
     def _begin_unwatched(self, payload: bytes) -> None:
@@ -365,7 +370,7 @@ class CallerCore(OfThisProcess):
         try:
             if reply.blocks and any(tenure.binds(self) for tenure in reply.blocks):
                 raise errors.LockLost(
-                    "the session was lost, and with it the lock or other hold of this `with` block; nothing was "
+                    "this `with` block has lost its lock or other hold, because the session was lost; nothing was "
                     "sent. Exit the block, and acquire the hold again"
                 )
             reply.held = reply.ask(session, reply)
@@ -373,16 +378,16 @@ class CallerCore(OfThisProcess):
             if not isinstance(error, errors.SessionLost):
                 reply.complete(None, error)
             elif self._session is not session:
-                self._begin(reply)  # the loss was detected only now, so use the new session
+                self._begin(reply)  # the old session has just been found lost and replaced, so retry in the new one
             else:
-                # The session was lost during a close, so no new one follows. ``SessionLost`` would make callers that
-                # wait for a lock retry.
+                # The session was lost during a close, so no new session will follow. Do not report ``SessionLost``,
+                # because callers that wait for a lock would retry.
                 reply.complete(None, errors.AlreadyClosed("this object is being closed; nothing was sent"))
 
     def _look(self, reply: Reply) -> None:
         try:
             reply.complete(reply.ask(self.host), None)
-        except Exception as error:  # for the caller; the engine goes on
+        except Exception as error:  # pass the error to the caller, so that it does not stop the engine
             reply.complete(None, error)
 
     def _end_watch(self, subscription: Subscription) -> None:
@@ -402,7 +407,9 @@ class CallerCore(OfThisProcess):
                 reply.complete(None, self._no_more_work())
 
     def _no_more_work(self) -> errors.AlreadyClosed:
-        return errors.AlreadyClosed("this object is being closed, and takes no more work; nothing is held")
+        return errors.AlreadyClosed(
+            "this object is being closed and accepts no new work; nothing was claimed or acquired"
+        )
 
     def _abandon(self, reply: Reply) -> None:
         self._takers.discard(reply)
@@ -430,8 +437,8 @@ class CallerCore(OfThisProcess):
     async def _say_what_it_waits_for(self) -> None:
         """Log why the start is taking long.
 
-        Otherwise, a program with a wrong address or namespace would wait forever in silence. Reasons that come from a
-        replica in this process are left out, because that replica logs them.
+        Otherwise, a program with a wrong address or namespace would wait forever in silence. If the replica runs in
+        this process, it logs its own reasons, so they are not repeated here.
         """
         said = ""
         with self._starting:
@@ -453,7 +460,8 @@ class CallerCore(OfThisProcess):
             reply.complete(None, None)
             return
         self._opened.append(reply)
-        # Mark the holds as lost before the cluster releases them, so that code running under one finds out first.
+        # Mark the holds as lost before the cluster releases them, so that this process learns of the loss before any
+        # other process can acquire them.
         self.life.holds_ended.set()
         self._closing.set()
 
@@ -471,7 +479,7 @@ class CallerCore(OfThisProcess):
     def _served(self, result: Any, error: BaseException | None) -> None:
         """Complete the calls that are waiting for the start or the close. Called when the task ``_serve`` has ended."""
         if isinstance(error, errors.TauraftError):
-            # Its message is enough for the user. A traceback through the engine's tasks would only hide it.
+            # Drop the traceback. It shows only the engine's internal tasks, and would distract from the message.
             error = error.with_traceback(None)
             error.__cause__ = error.__context__ = None
         self.phase = _CLOSED
@@ -482,7 +490,7 @@ class CallerCore(OfThisProcess):
             reply.complete(None, error)
         self._standing.changed.set()
         self.has_stopped.set()
-        # Nothing renews the holds any more, even if the session's deadline is not over.
+        # Mark the holds as lost now, even if the session has not expired yet, because nothing renews them any more.
         self.life.holds_ended.set()
         if self._session is None:
             return
@@ -508,8 +516,8 @@ class CallerCore(OfThisProcess):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.connector.run)
                 await self._closing.wait()
-                # The blocks that run under a hold have been notified. If one does not exit in time, its fencing token
-                # is refused from now on.
+                # Wait for the ``with`` blocks of the holds to exit, now that they have been notified. If a block does
+                # not exit in time, the session ends anyway, which invalidates its fencing token.
                 with trio.move_on_after(BODIES_TIMEOUT_S):
                     await self.bodies.have_ended()
                 await self._end_session()
@@ -553,8 +561,8 @@ class CallerCore(OfThisProcess):
         assert self._session is not None
         closed = trio.Event()
         self._session.close(closed.set)
-        # A disconnected session may reconnect soon, for example if the process that ran this host's node has just
-        # exited.
+        # If the session is disconnected, wait briefly, so that it can still be closed. It may reconnect soon, for
+        # example if the process that ran this machine's node has just exited and a standby is taking over.
         with trio.move_on_after(CLOSE_TIMEOUT_S / 2 if self._session.id else 0):
             await closed.wait()
 
@@ -573,7 +581,8 @@ class CallerCore(OfThisProcess):
         waits: bool | None = getattr(type(command), "waits", None)
         timeout_ns = None if timeout is None else int(timeout * 1e9)
         payload = encode_message(command)
-        # Work that is already in progress may need to take more work in order to finish.
+        # A close refuses calls that take new work. Exempt a call from work that is already in progress, because that
+        # work may need the call in order to finish.
         takes_work = command.takes_work and not self.work.is_here()
 
         def ask(session: Session, reply: Reply) -> Submission:
@@ -672,7 +681,7 @@ class CallerCore(OfThisProcess):
         self.post_if_open(self._end_watch, subscription)
 
     def post_if_open(self, call: Callable[[Any], object], argument: Any) -> None:
-        """Schedule ``call(argument)`` in the engine, if there is a usable one.
+        """Schedule ``call(argument)`` in the engine. Do nothing if there is no usable engine.
 
         Any thread may call this. It never raises.
         """
@@ -706,7 +715,8 @@ class CallerCore(OfThisProcess):
     def _tell(self, kind: type[P], call: Callable[[Reply], object]) -> P:
         """Send a start or close request to the engine, and return the reply to wait for.
 
-        The engine is woken at once, because the caller's event loop may end before its current iteration does.
+        The engine is woken at once, and not at the end of the current iteration of the caller's event loop, because
+        that loop may stop first.
         """
         assert self._engine is not None
         reply = kind(self._engine, None, self._give_up_start)
@@ -730,7 +740,8 @@ class CallerCore(OfThisProcess):
         if self.phase == _CLOSED or self._engine is None or self._engine.is_poisoned:
             self._release()
             return True
-        if self._engine.is_engine_thread:  # by a finalizer, which the garbage collector happened to run there
+        # Called from a finalizer, which the garbage collector happened to run on the engine's thread.
+        if self._engine.is_engine_thread:
             run_callback_in_thread(self.close_at_exit)
             return True
         return False

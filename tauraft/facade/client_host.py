@@ -93,7 +93,7 @@ async def _open_own_transport(options: ClientOptions, random: Random) -> AsyncIt
     from tauraft.transport.libp2p.transport import Libp2pTransport
 
     keys = _keys(options, options.addresses)
-    # The random identity only proves that all streams belong to the same client.
+    # The client needs no lasting identity. This random one only shows the node that all streams come from one client.
     async with Libp2pTransport(os.urandom(32), random=random, listen=(), encryption_keys=keys) as transport:
         yield transport, None
 
@@ -114,5 +114,5 @@ async def _open_mesh_transport(options: ClientOptions, random: Random) -> AsyncI
 
 def _keys(options: ClientOptions, addresses: Sequence[str]) -> list[bytes]:
     if not options.encryption_key and not options.insecure and all(map(is_loopback, addresses)):
-        return [user_key()]  # the key of this user's nodes that listen on loopback
+        return [user_key()]  # the default key of this user, which nodes that listen only on loopback use
     return [key.encode() for key in options.encryption_key]

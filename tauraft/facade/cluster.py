@@ -2,8 +2,8 @@
 
 The constructors validate all options and do no I/O. ``tauraft.config`` takes each option from the argument, the
 environment, the file or the preset, in that order. ``start`` makes the engine enter a *host*:
-``tauraft.node.host.open_host`` for a cluster, or ``tauraft.facade.client_host.open_host`` for a client. These are
-imported only then, so that a client never loads the code of a member.
+``tauraft.node.host.open_host`` for a cluster, or ``tauraft.facade.client_host.open_host`` for a client. These two
+modules are imported only at the start, so that a client never loads the code of a member.
 
 The sync version, ``tauraft/facade/_blocking/cluster.py``, is generated from this file.
 """
@@ -45,10 +45,10 @@ class _Unset:
 
 UNSET: Final[Any] = _Unset()  # typed so that signatures show the option's own type
 LEAVE_TIMEOUT_S: Final = 5.0
-LEADER_WAIT_S: Final = 10.0  # how long the leader may wait for other members before it answers
+LEADER_WAIT_S: Final = 10.0  # how long the Raft leader may wait for other members before it answers a request
 CAN_STOP_PAUSE_S: Final = 0.5
 LEAVE_PAUSE_S: Final = 0.1
-HEAL_TIMEOUT_S: Final = 40.0  # several commits in both clusters
+HEAL_TIMEOUT_S: Final = 40.0  # healing a split brain takes several commits in both clusters
 
 logger = get_logger("tauraft.cluster")
 
@@ -60,7 +60,10 @@ def _given(local: dict[str, Any]) -> dict[str, Any]:
 
 
 def _prepare_mesh(options: config.ClusterOptions | config.NodeOptions | config.ClientOptions) -> None:
-    """Load the support for py-libp2p if ``options`` need it. That takes a second, too long for the engine's thread."""
+    """Import py-libp2p in the caller's thread if ``options`` need it.
+
+    The import takes about a second, which is too long to block the engine's thread.
+    """
     if options.host is not None or (not isinstance(options, config.ClientOptions) and options.libp2p):
         from tauraft.mesh.options import prepare
 
@@ -89,9 +92,7 @@ class ClusterHost(Host, Protocol):
     def leader(self) -> Member | None: ...
 
     def measurements(self) -> Sequence[Sample] | None:
-        """Return this process's node's metrics, or None if another process runs the node. Call it on the engine's
-        thread.
-        """
+        """Return the metrics of the node, or None if it runs in another process. Call this on the engine's thread."""
 
 
 def _measurements(host: Any) -> Sequence[Sample] | None:
@@ -106,8 +107,9 @@ class AsyncAdministration(AsyncPrimitives):
     """
 
     async def add_voter(self, peer_id: str, address: str | None = None, *, force: bool = False) -> None:
-        """Promote a member to a voter, or add the node at ``address`` that is looking for a cluster. This is
-        idempotent.
+        """Make the node ``peer_id`` a voter. This is idempotent.
+
+        If the node is not a member yet, pass its ``address``. It must be running, and waiting to join a cluster.
 
         Raises ``Refused`` with the code ``quorum-at-risk`` if the member is down or behind, unless ``force`` is true.
         """
@@ -129,11 +131,12 @@ class AsyncAdministration(AsyncPrimitives):
     ) -> StopVerdict:
         """Check whether ``member``, or by default this host's node, can be stopped without an outage.
 
-        The check covers all namespaces of that node. It is repeated for up to ``wait`` seconds (None means forever)
-        until the result is true, unless the cluster has too few members for that ever to happen.
+        The check covers all namespaces of that node. If the member cannot be stopped yet, the check is repeated for up
+        to ``wait`` seconds (None means forever). It returns at once if the cluster has too few members for the check
+        ever to succeed.
 
         Pass ``reserve=True`` if you are going to stop the member. If the result is true, all other checks then count
-        the member as stopped, until it has restarted or for at most a minute.
+        the member as stopped, until it has restarted or one minute has passed.
         """
         if member is None and not self._has_own_node():
             raise errors.InvalidArgument(
@@ -150,7 +153,7 @@ class AsyncAdministration(AsyncPrimitives):
             except errors.InvalidCommand as error:
                 raise errors.Refused(
                     "older-members",
-                    "this node runs release 0.3.0 or earlier, which does not support can-stop; ask an upgraded node, "
+                    "this node runs tauraft 0.3.0 or earlier, which does not support can-stop; ask an upgraded node, "
                     "and name the member to stop",
                 ) from error
             except errors.Unavailable:
@@ -178,22 +181,22 @@ class AsyncAdministration(AsyncPrimitives):
     async def transfer_leadership(self, to: str | None = None) -> None:
         """Transfer leadership to the voter ``to``, or by default to the most up-to-date one, and wait until it leads.
 
-        Raises ``Refused`` if the leader stays the same, and ``Unavailable`` if it has stepped down but the wanted member
-        is not known to lead.
+        Raises ``Refused`` if the leader stays the same, and ``Unavailable`` if the old leader has stepped down but the
+        new leader is not confirmed.
         """
         await self._caller.call("transfer_leadership", {"to": to}, self._caller.timeout + LEADER_WAIT_S)
 
     async def resume_plugin(self, name: str) -> Literal["suspended", "retired", "running"]:
-        """Resume a suspended plugin unchanged, and return its previous state.
+        """Resume a suspended plugin without upgrading it, and return the status that it had.
 
-        That state is "suspended", "retired" or "running". The call is idempotent.
+        That status is "suspended", "retired" or "running". The call is idempotent.
 
-        Use it if the replicas diverged because of a faulty machine, and not because of the plugin's code. A retired
-        plugin becomes active again, empty, as soon as all voters have it installed.
+        Use this call if the replicas diverged because of a faulty machine, and not because of the plugin's code. A
+        retired plugin becomes active again, with empty tables, as soon as all voters have it installed.
         """
         was: Literal["suspended", "retired", "running"] | None
         was = await self._caller.call("resume_plugin", {"name": name}, None)
-        return was or "suspended"  # a leader of an earlier release does not report it
+        return was or "suspended"  # a leader with an earlier tauraft version does not report the status
 
     async def retire_plugin(self, name: str) -> tuple[str, ...]:
         """Remove a plugin and all its rows from the cluster, so that members can start without it. This is idempotent.
@@ -211,30 +214,38 @@ class AsyncAdministration(AsyncPrimitives):
         return tuple(told["away"])
 
     async def quota(self) -> Quota:
-        """Return the size of the state, its quota, and the tables that use the space, as the connected node sees them."""
+        """Return the size of the replicated state, its memory quota, and the tables that use the space.
+
+        The figures are those of the connected node.
+        """
         return quota_of(await self._caller.call("quota", {}, None))
 
     async def set_quota(self, size: int | Literal["auto"] | None) -> Quota:
-        """Set the quota on the state, and return the result. This needs an operator's key, and is idempotent.
+        """Set the memory quota of the replicated state, and return the new ``Quota``.
 
-        ``size`` is a number of bytes, "auto" to follow the memory of the smallest member, or None for no quota. A quota
-        below the size of the state deletes nothing, but refuses all growth. Raises ``Refused`` below cluster level 3.
+        This needs an operator's key, and is idempotent.
+
+        ``size`` is a number of bytes, "auto" to derive the quota from the member with the least memory, or None for no
+        quota. A quota below the size of the state deletes nothing, but writes that add data are then refused. Raises
+        ``Refused`` below cluster level 3.
         """
         if size not in (None, "auto") and not (type(size) is int and 0 < size <= MAX_QUOTA_BYTES):
             raise errors.InvalidArgument(
-                f'size must be a number of bytes from 1 to 2**50, "auto" or None, got {size!r:.50}', option="size"
+                f"size must be a number of bytes from 1 to 2**50, 'auto' or None, got {size!r:.50}", option="size"
             )
         return quota_of(await self._caller.call("set_quota", {"size": size}, None))
 
     async def heal(self, keep: str = "", *, keep_ids: bool = False) -> Mapping[str, Any]:
-        """Resolve a split brain: of two clusters with this name that both have data, keep the one whose id begins with
-        ``keep``.
+        """Resolve a split brain, in which two clusters have the same namespace and both have data.
+
+        ``keep`` is the id of the cluster to keep, or a prefix of that id.
 
         The discarded cluster stops accepting writes at once. Its members archive their data, which is not merged, and
-        join the kept cluster. Its sessions are lost, possibly including this object's. The call can be repeated.
+        join the kept cluster. The discarded cluster's sessions are lost, possibly including this object's. The call can
+        be repeated.
 
-        Fencing tokens and ids continue above those of both clusters, at about 2 * 10**15. With ``keep_ids=True``, the
-        kept cluster's ids stay as they are, and may repeat those of the discarded one.
+        Fencing tokens and unique ids jump to about 2 * 10**15, above any that either cluster has issued. With
+        ``keep_ids=True``, the kept cluster's ids do not jump, and may repeat ids that the discarded cluster issued.
 
         Returns ``{"kept": id, "dissolved": [id, ...]}``, with a list of ``"warnings"`` if tokens or ids may repeat.
         Raises ``SplitBrain`` if there are two clusters and ``keep`` is not passed.
@@ -243,7 +254,10 @@ class AsyncAdministration(AsyncPrimitives):
         return told
 
     async def snapshot(self) -> int:
-        """Make the connected node write a snapshot. Return its index once it is written and verified, with no timeout."""
+        """Make the connected node write a snapshot, and return the snapshot's log index.
+
+        The call waits, without a timeout, until the snapshot is written and verified.
+        """
         told: dict[str, int] = {}
         while "written" not in told:
             told = await self._caller.call("snapshot", told, None)
@@ -264,9 +278,9 @@ class AsyncAdministration(AsyncPrimitives):
                 async for chunk in cluster.backup():
                     file.write(chunk)
 
-        The backup is of one revision, and includes every write that was acknowledged before the first chunk was
-        requested. The cluster keeps serving meanwhile. The file is not encrypted, so protect it as you protect the
-        cluster's key. If this raises ``Unavailable`` or ``Refused``, the file is incomplete.
+        The backup shows the state at a single revision, and includes every write that was acknowledged before the first
+        chunk was requested. The cluster keeps serving meanwhile. The file is not encrypted, so protect it as you
+        protect the cluster's key. If this raises ``Unavailable`` or ``Refused``, the file is incomplete.
 
         A client with ``stale=True`` also gets a backup while there is no leader. That backup has what the connected
         node has applied, so it may lack acknowledged writes.
@@ -292,9 +306,10 @@ class AsyncAdministration(AsyncPrimitives):
                 told: Mapping[str, Any] = await self._caller.call("begin_backup", {}, None)
                 return told
         except errors.Unavailable:
-            if not await self._is_stale_and_leaderless():  # The leader may have been lost during the call.
+            # Check again, because the leader may have been lost during the call.
+            if not await self._is_stale_and_leaderless():
                 raise
-        # A request that names a log index needs no confirmation from a leader, in any release.
+        # In every tauraft version, a backup request that names a log index is served without asking a leader.
         index = (await self.status()).applied_index
         if not index:
             raise errors.NoLeader("there is no leader, and this node has applied nothing that could be backed up")
@@ -305,30 +320,31 @@ class AsyncAdministration(AsyncPrimitives):
 
 
 class AsyncCluster(AsyncAdministration):
-    """Makes this process a member of the cluster ``namespace``. It joins the cluster, or founds it if there is none.
+    """Makes this process a member of the cluster ``namespace``. If that cluster does not exist yet, it is created.
 
         async with tauraft.AsyncCluster("/raft/app") as cluster:
             await cluster.kv.put("greeting", b"hello")
             async with cluster.lock("nightly-report") as hold:
                 ...
 
-    On one machine, no options are needed. On several, pass the same to each: ``listen=["0.0.0.0:4001"]``,
-    ``peers=["host1:4001", ...]``, ``expect=3`` and ``key_file=`` (`tauraft key new` makes one). Options that are not
-    passed are read from the environment (``TAURAFT_EXPECT``) and from ``tauraft.toml``.
+    On one machine, no options are needed. On several machines, pass the same options on each:
+    ``listen=["0.0.0.0:4001"]``, ``peers=["host1:4001", ...]``, ``expect=3`` and ``key_file=`` (`tauraft key new` makes
+    one). Options that are not passed are read from the environment (``TAURAFT_EXPECT``) and from ``tauraft.toml``.
 
     Options of this process:
 
-    - ``label`` is the name under which others see it.
+    - ``label`` is the name under which other processes see this process.
     - ``timeout`` is how many seconds a call waits for its answer, 10 by default. It does not limit waits for locks and
       the like.
-    - ``session_ttl`` is how many seconds after the death of its host others get what it held, 10 by default.
+    - ``session_ttl`` is how many seconds the cluster keeps this process's locks and other holds after losing contact
+      with it, 10 by default.
     - ``on_session(session)`` is called, on a thread of its own, when a new session has replaced a lost one.
     - ``signals=True`` makes SIGTERM leave the ``async with`` block, which releases all holds at once, and end the
       program.
     - ``switch_interval`` is the value to which ``sys.setswitchinterval`` is lowered until ``close``, 0.0005 by default,
       so that busy threads do not delay calls. None leaves it alone.
 
-    Options of its node:
+    Options of this process's node:
 
     - ``data_dir`` is where the data is stored. Processes that share the directory are one member.
     - ``storage="memory"`` stores nothing, and runs a single node.
@@ -340,9 +356,11 @@ class AsyncCluster(AsyncAdministration):
 
     Options for discovery and security:
 
-    - ``listen`` lists this host's addresses, and ``peers`` those of others. Unreachable peers do no harm.
+    - ``listen`` lists the addresses to listen on, and ``peers`` the addresses of other nodes. Unreachable peers do no
+      harm.
     - ``discovery`` lists methods to find peers: ``local``, ``lan``, ``dns:NAME:PORT``, ``rendezvous:HOST:PORT``.
-    - ``encryption_key`` or ``key_file`` is the shared key. A new node can use a ``join_token`` instead, once.
+    - ``encryption_key`` or ``key_file`` is the shared key. A new node can join with a single-use ``join_token``
+      instead.
     - ``allow`` lists the peer ids that may connect.
     - ``insecure=True`` runs without a key.
 
@@ -355,13 +373,13 @@ class AsyncCluster(AsyncAdministration):
     Options of the cluster:
 
     - ``expect`` is the number of nodes that form the cluster. Setting it rules out a second cluster.
-    - ``max_voters`` is the most members that vote, 5 by default.
+    - ``max_voters`` is the maximum number of voters, 5 by default.
     - ``forget_after`` is the number of seconds after which an unreachable member is removed.
     - ``preset`` is ``local``, ``regional`` or ``global``, and sets how soon a leader counts as lost.
-    - ``max_level`` limits the cluster's level, so that a downgrade to an older release stays possible.
+    - ``max_level`` limits the cluster's level, so that a downgrade to an older tauraft version stays possible.
     - ``bootstrap_timeout``, ``bootstrap_threshold`` and ``force_bootstrap`` control how long a new node looks for
       others before it forms a cluster alone.
-    - ``lease_reads`` accepts only False, and exists for programs that pass it.
+    - ``lease_reads`` accepts only False, and exists only for backward compatibility.
     """
 
     def __init__(
@@ -420,18 +438,21 @@ class AsyncCluster(AsyncAdministration):
 
     @property
     def _host(self) -> ClusterHost | None:
-        """The host, once started. Raises ``ForkedProcess`` in a forked child, whose copy of it is out of date."""
+        """The ``ClusterHost`` of this object, once it has started.
+
+        Raises ``ForkedProcess`` in a forked child, where the inherited copy is out of date.
+        """
         self._caller.must_be_own()
         return cast("ClusterHost | None", self._caller.host)
 
     @property
     def is_leader(self) -> bool:
-        """Whether the leader's replica runs in this process."""
+        """Whether the node that is the Raft leader runs in this process."""
         return self.state == "leader"
 
     @property
     def leader(self) -> Member | None:
-        """The leader as far as this process knows, without a round trip."""
+        """The Raft leader, as far as this process knows. Reading this does not contact the cluster."""
         return None if self._host is None or not self._caller.is_open else self._host.leader
 
     @property
@@ -475,23 +496,21 @@ class AsyncCluster(AsyncAdministration):
         """Start the node, and return once it can serve.
 
         Raises ``NoLeader`` after ``timeout``, and ``PluginMissing`` if this process lacks one of the cluster's plugins.
-        With ``waits_for_plugins``, a missing plugin is not an error. The node then only votes, and the call returns
-        once this process's requests can be relayed to another member.
+        With ``waits_for_plugins``, a missing plugin is not an error. The node then votes but does not apply commands,
+        and the call returns once this process's requests can be relayed to another member.
         """
         self._caller.waits_for_plugins = waits_for_plugins
         return await super().start(timeout)
 
     async def wait_until_stopped(self) -> None:
-        """Wait until this object is closed. If its node stops by itself, for example on a disk failure, raise that
-        error.
-        """
+        """Wait until this object is closed. If its node stops because of an error, such as a disk failure, raise it."""
         self._started()
         await AsyncSignal(self._caller.has_stopped).wait()
         if self._caller.failure is not None:
             raise self._caller.failure
 
     async def _leave(self) -> None:
-        """Remove this member if ``on_close="leave"`` is set, unless that leaves no working quorum.
+        """With ``on_close="leave"``, remove this member, provided that the remaining voters have a working quorum.
 
         The request is idempotent, and is repeated if it collides with an election or with the departure of another
         member.
@@ -562,9 +581,12 @@ class AsyncNode:
         return import_module("tauraft.node.host").open_node(self.options, engine)
 
     async def start(self, timeout: float | timedelta | None = None) -> Self:
-        """Open the node, and return once clusters can be started on it. Raises, for example, ``DataDirectoryError``."""
+        """Open the node, and return once clusters can be started on it.
+
+        Raises an error such as ``DataDirectoryError`` if the node cannot be opened.
+        """
         if self._keeper.is_forked:
-            await self.close()  # this process's copy
+            await self.close()  # close only the forked child's copy of this object
         if self._keeper.may_follow:
             self._keeper = AsyncHostKeeper(self._enter)
         await self._keeper.start(check_patience(timeout))
@@ -634,9 +656,9 @@ class AsyncNode:
 class AsyncClient(AsyncAdministration):
     """Uses a cluster's primitives from a process that is not a member.
 
-    ``addresses`` lists nodes to connect to. Without any, the client uses the node on this machine, or the one of
-    ``data_dir`` if that is passed. With ``host``, a running py-libp2p host, it connects through that host, and also
-    looks for members among the host's peers and in ``host_discovery``.
+    ``addresses`` lists nodes to connect to. Without addresses, the client uses the node on this machine, and
+    ``data_dir`` selects that node's data directory. If you pass a running py-libp2p host as ``host``, the client
+    connects through that host, and also looks for members among the host's peers and in ``host_discovery``.
 
     With ``stale=True``, the client is read-only and has no session. Each node then answers from its own state, even
     when the cluster has lost its majority.

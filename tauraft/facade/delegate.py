@@ -1,8 +1,9 @@
 """Lets a gateway, such as the HTTP server, use a cluster for a caller that has no connection of its own.
 
-Every request is authorized with the caller's peer id and rank. The caller may have a detached session, which any member
-serves, and may give each command an id, so that a retry takes effect once. This module only validates and wraps the
-requests. docs/internals/detached-sessions.md explains what the cluster does with them.
+Every request is authorized with the caller's peer id and rank (access level). The caller may have a *detached session*,
+which is not tied to a connection and can be used through any member. It may also give each command an id, so that a
+retried command takes effect only once. This module only validates and wraps the requests.
+docs/internals/detached-sessions.md explains what the cluster does with them.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ _CREDENTIAL: Final = re.compile(r"([1-9][0-9]{0,18})\.([A-Za-z0-9_-]{43})")
 class SessionGrant:
     """A detached session. ``id`` is public, and ``credential`` is the secret with which the session is used.
 
-    The caller may rely on the session for ``ttl`` seconds from when it sent the request, less a margin for clock drift.
+    The caller may rely on the session for ``ttl`` seconds from when it sent the request, minus a margin for clock
+    drift.
     """
 
     id: int
@@ -67,14 +69,14 @@ class SessionGrant:
 class Delegate:
     """Sends commands and queries for a caller that has no connection of its own, such as an HTTP client.
 
-    They are authorized with that caller's name and rank. A delegate is cheap to create, and works in any asyncio or trio
-    loop.
+    The requests are authorized with that caller's name and rank (access level). A delegate is cheap to create, and
+    works in any asyncio or trio loop.
 
     Args:
-        cluster: A started cluster object, sync or async, that has a member's key.
+        cluster: A started cluster object, sync or async, that uses a member's cluster key.
         peer: The caller's name for ``tauraft_authorize``. It must be the same at every member, because a retry
             without a session is recognized by this name and its request id.
-        rank: The rank of the key that the caller has proven.
+        rank: The rank of the key with which the caller has authenticated.
     """
 
     __slots__ = ("_caller", "peer", "rank")
@@ -105,7 +107,8 @@ class Delegate:
             session: The credential of a detached session. Commands that wait or hold something need one.
             request_id: The caller's id for this request. A retry within 120 s of the answer gets the same answer.
             wait: How many seconds the command may wait, for a lock for example, before it raises ``WaitTimeout``.
-            timeout: How many seconds the cluster may take beyond that. The default is the cluster object's timeout.
+            timeout: How many seconds the cluster may take to answer, in addition to ``wait``. The default is the
+                cluster object's timeout.
 
         Raises:
             SessionLost: The detached session has ended, or the credential is wrong.
@@ -162,7 +165,8 @@ class Delegate:
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
         """Watch the rows of ``table``. The arguments are those of the cluster object's ``watch``.
 
-        If ``keeps_state_rows`` is False, a ``State`` has no rows, so that a gap does not copy them into this process.
+        If ``keeps_state_rows`` is False, a ``State`` has no rows, which avoids copying all rows into this process when
+        the watch has missed changes.
         """
         request = watch_request(
             table, key=key, low=low, high=high, since_revision=since_revision, with_state=with_state
@@ -176,9 +180,9 @@ class Delegate:
         """Open a detached session that ends ``ttl`` seconds after its last keepalive.
 
         ``retry_key`` makes the call safe to retry, and must be unguessable. Calls with the same ``retry_key`` open a
-        single session, but each returns a different credential. As soon as one credential is used, the others become
-        invalid, so two callers never share a session by accident. From then on, the ``retry_key`` is refused until the
-        session ends. Without a ``retry_key``, a retry opens another session.
+        single session, but each returns a different credential. As soon as one credential is used, the other
+        credentials become invalid, so two callers never share a session by accident. From then on, the ``retry_key`` is
+        refused until the session ends. Without a ``retry_key``, a retry opens another session.
         """
         if not MIN_SESSION_TTL_S <= ttl <= MAX_SESSION_TTL_S:
             raise errors.InvalidArgument(
@@ -206,7 +210,7 @@ class Delegate:
         return SessionGrant(command.session, session, decode_answer(command, await self._send(command)) / SECOND_NS)
 
     async def close_session(self, session: str) -> bool:
-        """End the session with this credential, which releases all that it holds. Return False if there is none."""
+        """End the session with this credential, which releases its holds. Return False if there is no such session."""
         try:
             await self._send(CloseFor(self.peer, self.rank, *_parse(session)))
         except errors.SessionLost:
@@ -220,7 +224,8 @@ class Delegate:
             reply = caller._submission(AsyncPending, command, seconds, None)
             reply.begin(caller._begin)
             data: bytes = await reply.result()
-        except (errors.SessionLost, errors.WaitTimeout) as error:  # of the gateway's session, not of the caller's
+        # These errors concern the gateway's own session, not the caller's detached session.
+        except (errors.SessionLost, errors.WaitTimeout) as error:
             raise errors.Unavailable(
                 "this member got no answer from the cluster in time; the request may have taken effect",
                 outcome="unknown",
@@ -229,7 +234,7 @@ class Delegate:
             if error.code == WAIT_TIMED_OUT:
                 raise errors.WaitTimeout(str(error)) from None
             if error.code == SESSION_GONE:
-                # An earlier attempt may have run while the session was alive.
+                # If this is a retry, an earlier attempt may have taken effect before the session ended.
                 is_retry = isinstance(command, RunFor) and command.request_id
                 raise errors.SessionLost(str(error), outcome="unknown" if is_retry else "not-applied") from None
             raise
@@ -241,7 +246,7 @@ class Delegate:
             reply = caller._question(AsyncPending, query, consistency, check_timeout(timeout))
             reply.begin(caller._begin)
             data: bytes = await reply.result()
-        except errors.SessionLost as error:  # of the gateway's session
+        except errors.SessionLost as error:  # the gateway's own session, not the caller's
             raise errors.Unavailable("this member lost contact with the cluster", outcome="not-applied") from error
         return data
 

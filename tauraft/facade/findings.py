@@ -65,7 +65,8 @@ def _health(facts: Facts) -> MemberHealth:
 def _clock_off_s(facts: Facts) -> float | None:
     """Estimate how many seconds a member's clock is ahead of the asking member's (negative if it is behind).
 
-    The round trip's duration is allowed for, so the true offset is at least this large.
+    Any difference that the duration of the round trip could explain is subtracted, so the true offset is at least this
+    large.
     """
     if "wall_ns" not in facts:
         return None
@@ -90,7 +91,7 @@ def _of_connections(told: Sequence[Facts]) -> Iterator[Finding]:
             elif other["addresses"] and set(other["addresses"]) <= set(one.get("out_of_reach", ())):
                 yield Finding(
                     False,
-                    f"{one['name']} cannot connect to {other['name']}, only the other way round",
+                    f"{one['name']} cannot connect to {other['name']}, although the reverse direction works",
                     f"let it connect to {where}; if {other['name']} has another address there, add that to `peers`",
                 )
 
@@ -102,7 +103,8 @@ def _where(facts: Facts) -> str:
 def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
     nodes = [one for one in told if "release" in one]
     releases = defaultdict[str, list[str]](list)
-    # The examining node's own clock may be the wrong one, so the reference is the offset that is closest to the others.
+    # The examining node's own clock may be the wrong one, so do not compare with it. Compare with the member whose
+    # clock is closest to all other clocks.
     offsets = sorted((_clock_off_s(one) or 0 for one in nodes), key=abs)
     usual_s = min(offsets, key=lambda offset: sum(abs(offset - other) for other in offsets), default=0)
     for one in nodes:
@@ -144,8 +146,9 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
         if one.get("stop_reserved_s"):
             yield Finding(
                 False,
-                f"{name} is about to be stopped: `tauraft can-stop --reserve` has reserved that",
-                f"checks for other members count it as stopped until it has restarted, or for {one['stop_reserved_s']:.0f} s",
+                f"{name} is about to be stopped: it was reserved with `tauraft can-stop --reserve`",
+                "can-stop checks for other members count it as stopped until it has restarted, or for at most "
+                f"{one['stop_reserved_s']:.0f} s",
             )
         if one["is_open"]:
             yield Finding(
@@ -194,7 +197,8 @@ def _of_warnings(told: Sequence[Facts], reported: Collection[str]) -> Iterator[F
     because another finding already covers that topic (see ``administration.report.topics``).
     """
     said: dict[str, tuple[str, list[str]]] = {}
-    # Members of release 0.3.0 or earlier name no topics, but may send the same texts.
+    # Members with tauraft 0.3.0 or earlier send warnings without topics. Take the topic from a newer member that sent
+    # the same text.
     topics = {text: topic for one in told for text, topic in one.get("topics", {}).items()}
     for one in told:
         for text in dict.fromkeys(one.get("warnings", ())):

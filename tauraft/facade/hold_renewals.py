@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from tauraft.engine.engine import Engine
     from tauraft.facade.tenure import EngineTenure
 
-# Renewals in one command: together they take about as long as one client may delay another (``limits.SHARED_NS``).
+# The maximum number of renewals in one command. This many take about as long to apply as one client is allowed to delay
+# other clients (``limits.SHARED_NS``).
 MAX_TOGETHER: Final = 20
 MAX_UNDER_WAY: Final = 32
 # A hold may be renewed up to 1/EARLIER of its ttl early, so that it can share a command with others.
@@ -39,8 +40,8 @@ EARLIER: Final = 12
 # If the cluster is overloaded, retry after 1/AGAIN_AFTER of the ttl, or a quarter of a second if that is less.
 AGAIN_AFTER: Final = 20
 MOST_AGAIN_AFTER_NS: Final = 250_000_000
-# How much to do before yielding to other tasks, which takes about 3 ms. On a busy machine the next turn may come late,
-# so everything that is due has to be sent.
+# How many holds to check, and how many commands to send, before yielding to other tasks. One slice takes about 3 ms. On
+# a busy machine this task may not run again for a while, so a slice must be large enough to send all that is due.
 HOLDS_A_SLICE: Final = 1_000
 COMMANDS_A_SLICE: Final = 16
 SWEEP_AT: Final = 1_024
@@ -59,7 +60,7 @@ class HoldRenewals:
         self._looks: list[tuple[int, int, EngineTenure]] = []
         self._pushed = 0
         self._sweep_at = SWEEP_AT
-        self._due: dict[type[Any], deque[EngineTenure]] = {}  # by the kind of their renewal
+        self._due: dict[type[Any], deque[EngineTenure]] = {}  # keyed by the class of the renewal command
         self._refused: deque[list[EngineTenure]] = deque()  # the halves of refused batches, to be resent
         self._under_way = 0
         self._stirred: trio.Event | None = None  # None while the renewal task is not running
@@ -137,7 +138,7 @@ class HoldRenewals:
             self._send([due.popleft() for _ in range(min(len(due), MAX_TOGETHER))])
             del self._due[kind]
             if due:
-                self._due[kind] = due  # the next kind has its turn first
+                self._due[kind] = due  # move this kind to the end, so that other kinds go first
             return True
         return False
 
@@ -169,7 +170,7 @@ class HoldRenewals:
             self._stir()
 
         for held, _, ttl_ns in renewed:
-            held.renew_at_ns = sent_ns + ttl_ns // 3  # unless it is answered before
+            held.renew_at_ns = sent_ns + ttl_ns // 3  # the time to retry if no answer has arrived by then
             self._push(held)
         least_ns = min(ttl_ns for _, _, ttl_ns in renewed)
         self._under_way += 1

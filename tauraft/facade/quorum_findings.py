@@ -14,7 +14,7 @@ from tauraft.types import Finding
 
 Facts: TypeAlias = Mapping[str, Any]
 
-GONE_AFTER_S: Final = 60.0  # until then, a member that is down is most likely restarting
+GONE_AFTER_S: Final = 60.0  # a member that has been down for less than this is probably restarting
 FREE_SPACE: Final = "enlarge the disk or delete other files, but none in the data directory"
 
 
@@ -67,7 +67,8 @@ def _of_silent(one: Facts, told: Sequence[Facts], has_leader: bool) -> Finding:
         )
         return Finding(True, text, advice, "", peer_id)
     health = one.get("health", {})
-    # Without a leader in reach, the examining node judges by its own connections, which proves nothing.
+    # If the examining node cannot reach a leader, it judges only by its own connections. That does not prove that the
+    # member is down.
     if not has_leader or not health.get("is_from_leader", True) or _is_connected(one, told):
         return Finding(True, text, "check that it is running and can be reached, and read its log", "start", peer_id)
     return Finding(
@@ -89,7 +90,7 @@ def _of_running(one: Facts, told: Sequence[Facts]) -> Finding | None:
         return Finding(True, text, f"{FREE_SPACE}; the member resumes by itself", "free-space", peer_id)
     if state == "missing-plugin":
         if any(f"missing-plugin {peer_id}" in other.get("topics", {}).values() for other in told):
-            return None  # a warning says the same, and also names the package
+            return None  # a status warning already reports this, and also names the package
         advice = f"install the plugin there, and restart it when `tauraft can-stop {peer_id}` agrees"
         return Finding(False, text, advice, "", peer_id)
     is_leader = any(other.get("leader") == peer_id for other in told)
@@ -101,7 +102,8 @@ def _of_running(one: Facts, told: Sequence[Facts]) -> Finding | None:
         return Finding(is_urgent, text, "leave it running until it has caught up", "wait", peer_id)
     if state in ("slow", "catching-up"):
         return Finding(is_urgent, text, "leave it running, and check its disk, network and load", "wait", peer_id)
-    if state == "unreachable" and health["is_from_leader"]:  # it has answered this check
+    # The leader cannot reach the member, but the member has answered this check.
+    if state == "unreachable" and health["is_from_leader"]:
         return Finding(
             True, f"{name} runs, but the leader cannot reach it", "check the network between them", "", peer_id
         )
@@ -112,7 +114,7 @@ def _of_running(one: Facts, told: Sequence[Facts]) -> Finding | None:
 
 
 def _state(one: Facts) -> str:
-    """Return the member's health state, such as "healthy". It is "unknown" for version 0.3.0 and earlier."""
+    """Return the member's health state, such as "healthy". It is "unknown" for tauraft 0.3.0 and earlier."""
     return str(one.get("health", {}).get("state", "unknown"))
 
 

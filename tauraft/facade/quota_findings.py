@@ -1,6 +1,7 @@
 """Turns the members' facts about the memory quota into findings of `tauraft doctor`.
 
-If the state is merely close to its limit, the members issue a status warning instead, which ``findings`` reports.
+If the size of the state is only approaching the quota, this module reports nothing. The members then issue a status
+warning, which ``findings`` reports.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ def quota_findings(told: Sequence[Mapping[str, Any]]) -> dict[str, Finding]:
     answers = [one for one in told if "quota" in one]
     if not answers:
         return found
-    # The leader has the newest state. Below level 3, each member knows only its own memory.
+    # Prefer the leader's answer, because it has the newest state. Below cluster level 3, each member knows only its own
+    # memory size.
     newest = max(answers, key=lambda one: one.get("leader") == one["peer_id"])["quota"]
     capacity_bytes = min(filter(None, [one["quota"]["capacity_bytes"] for one in answers]), default=None)
     used_bytes, quota_bytes = newest["used_bytes"], newest["quota_bytes"]

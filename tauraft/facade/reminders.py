@@ -42,10 +42,10 @@ class Reminders:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._due: dict[tuple[CallerCore, str], _Waits] = {}
-        self._callers: WeakSet[CallerCore] = WeakSet()  # those that have had a long wait
+        self._callers: WeakSet[CallerCore] = WeakSet()  # the callers that have had a long wait
         self._is_working = False
         self._pause_s = FIRST_PAUSE_S
-        self._next_s = 0.0  # when the next question may be asked
+        self._next_s = 0.0  # the earliest time at which the next query may be sent
 
     def add(self, caller: CallerCore, reply: Reply, reminder: Reminder) -> None:
         """Queue a log line for the call ``reply``, which has now waited for ``reminder.after`` seconds."""
@@ -85,7 +85,7 @@ class Reminders:
                 encode_message(query), consistency="linearizable", timeout_ns=int(caller.timeout * 1e9), done=done
             )
         except errors.TauraftError:
-            return False  # the call itself raises the same
+            return False  # the waiting call fails with the same error, so there is nothing to log
         await answered.wait()
         self._next_s = trio.current_time() + self._pause_s
         self._pause_s = min(2 * self._pause_s, LAST_PAUSE_S)

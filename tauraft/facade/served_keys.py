@@ -1,4 +1,4 @@
-"""Finds the keys against which a process checks the callers that it acts for, such as those of the JSON API."""
+"""Finds the keys with which a gateway, such as the JSON API, authenticates its callers."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from tauraft.storage.user_key import user_key
 def served_keys(cluster: Any) -> tuple[Key, ...]:
     """Return the current keys of a cluster or client object. This reads files, so call it in a worker thread.
 
-    If no key is configured, the result is this user's default key, even with ``insecure=True``: a server is never open
-    to everybody. It is empty while a node with a join token has not received the keys yet. Raises ``OSError``,
-    ``ValueError`` or ``DataDirectoryError`` if a file cannot be used.
+    If no key is configured, the result is this user's default key. That holds even with ``insecure=True``, so that a
+    server is never open to everybody. The result is empty while a node that joins with a token has not received the
+    keys yet. Raises ``OSError``, ``ValueError`` or ``DataDirectoryError`` if a file cannot be used.
     """
     options = cluster.options
     if options.key_file is not None:
         return read_key_file(options.key_file)
     node = getattr(cluster._caller.host, "node", None)
     if options.encryption_key:
-        # The namespaces of a ``Node`` have a copy of its first keys, and only the node follows the key file.
+        # Prefer the node's keys. Each namespace of a ``Node`` has only a copy of the initial keys, whereas the node
+        # reloads its key file.
         keys: tuple[Key, ...] = options.encryption_key if node is None else node.keys
         return keys
     if getattr(options, "join_token", None) is not None:

@@ -36,7 +36,7 @@ class _Handler:
         self._leave()
 
     def _restore(self) -> None:
-        # None: the handler was not set from Python, and cannot be set again
+        # None means that the previous handler was not installed from Python and cannot be restored, so use the default.
         signal.signal(signal.SIGTERM, signal.SIG_DFL if self._before is None else self._before)
 
     def _leave(self) -> None:
@@ -60,7 +60,7 @@ class AsyncSigtermGuard(_Handler):
     def ended(self, error: BaseException | None) -> bool:
         """Remove the guard when the block exits.
 
-        Return True if SIGTERM ended it, so that the program should exit too.
+        Return True if SIGTERM ended the block, in which case the program should exit too.
         """
         if not self._has_come:
             self._restore()
@@ -77,4 +77,4 @@ class SigtermGuard(_Handler):
     def ended(self, error: BaseException | None) -> bool:
         if not self._has_come:
             self._restore()
-        return False  # ``SystemExit`` goes on by itself
+        return False  # ``SystemExit`` is already propagating

@@ -18,7 +18,7 @@ def member_of(told: Mapping[str, Any]) -> Member:
         role=told["role"],
         host=told["host"],
         is_leader=told["is_leader"],
-        # A node of an earlier release does not send all of these.
+        # A node with an earlier tauraft version does not send all of these fields.
         **{name: told[name] for name in _LATER_FIELDS if name in told},
     )
 

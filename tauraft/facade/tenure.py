@@ -34,9 +34,9 @@ A = TypeVar("A")
 class EngineTenure(SignalState):
     """Tracks the deadline of one hold, implementing ``tauraft.handle.Tenure``.
 
-    The engine renews the hold, and any thread may read it. A process may have thousands of holds, and the garbage
-    collector visits every object. To keep the number of objects low, this one object is also the hold's ``state`` and
-    the callback that runs when the session ends.
+    The engine renews the hold, and any thread may read this object. A process may have thousands of holds, and the
+    garbage collector visits every object. To keep the number of objects low, this one object is also the hold's
+    ``state`` and the callback that runs when the session ends.
     """
 
     def __init__(
@@ -61,7 +61,8 @@ class EngineTenure(SignalState):
         self.renew_at_ns = NEVER if ttl_ns is None else started_ns + ttl_ns // 3
         self.looked_at_ns = NEVER  # the time of the next check by ``HoldRenewals``
         self.has_ended = False  # the hold was released
-        self._blocks: dict[int, Work] = {}  # by their numbers; empty, it costs the garbage collector nothing
+        # Keyed by the number of each block. The garbage collector does not track an empty dict, so it costs nothing.
+        self._blocks: dict[int, Work] = {}
         self._awaits = False
         self._expected: Command[Any] | None = None  # the command of ``when_applied``
         self._return_hook: Callable[[], object] | None = None
@@ -134,7 +135,8 @@ class EngineTenure(SignalState):
         self._caller.expected[type(command)].pop(command, None)
 
     def lose(self) -> None:
-        self._caller.post_if_open(lambda _: self._lose(), None)  # if the caller is closed, it is lost already
+        # If the cluster object is closed, nothing is posted, but the hold is already lost.
+        self._caller.post_if_open(lambda _: self._lose(), None)
 
     def lose_when(self, command: Command[Any]) -> None:
         self._awaits = True
@@ -145,7 +147,8 @@ class EngineTenure(SignalState):
             if not self.has_ended:
                 self._caller.submit_in_background(command, returned)
 
-        # The session is lost in the engine, which begins the next one before it does anything else.
+        # The hook runs in the engine when the session is lost. The engine opens the next session before it runs posted
+        # calls, so ``submit`` uses the new session.
         self._return_hook = lambda: self._caller.post_if_open(submit, None)
         self._life.lost.add_hook(self._return_hook)
 
@@ -162,12 +165,14 @@ class EngineTenure(SignalState):
 
     def block_begins(self) -> None:
         blocks = blocks_here()
-        blocks[:] = [tenure for tenure in blocks if not tenure.has_ended]  # one whose beginning was interrupted
+        # Drop ended holds. One stays in the list if its ``with`` block was interrupted while being entered.
+        blocks[:] = [tenure for tenure in blocks if not tenure.has_ended]
         blocks.append(self)
         self._begin_block()
 
     def block_ended(self) -> None:
-        if self in blocks_here():  # it may end in another thread than it began in
+        # The block may end in a different thread from the one in which it began.
+        if self in blocks_here():
             blocks_here().remove(self)
         if self._blocks:
             self._blocks.popitem()[1].ended()
@@ -177,7 +182,7 @@ class EngineTenure(SignalState):
         self._blocks[work.number] = work
 
     def binds(self, caller: CallerCore) -> bool:
-        """Return whether this hold's ``with`` block still runs although ``caller`` has lost the hold's session."""
+        """Return whether this hold belongs to a lost session of ``caller``, and its ``with`` block is still running."""
         return caller is self._caller and caller.life is not self._life and not self.has_ended
 
     def _await(self, payload: bytes) -> None:
@@ -198,7 +203,8 @@ class EngineTenure(SignalState):
             self._awaited = self._session.submit(payload, waits=True, timeout_ns=None, plain_timeout_ns=0, done=done)
         except errors.TauraftError as error:
             if not self._caller.retry_later(error, again):
-                self._lose()  # the holder could not learn that others want the hold
+                # Without this command, the holder would never learn that it must give up the hold.
+                self._lose()
 
     def _await_no_more(self, _: None) -> None:
         if self._awaited is not None:
@@ -247,13 +253,14 @@ class EngineTenure(SignalState):
         return self.renew_at_ns <= by_ns
 
     def take_renewal(self) -> bool:
-        """Clear the renewal time, which has now come, and return whether there is a renewal command to send."""
-        # Written before ``_renewal`` is looked at, since ``renew_by`` does it the other way round.
+        """Reset the time of the next renewal, which is due now. Return whether there is a renewal command to send."""
+        # Write ``renew_at_ns`` before reading ``_renewal``. ``renew_by`` uses the opposite order, so if the two race,
+        # at least one of them sees the other's write.
         self.renew_at_ns = NEVER
         return self._renewal is not None
 
     def was_renewed(self, sent_ns: int, ttl_ns: int) -> None:
-        # An answer after the deadline does not revive it (SAFETY 16).
+        # An answer that arrives after the deadline must not revive the hold (SAFETY 16).
         if self._caller.now_ns() < self._deadline_ns:
             self._deadline_ns = max(self._deadline_ns, sent_ns + ttl_ns - margin_ns(ttl_ns))
             self.renew_at_ns = sent_ns + ttl_ns // 2
@@ -264,7 +271,9 @@ class EngineTenure(SignalState):
 
 
 class RecallListener:
-    """Listens for recalls of one kind of hold, and declares each recalled hold lost and releases it (see ``Recall``).
+    """Listens for the cluster to revoke (*recall*) holds of one kind, such as locks that an operator breaks.
+
+    Each recalled hold is marked as lost and released (see ``Recall``).
 
     Callers' threads write ``_held``, and the engine's thread writes ``_recalled``. Each writes its own field first and
     then reads the other. If a hold and its recall arrive at the same time, at least one thread therefore sees both.
@@ -313,9 +322,9 @@ class RecallListener:
             self._failed(error)
 
     def _failed(self, error: BaseException | None) -> None:
-        if isinstance(error, errors.SessionLost | errors.Shutdown):  # the session takes all its holds with it
+        if isinstance(error, errors.SessionLost | errors.Shutdown):  # all holds end with the session
             self._is_listening, self._held = False, {}
-        # If the cluster is overloaded, listen again later. Whoever recalls a hold waits until then.
+        # If the cluster is overloaded, listen again later. Until then, an operator who recalls a hold has to wait.
         elif not self._caller.retry_later(error, self._listen):
             self._lose_all()
 

@@ -71,9 +71,8 @@ EARLIER: Final = {
     "a transition in the TZif data refers to a time type that does not exist": (
         "a transition is to a type that is not there"
     ),
-    "the election has a leader, or the last leader's min_tenure has not passed, and this call does not wait": (
-        "somebody leads, or the last term was too short; nobody stands"
-    ),
+    "cannot be elected now, and this call does not wait: the election has a leader, or the last leader's min_tenure "
+    "has not passed": ("somebody leads, or the last term was too short; nobody stands"),
     "token {token} does not belong to the current leader of the election {name!r}; nothing changed": (
         "token {token} does not lead {name!r} (any more); nothing changed"
     ),
@@ -90,7 +89,7 @@ EARLIER: Final = {
     "the range has more than {max_deleted} keys, so nothing was deleted; pass in_parts=True to delete it in batches": (
         "the range holds more than {max_deleted} keys, and nothing was deleted: delete it in parts"
     ),
-    "the values to return exceed {most_bytes} bytes, so nothing was deleted; delete fewer keys at once": (
+    "the deleted values would total more than {most_bytes} bytes, so nothing was deleted; delete fewer keys at once": (
         "the values have more than {most_bytes} bytes, and nothing was deleted: delete fewer at once"
     ),
     "a lease needs a session, so a timer cannot acquire one": (
@@ -118,10 +117,10 @@ EARLIER: Final = {
         "token {token} does not hold the lock {name!r} (any more); nothing changed"
     ),
     "another caller is running this work, and this call does not wait": ("somebody runs it; nobody waits"),
-    "token {token} no longer has the turn to run {name!r}; nothing changed": (
+    "token {token} no longer gives the right to run the work {name!r}; nothing changed": (
         "token {token} does not run {name!r} (any more); nothing changed"
     ),
-    "worker {worker} is not a current worker of the partitions {name!r}, so it was not given a partition": (
+    "worker {worker} has left the partitioner {name!r} or lost its session, so it was not given a partition": (
         "worker {worker} is not one of {name!r} (any more); nothing was taken"
     ),
     "no further partition is available for this worker, and this call does not wait": (
@@ -132,8 +131,8 @@ EARLIER: Final = {
     ),
     "cannot wait for the partition with token {token} to be reassigned: it belongs to another session, or a call "
     "is already waiting": ("token {token} is not this session's, or waits already"),
-    "{name!r} exists with {count} partitions, but this worker passed {partitions}; all workers must pass the same "
-    "number": ("{name!r} has {count} partitions, not {partitions}; nobody joined"),
+    "the partitioner {name!r} exists with {count} partitions, but this worker passed {partitions}; all workers must "
+    "pass the same number": ("{name!r} has {count} partitions, not {partitions}; nobody joined"),
     "the worker left {name!r} while it was waiting for a partition": (
         "the worker has left {name!r}; nothing was taken"
     ),
@@ -234,8 +233,8 @@ EARLIER: Final = {
     "session {to} is not a candidate in the election {name!r}; nothing changed": (
         "session {to} is no candidate of {name!r}; nothing changed"
     ),
-    "cannot acquire the write lock {name!r} while holding its read lock, which is still held; "
-    "release the read lock first, or acquire the write lock from the start": (
+    "cannot acquire the write lock {name!r}, because this caller holds its read lock (and still does); release the "
+    "read lock first, or acquire the write lock from the start": (
         "{name!r} is held for reading here, and writing would wait for that to end: release it "
         "first, or take it for writing from the start; what is held stays held"
     ),

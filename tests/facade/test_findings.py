@@ -44,7 +44,7 @@ def test_of_a_cluster_that_is_well_nothing_is_found() -> None:
         ([member("a"), member("b", connected=["a"]), member("c")], "b and c are not connected", True),
         (
             [member("a"), member("b", out_of_reach=["/ip4/10.0.0.99/tcp/4001"]), member("c")],
-            "b cannot connect to c, only the other way round",
+            "b cannot connect to c, although the reverse direction works",
             False,
         ),
         ([member("a"), member("b", wall_ns=104 * S), member("c")], "the clock of b is 3.0 s ahead of the others", False),
@@ -52,7 +52,7 @@ def test_of_a_cluster_that_is_well_nothing_is_found() -> None:
         ([member("a"), member("b", sync_ms=40.0), member("c")], "the disk of b needs 40 ms to make a write durable", False),
         ([member("a"), member("b", free_bytes=5 << 20), member("c")], "the disk of b has 5 MiB left", True),
         ([member("a"), member("b", descriptors=256), member("c")], "b may open only 256 files and connections", False),
-        ([member("a"), member("b", stop_reserved_s=9.0), member("c")], "b is about to be stopped: `tauraft can-stop --reserve` has reserved that", False),
+        ([member("a"), member("b", stop_reserved_s=9.0), member("c")], "b is about to be stopped: it was reserved with `tauraft can-stop --reserve`", False),
         ([member("a", is_open=True), member("b"), member("c")], "a has no key, so anyone who can reach it may write and join the cluster", True),
         ([member("a", release="1.1"), member("b"), member("c")], "the members run different releases: 1.0 on b, c; 1.1 on a", False),
         ([member("a", warnings=["x"]), member("b", warnings=["x"]), member("c")], "a, b: x", False),

@@ -112,7 +112,7 @@ def abort(client: Client, name: str) -> Output:
 
 @barrier.command()
 @click.argument("name")
-@click.option("--latch", is_flag=True, help="Reset the latch of that name instead.")
+@click.option("--latch", is_flag=True, help="Reset the latch NAME instead of the cyclic barrier.")
 @pass_client
 def reset(client: Client, name: str, latch: bool) -> Output:
     """Reset the cyclic barrier or latch NAME, and notify its waiters. Exits with 1 if it does not exist."""
@@ -170,9 +170,9 @@ def _row_in_words(kind: str, row: Any) -> str:
     if row.is_broken:
         return f"broken by {row.broken_by}" if row.broken_by is not None else "broken"
     inside = (
-        f", {row.inside} in, {row.leaving} leaving" if kind == "double" else ", the action runs" if row.actor else ""
+        f", {row.inside} in, {row.leaving} leaving" if kind == "double" else ", running the action" if row.actor else ""
     )
-    return f"{row.arrived} of {row.parties} wait{inside}, round {row.generation}"
+    return f"{row.arrived} of {row.parties} waiting{inside}, round {row.generation}"
 
 
 def _waiting(waiters: tuple[Any, ...]) -> str:

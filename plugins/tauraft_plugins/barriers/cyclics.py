@@ -7,11 +7,12 @@ As with ``threading.Barrier``, a broken barrier rejects all current and future w
 a party abandons its wait, when the action fails, on ``Abort``, and with ``on_loss="break"`` when a party's session is
 lost.
 
-A session may be lost between rounds, when none of its parties is waiting. The barrier therefore records which sessions
-took part in the last round (``members``), and expects them in the next. With ``on_loss="shrink"``, lost parties are
-subtracted from ``parties``. With ``"ignore"``, other parties can take their places. Losing a party while it runs the
-action always breaks the barrier, because nobody knows how far the action got (docs/internals/commands.md). A barrier is
-deleted when no party is waiting or expected.
+A session may be lost between rounds, when none of its parties is waiting. The barrier therefore records which
+sessions took part in the last round (``members``), and expects those sessions in the next round.
+
+With ``on_loss="shrink"``, lost parties are subtracted from ``parties``. With ``"ignore"``, other parties can take their
+places. Losing a party while it runs the action always breaks the barrier, because nobody knows how far the action got
+(docs/internals/commands.md). A barrier is deleted when no party is waiting or expected.
 """
 
 from __future__ import annotations
@@ -94,10 +95,10 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
     @withdraws(Arrive)
     def withdraw(self, command: Arrive, ticket: Ticket[Arrived], context: Context) -> None:
         if context.session is None:
-            return  # the session was lost, and ``lose_parties`` applies ``on_loss``
+            return  # the session was lost, so ``lose_parties`` will apply the ``on_loss`` policy
         for revision in self._of_session(ticket.session, command.name):
             arrival = self.arrivals[command.name, revision]
-            # The party is still waiting, or never learned that it had to run the action.
+            # The withdrawn party is either still waiting, or never learned that it had to run the action.
             if arrival.ticket.sequence == ticket.sequence:
                 self._give_up(command.name, revision, context)
                 return
@@ -233,7 +234,8 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
             known = self.members.get((name, session))
             if known is None or known.count < waited[session]:
                 self._expect(name, Expected(waited[session], arrival.owner))
-            if key[1] not in (row.actor, but):  # the party running the action finds out when it sends ``Acted``
+            # The party that runs the action learns of the break when it sends ``Acted``.
+            if key[1] not in (row.actor, but):
                 context.answer(arrival.ticket, broken(name, who))
         self.barriers[name] = replace(
             row, is_broken=True, broken_by=who, arrived=row.arrived - len(told), actor=0, act=0, round_size=0

@@ -1,15 +1,16 @@
 """The state machine for double barriers, which ``parties`` tasks or threads enter together and leave together.
 
-When all parties have arrived, one commit lets them in. When the last one asks to leave, one commit lets them all out. A
-party that arrives in the meantime waits for the next round. A party's *place* is the revision of its ``Enter``. A party
-that abandons its wait counts as having left.
+When all parties have arrived, one commit lets them in. When the last party asks to leave, one commit lets them all out.
+A party that arrives in the meantime waits for the next round. A party's *place* is the revision of its ``Enter``. A
+party that abandons its wait counts as having left.
 
 ``on_loss`` decides what happens when a party's session is lost:
 
-- ``break`` sends ``BrokenBarrier`` to the parties that wait on the same side, to enter or to leave. Parties that are
-  still inside get it when they leave.
+- ``break`` sends ``BrokenBarrier`` to the other parties of the lost party's round, whether they wait to enter or to
+  leave. Parties that are still inside get the error when they leave.
 - ``shrink`` reduces ``parties``.
-- ``ignore`` lets another party take the place, or counts the lost party as having left.
+- ``ignore`` lets another party replace one that was lost before entering. A party that was lost inside counts as having
+  left.
 
 The barrier is deleted when it has no parties.
 """
@@ -104,14 +105,14 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
     @withdraws(Enter)
     def withdraw_enter(self, command: Enter, ticket: Ticket[Entered], context: Context) -> None:
         if context.session is None:
-            return  # the session was lost, and ``lose_places`` applies ``on_loss``
+            return  # the session was lost, so ``lose_places`` will apply the ``on_loss`` policy
         name, place = command.name, ticket.revision
         waiting = self.arrivals.get((name, place))
         if waiting is not None and waiting.ticket == ticket:
             self._drop_arrival(name, place)
             self._settle(name, context)
             return
-        # The party was let in but gave up before it found out, so it counts as having left.
+        # The party was admitted, but its caller gave up before the answer arrived. It counts as having left.
         for _, _, place in self._of_session(ticket.session, name):
             inside = self.places.get((name, place))
             if inside is not None and inside.sequence == ticket.sequence:
@@ -224,8 +225,8 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
     def _settle(self, name: str, context: Context) -> None:
         """Advance the barrier after a change.
 
-        Release the parties inside if all are leaving, admit the next round if it is full, and delete the barrier if it
-        is empty.
+        If all parties inside are waiting to leave, release them. If the next round has enough parties, admit them. If
+        no party remains, delete the barrier.
         """
         row = self.barriers[name]
         if row.inside and row.leaving == row.inside:

@@ -20,7 +20,7 @@ from tauraft_primitives.barriers.messages import GATES, AskGate, CloseGate, Gate
 class Gates(FSM, name=GATES, version=1):
     teardown: ClassVar[int] = 40
     sql_views: ClassVar[Mapping[str, str]] = {"gates": "SELECT key AS name, value AS opened FROM tauraft_gates_open"}
-    open: Table[str, int]  # the revision at which it was opened
+    open: Table[str, int]  # name -> the revision at which the gate was opened
     waiters: Table[tuple[str, int], Waiter]  # (name, revision)
 
     @applies(OpenGate)

@@ -32,8 +32,8 @@ TLS: Final = "https://"  # the prefix of an address that is served with TLS
 def console(client: Client, read_only: bool, no_browser: bool) -> Output:
     """Sign in to the cluster's console and open it in a browser.
 
-    At least one node must run with `--http`. The printed link works once, within two minutes. You can change things in
-    the console if you have an operator key or are on a node's own host.
+    At least one node must run with `--http`. The printed link works once, within two minutes. The console lets you make
+    changes if you run this command with an operator key, or on the same machine as a node.
     """
     from tauraft.errors import Refused
     from tauraft_primitives.console.messages import Admit, AdmitOperator, WhereServed, hash_of
@@ -41,7 +41,7 @@ def console(client: Client, read_only: bool, no_browser: bool) -> Output:
     me = client.whoami()
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a container's user without an entry in passwd
+    except (KeyError, OSError):  # in a container, the user may have no entry in /etc/passwd
         user = f"user {os.geteuid()}"
     me = replace(me, label=user)
     served = client.query(WhereServed())
@@ -75,7 +75,8 @@ def console(client: Client, read_only: bool, no_browser: bool) -> Output:
 def addresses_from(served: Sequence[Serving], me: Owner) -> list[str]:
     """Return the console's HOST:PORT addresses to try, with those on this host first.
 
-    A wildcard listen address is replaced by the node's host name, or by loopback on this host.
+    A wildcard listen address is replaced by the node's host name, or by the loopback address if the node runs on this
+    machine.
     """
     found = []
     for one in sorted(served, key=lambda one: one.host != me.host):
@@ -87,7 +88,10 @@ def addresses_from(served: Sequence[Serving], me: Owner) -> list[str]:
 
 
 def _answers(address: str) -> bool:
-    """Return whether the address accepts connections. Its node may have just died, or listen only on loopback."""
+    """Return whether the address accepts connections.
+
+    It may not, if its node has just died or listens only on loopback.
+    """
     host, _, port = address.removeprefix(TLS).rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()

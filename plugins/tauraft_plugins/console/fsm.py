@@ -24,7 +24,8 @@ from tauraft_primitives.console.messages import (
 
 CODE_NS: Final = 120 * 1_000_000_000
 VISIT_NS: Final = 12 * 3_600 * 1_000_000_000
-# The limit on codes and visits together. The oldest are evicted first, and those of operators last.
+# The limit on the total number of sign-in codes and browser sessions (visits). Above it, read-only users are evicted
+# before operators, oldest first.
 MOST: Final = 1_000
 
 

@@ -13,7 +13,8 @@ from tauraft.fsm import FSM, Context, Table, answers, applies
 from tauraft.fsm.wording import worded
 from tauraft_primitives.counters.messages import COUNTERS, IDS, LEAST, MOST, Add, Count, Reserve, Reset
 
-DROPS_ZEROS: Final = 3  # from this cluster level on, a counter that ``Add`` brings to 0 loses its row
+# From this cluster level on, the row of a counter is deleted when ``Add`` brings it to 0.
+DROPS_ZEROS: Final = 3
 
 
 class Counters(FSM, name=COUNTERS, version=1):

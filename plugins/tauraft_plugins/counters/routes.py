@@ -27,7 +27,7 @@ async def add_to_counter(call: Call, name: str, n: int = 1) -> CounterValue:
 
 @route("GET", "/counters/{name}")
 async def get_counter(call: Call, name: str) -> CounterValue:
-    """Read a counter. One that was never changed is 0."""
+    """Read a counter. The value is 0 if the counter was never changed."""
     return CounterValue(await call.query(Count(name)))
 
 

@@ -6,8 +6,8 @@ by binary search.
 
 With daylight saving, a local time may not exist (a *gap*, in spring) or may occur twice (a *repeat*, in autumn). For a
 job at fixed times of day, ``gap`` says whether a skipped time runs right after the gap or not at all, and ``repeat``
-says whether a repeated time runs once or twice. A job whose minute or hour begins with ``*`` follows the local clock as
-it runs, so "every five minutes" stays every five minutes across a change.
+says whether a repeated time runs once or twice. A job whose minute or hour begins with ``*`` runs whenever the local
+clock shows a matching time, so "every five minutes" stays every five minutes when daylight saving begins or ends.
 
 Time zone rules come with the schedule (``Schedule.zone``), never from the operating system. ``zones.py`` parses them.
 """
@@ -125,8 +125,8 @@ class _Search:
         year, month, start = first.year, first.month, first.day
         for _ in range(HORIZON_YEARS * 12 + 1):
             if month in calendar.months:
-                # A month's matching days depend only on its first weekday and its length, which gives 28 cases. Caching
-                # them rules out an expression that never matches within a millisecond.
+                # A month's matching days depend only on its first weekday and its length, which gives 28 cases. With
+                # those cached, it takes less than a millisecond to find out that an expression never matches.
                 kind = monthrange(year, month)
                 numbers = self._days_of.get(kind)
                 if numbers is None:
@@ -160,9 +160,7 @@ class _Search:
         )
 
     def _first_on(self, day: date, after_us: int) -> tuple[int | None, bool]:
-        """Return the first due time after ``after_us`` on a local day, and whether the UTC offset is constant that
-        day.
-        """
+        """Return a local day's first due time after ``after_us``, and whether the UTC offset is constant that day."""
         begin = datetime.combine(day, MIDNIGHT)
         begin_us = self._begin_of_steady(begin, datetime.combine(day + ONE_DAY, MIDNIGHT))
         if begin_us is not None:
@@ -208,14 +206,17 @@ class _Search:
         return None if place == len(minutes) else minutes[place] * 60 + of_minute[0]
 
     def _first_in_hour(self, begin: datetime, after_us: int) -> int | None:
-        """Return the first due time after ``after_us`` in one local hour of a day on which the UTC offset changes."""
+        """Return the first due time after ``after_us`` within one local hour.
+
+        This is used for days on which the UTC offset changes.
+        """
         begin_us = self._begin_of_steady(begin, begin + ONE_HOUR)
         if begin_us is not None:
             return self._later(begin_us, self._first_within, after_us)
         found = []
         of_minute = self._calendar.seconds
         for minute in self._calendar.minutes:
-            # Offsets change at whole minutes.
+            # UTC offsets change only at whole minutes, so one conversion serves all seconds of a minute.
             for minute_us, is_real in self._moments(begin.replace(minute=minute)):
                 if not is_real:
                     found.append(minute_us)
@@ -240,7 +241,7 @@ class _Search:
         return ((self._end_of_gap(_utc_us(at, behind), first, behind), False),) if self._runs_after_gap else ()
 
     def _end_of_gap(self, low_us: int, high_us: int, behind: timedelta) -> int:
-        """Find the instant in (``low_us``, ``high_us``] at which the zone's UTC offset changes to ``behind``."""
+        """Find the instant in (``low_us``, ``high_us``] at which the zone's UTC offset becomes equal to ``behind``."""
         while high_us - low_us > SECOND_US:
             middle = (low_us + high_us) // (2 * SECOND_US) * SECOND_US
             if moment(middle).astimezone(self._zone).utcoffset() == behind:

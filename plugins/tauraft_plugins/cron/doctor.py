@@ -19,20 +19,21 @@ def check(client: Client) -> Iterator[Finding]:
     try:
         idle = [f"{name} ({who})" if who else name for name, who in sorted(jobs_without_process(client).items())]
     except TauraftError:
-        return  # Either the cluster does not run cron, or no member answers, which is a finding already.
+        # Either the cluster does not run the cron plugin, or no member answers, which another check reports.
+        return
     if idle:
         named = ", ".join(idle[:MAX_NAMED]) + (f" and {len(idle) - MAX_NAMED} more" if len(idle) > MAX_NAMED else "")
         yield Finding(
             False,
             f"no process runs these cron jobs: {named}",
-            "start the program that has their functions, or remove an obsolete job with `tauraft cron delete NAME`",
+            "start the program that defines their functions, or remove an obsolete job with `tauraft cron delete NAME`",
         )
 
 
 def jobs_without_process(client: Client) -> dict[str, str]:
-    """Return the jobs that no process runs now, each with a note on who declared it, which is empty if unknown.
+    """Return the jobs that no process is registered to run, each with a note on who declared it (empty if unknown).
 
-    This happens when a job's function was renamed or removed, or when its program is not running.
+    A job has no process when its function was renamed or removed, or when its program is not running.
     """
     served = {row["key_0"] for row in _rows(client, "tauraft_cron_crews_of")}
     found: dict[str, str] = {}

@@ -17,9 +17,10 @@ from tauraft_plugins.cron.calendar import latest_tick, next_tick
 from tauraft_plugins.cron.rows import JobRow, Stand
 from tauraft_primitives.cron.messages import LAST_MOMENT_US, SECOND_US
 
-# The limit, per job, on missed ticks that are made up for and on ticks that wait for a runner.
+# The maximum number of missed ticks that one job runs late. It also limits a job's ticks that wait for a runner.
 MAX_CAUGHT_UP: Final = 1_000
-MAX_SKIPPED_ROWS: Final = 20  # This many missed ticks get a row each. One further row covers all the rest.
+# Up to this many missed ticks get a history row each. All further missed ticks share one row.
+MAX_SKIPPED_ROWS: Final = 20
 MAX_ISLANDS: Final = 8
 # With misfire="skip", a tick may still start this late, because a Raft election can take that long.
 SKIP_GRACE_US: Final = 5 * SECOND_US
@@ -51,7 +52,7 @@ def jitter_us(job: str, row: JobRow, stand: Stand, at_us: int) -> int:
 
 
 def what_is_due(job: str, row: JobRow, stand: Stand, wall_us: int) -> tuple[list[int], tuple[int, int] | None]:
-    """Return the scheduled times that are due now, and the (first, last) range of any further missed ones.
+    """Return a pair: the scheduled times that are due now, and the (first, last) range of any other missed times.
 
     Each due time is run or skipped individually. The times in the range are all skipped, and share one history row.
     """
@@ -93,7 +94,7 @@ def set_back(stand: Stand, wall_us: int) -> Stand:
 
 
 def advanced(stand: Stand, due: list[int], folded: tuple[int, int] | None, chosen: list[int]) -> Stand:
-    """Return a job's new progress after the scheduled times ``chosen``, a subset of ``due``, were started.
+    """Return a job's updated progress. ``due`` has the scheduled times that were due, and ``chosen`` those that ran.
 
     Missed times are not recorded as handled, so they can still run if the clock is set back.
     """
@@ -111,7 +112,7 @@ def advanced(stand: Stand, due: list[int], folded: tuple[int, int] | None, chose
         if high > mark_us or high < since_us:
             left.append((low, high))
         else:
-            since_us = min(since_us, low)  # the decided range has reached this island
+            since_us = min(since_us, low)  # the range of handled times now overlaps this island, so merge them
     return replace(stand, mark_us=mark_us, since_us=since_us, islands=tuple(left))
 
 
@@ -120,7 +121,8 @@ def _with_island(stand: Stand, high_us: int) -> tuple[tuple[int, int], ...]:
         return stand.islands
     islands = sorted([*stand.islands, (stand.since_us, high_us)])
     if len(islands) > MAX_ISLANDS:
-        # Merge the oldest two. Ticks between them will not run, which is better than running one twice.
+        # Merge the two oldest islands. The ticks between them will never run, which is better than running a tick
+        # twice.
         islands[:2] = [(islands[0][0], max(islands[0][1], islands[1][1]))]
     return tuple(islands)
 

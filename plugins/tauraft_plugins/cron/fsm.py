@@ -18,8 +18,8 @@ No tick is fired twice. Each job stores a time, its *mark*, up to which every ti
 moves back only if the cluster's wall clock is set back. The job then remembers the range of times that it has already
 handled (an *island*), and skips those ticks when the clock reaches them again.
 
-No tick waits while a process that may run it is idle, because every command that adds a tick or frees a process also
-assigns the pending ticks (``_settle``). Handlers take O(log n) steps, plus at most ``MAX_CAUGHT_UP`` or
+A pending tick is assigned as soon as a suitable process is idle, because every command that adds a tick or frees a
+process also assigns the pending ticks (``_settle``). Handlers take O(log n) steps, plus at most ``MAX_CAUGHT_UP`` or
 ``MAX_SKIPPED_ROWS`` for missed ticks.
 """
 
@@ -81,17 +81,17 @@ END: Final = (1 << 63) - 1
 ANYWHERE: Final = ""
 MAX_MEASURED: Final = 20  # how many of a job's latest ticks the metrics search for a success
 
-# From this cluster level on, a tick that is waiting for a registered process does not count as missed.
+# From this cluster level on, a tick does not count as missed while it waits for a process that is registered but busy.
 _RUNS_WAITING_TICKS: Final = 2
 _KNOWS_WHO_DECLARED: Final = 2
-# From this level on, a run still times out if its job was deleted or lost its timeout during the run.
+# From this cluster level on, a run keeps its timeout even if its job is deleted, or redeclared without one, meanwhile.
 _ENDS_RUNS_WITHOUT_THEIR_TIMEOUT: Final = 2
 
 Key = tuple[str, datetime]
 
 
 class Cron(IssuesTokens, FSM, name=CRON, version=1):
-    teardown: ClassVar[int] = 20  # runs are cleaned up at the same stage as queue claims
+    teardown: ClassVar[int] = 20  # when a session ends, its runs are cleaned up at the same stage as its queue claims
     sql_views: ClassVar[Mapping[str, str]] = {
         "cron_ticks": "SELECT key_0 AS job, key_1 AS scheduled_at, state FROM tauraft_cron_ticks"
     }
@@ -132,7 +132,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         row, stand = self.jobs.get(job), self.stands.get(job)
         who = self._who(context) if context.level >= _KNOWS_WHO_DECLARED else NOBODY
         if row is None or stand is None:
-            # A one-off time that has already passed counts as missed. Any other schedule starts now.
+            # If the time of a one-off job has already passed, its tick counts as missed. Any other schedule starts now.
             start = wall_us if schedule.at_us is None else min(wall_us, schedule.at_us - 1)
             row, stand = JobRow(schedule, policy, 1, who), Stand(start, start)
         else:
@@ -170,7 +170,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def trigger(self, command: Trigger, context: Context) -> TickRow:
         job = command.job
         row, _ = self._known(job)
-        # Avoid whole seconds, which could collide with a scheduled tick.
+        # Avoid a time on a whole second, which could equal the time of a scheduled tick.
         at_us = context.wall_ns // 1_000
         while at_us % SECOND_US == 0 or (job, moment(at_us)) in self.ticks:
             at_us += 1
@@ -225,19 +225,21 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self._enlist(session, Runner(owner, self._crew_for(jobs, owner, context), place, is_own))
         if ticket is not None:
             self._be_idle(session, ticket)
-        # A run_on="all" tick may be waiting for any process to register, even one that is not idle.
+        # A pending tick with run_on="all" needs only a registered process, not an idle one, so try to assign it now.
         self._settle_stuck(tuple(sorted({*had, *jobs})), context)
 
     def _add_jobs(self, session: int, jobs: tuple[str, ...], who: Owner, context: Context) -> None:
         """Register further jobs for a runner, by adding it to one more crew (runners that share a list of jobs).
 
-        The new job list is merged with the runner's existing lists that are no longer than it. With n jobs, each job is
-        therefore rewritten O(log n) times, and the runner is in O(log n) crews. Processes that add the same jobs still
-        end up in the same crews.
+        The new job list is merged with each existing list of the runner that has the same length or is shorter. With n
+        jobs, each job is therefore rewritten O(log n) times, and the runner is in O(log n) crews. Processes that add
+        the same jobs still end up in the same crews.
         """
         runner = self.runners.get(session)
         if runner is None:
-            raise InvalidCommand("cannot add cron jobs, because this session has not registered any; register them all")
+            raise InvalidCommand(
+                "cannot extend this session's list of cron jobs, because it has none; register the full list instead"
+            )
         new = tuple(job for job in jobs if not self._runs_job(runner, job))
         if not new:
             return
@@ -260,7 +262,8 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             for job in jobs:
                 row = self.jobs.get(job)
                 if row is not None and row.who.session == owner.session and row.who != owner:
-                    # A process declares its jobs before it registers, so its details are only known now.
+                    # A process declares its jobs before it registers, so the label, host and pid of the declarer are
+                    # known only now.
                     self.jobs[job] = replace(row, who=owner)
         crew = self.crew_of.get(jobs)
         if crew is None:
@@ -319,7 +322,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             else:
                 self._give_back(token, context)
         self._drop_owed(session, context)
-        self._settle_stuck(jobs, context)  # ticks that waited for this runner may go to another
+        self._settle_stuck(jobs, context)  # the ticks that were waiting for this runner can now go to another runner
 
     # ---- a run, from its start to its end ----
 
@@ -399,7 +402,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self.owed[command.session, tick.order] = Owed(command.job, at, command.failures)
             self._pay(command.session, context)
         else:
-            # The process that had to retry is gone: its run has failed.
+            # The process that had to retry the run is no longer registered, so count its run as failed.
             self._part_ended(key, replace(tick, failures=tick.failures + 1), context)
 
     @applies(Overdue)
@@ -473,7 +476,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     ) -> None:
         """Fire a due tick, or skip it if the job's overlap or misfire policy says so.
 
-        ``makes_up`` means that it is one of several missed ticks that run one after another.
+        ``makes_up`` means that the tick is one of several missed ticks that run one after another.
         """
         if not self._is_open(job, at):
             return
@@ -486,8 +489,8 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             and context.level >= _RUNS_WAITING_TICKS
             and self._is_there(job, policy.run_on)
         ):
-            # The previous tick is pending only because its runner is between two ticks, so treat it as running rather
-            # than missed.
+            # The previous tick is pending only because the process that will run it has not yet asked for its next
+            # tick. Treat the previous tick as running, not as missed.
             if policy.overlap == "allow":
                 makes_up = True
             else:
@@ -518,10 +521,10 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             context.schedule(f"grace/{order}", ends_ns, GraceEnds(job, micros(at), order))
 
     def _is_open(self, job: str, at: datetime) -> bool:
-        """Return whether this scheduled run is still undecided, so that it can be started or skipped.
+        """Return whether this tick (scheduled run) still has to be either started or skipped.
 
-        A run is undecided if it has no row. It is also undecided if it was skipped as missed while the clock was ahead,
-        and its old row is then deleted.
+        That is the case if the tick has no row yet. It is also the case if the tick was skipped as missed because the
+        clock was wrongly ahead. The row of such a tick is deleted here.
         """
         tick = self.ticks.get((job, at))
         if tick is None:
@@ -573,7 +576,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self.stuck.pop(job, None)
 
     def _settle_stuck(self, jobs: tuple[str, ...], context: Context) -> None:
-        """Try again to assign the ticks of any of these jobs that were waiting for a runner."""
+        """Try again to assign the pending ticks of ``jobs`` for which no runner was available earlier."""
         for job in [job for job in jobs if job in self.stuck] if self.stuck else ():
             self._settle(job, context)
 
@@ -617,7 +620,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         return next(self.members.under(crew, place), None) is not None
 
     def _give_to_all(self, job: str, order: int, at: datetime, context: Context) -> bool:
-        """Queue one run of this tick for every process registered for the job. Return False if there is none."""
+        """Queue one run of this tick for each process that is registered for the job. Return False if no process is."""
         crews = [crew for (_, crew), _ in self.crews_of.under(job)]
         sessions = [session for crew in crews for (_, _, session), _ in self.members.under(crew, "")]
         if not sessions:
@@ -716,7 +719,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._part_ended(key, self.ticks[key], context)
 
     def _part_ended(self, key: Key, tick: Tick, context: Context) -> None:
-        """Record that one process has ended its run of a ``run_on="all"`` tick. The tick ends when all have."""
+        """Record that one process has ended its run of a ``run_on="all"`` tick. The tick ends with its last run."""
         tick = replace(tick, open_runs=tick.open_runs - 1)
         self.ticks[key] = tick
         if tick.open_runs:
@@ -791,7 +794,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
     def measurements(self, context: QueryContext) -> Iterator[Sample]:
         records = [(job, *self._since_success(job)) for job in self.jobs]
-        # Only the first samples are reported, so failing jobs come first.
+        # The number of samples that get reported is limited, so put the failing jobs first.
         for job, failed, succeeded in sorted(records, key=lambda record: not record[1]):
             labels = (("cron", job),)
             yield Sample("tauraft_cron_last_success_timestamp_seconds", "gauge", succeeded, labels)
@@ -821,7 +824,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def _unregister(self, session: int, runner: Runner, kept: Collection[int] = ()) -> Ticket[Assigned] | None:
         """Remove a runner. Delete each crew (group of runners) that this leaves empty, unless it is in ``kept``.
 
-        Return the ticket of its ``Serve`` command if it was waiting for a tick.
+        If the runner was waiting for a tick, return the ticket of its ``Serve`` command.
         """
         ticket = self._no_longer_idle(session) if session in self.waiting else None
         self._leave_places(session, runner)
@@ -892,7 +895,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
 
 def _places(runner: Runner) -> Iterator[tuple[int, str, int]]:
-    """Yield (crew, key, rank) for each index entry of this runner.
+    """Yield the (crew, key, rank) tuples under which this runner is indexed.
 
     A crew is a group of runners that share a list of jobs. The key is what a job's ``run_on`` selects: any runner, the
     runners on one node, or those with one label. Among the runners under one key, the lowest rank is chosen first.

@@ -86,7 +86,7 @@ async def _one(view: View) -> Sequence[Block]:
                     None if tick["runner"] is None else str(Owner(**tick["runner"])),
                     _seconds(tick["started"], tick["finished"]),
                     tick["reason"] or "",
-                    # Errors need a sign-in, because they may contain private data.
+                    # Show errors only to users who have signed in, because errors may contain private data.
                     (tick["error"] or "") if view.has_signed_in else "",
                 )
                 for tick in ticks

@@ -29,9 +29,9 @@ class JobRow:
 class Stand:
     """Records how far a cron job has progressed through its schedule.
 
-    All scheduled times up to ``mark_us`` have been handled, that is, run or skipped. If the clock is set back, the
-    times in (``since_us``, ``mark_us``] and in the further ranges in ``islands`` must not run again. Missed times are
-    in none of these ranges.
+    All scheduled times up to ``mark_us`` have been handled, that is, run or skipped. The other fields keep a tick from
+    running twice after the clock is set back. The range (``since_us``, ``mark_us``] and the ranges in ``islands`` cover
+    the times that must not run again. Times that were missed are outside these ranges, so they may still run.
     """
 
     mark_us: int
@@ -45,9 +45,11 @@ class Stand:
 class Runner:
     """A process that has registered to run jobs.
 
-    ``replica`` is the node that it uses, and ``is_own`` says whether it runs that node itself. A crew is a group of
-    runners that share a list of jobs. A process that registered its jobs in several steps also belongs to the
-    ``earlier`` crews, which are sorted largest first. Each of its jobs is in only one of its crews.
+    ``replica`` is the node that the process uses, and ``is_own`` says whether that node runs inside the process.
+
+    A *crew* is a group of runners that share a list of jobs. A process that registered its jobs in several steps
+    belongs to several crews, whose lists do not overlap. ``earlier`` has the crews of the earlier steps, longest list
+    first.
     """
 
     owner: Owner

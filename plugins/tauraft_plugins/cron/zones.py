@@ -1,10 +1,10 @@
 """A defensive parser for time zone rules in TZif format (RFC 9636).
 
-The rules come from clients, and every replica parses them when it applies the entry and again after each restart.
-``zoneinfo`` is not safe for this. It crashes the process if a transition refers to a nonexistent time type (CPython
-3.11.2 to 3.13.0). It may also behave differently between Python versions, whereas replicas must agree. This parser
-accepts what zone compilers produce and rejects everything else. It computes only what schedules need, which is the
-offset from UTC.
+The rules come from clients. Every replica parses them when it applies the log entry, and again after each restart.
+``zoneinfo`` is not safe for such input: it crashes the process if a transition refers to a nonexistent time type
+(CPython 3.11.2 to 3.13.0). It may also behave differently between Python versions, whereas replicas must agree. This
+parser accepts what zone compilers produce and rejects everything else. It computes only what schedules need, which is
+the offset from UTC.
 
 All times are seconds since 1970, either in UTC or on the local wall clock.
 """
@@ -22,15 +22,15 @@ from tauraft.fsm.wording import worded
 
 HEADER: Final = Struct(">4sc15x6L")
 TYPE: Final = Struct(">lbb")  # the UTC offset, the daylight saving flag, and the index of the abbreviation
-# No real zone has more than 310 transitions. The limit bounds the search for a tick, which each transition may extend
-# by a day.
+# No real zone has more than 310 transitions. The limit keeps the search for a tick short, because each transition can
+# add one day to that search.
 MAX_TRANSITIONS: Final = 1_000
 MINUTE_S: Final = 60
 HOUR_S: Final = 3_600
 DAY_S: Final = 86_400
 EPOCH: Final = datetime(1970, 1, 1)
 EPOCH_DAY: Final = EPOCH.toordinal()
-LATEST_S: Final = 1 << 59  # zone compilers write the negative of this for "the beginning of time"
+LATEST_S: Final = 1 << 59  # zone compilers use ``-LATEST_S`` to mean "the beginning of time"
 TWO_O_CLOCK_S: Final = 2 * HOUR_S
 
 _NAME: Final = r"(?:[A-Za-z]{3,10}|<[A-Za-z0-9+-]{3,10}>)"
@@ -82,8 +82,8 @@ class Zone(tzinfo):
             raise ValueError("an offset from UTC is a day or more")
         # The UTC offset before the first transition, and after each transition.
         self._offsets = [types[0], *(types[number] for number in rules[place : place + transition_count])]
-        # The local time of each transition, for fold=0 and fold=1. A time in a gap or a repeat counts as before the
-        # transition with fold=0, and as after it with fold=1.
+        # The local time of each transition, for fold=0 and fold=1. A local time that is skipped or repeated counts as
+        # before the transition if fold=0, and as after it if fold=1.
         changes = list(zip(self._times, pairwise(self._offsets), strict=True))
         self._walls = (
             [time + max(offsets) for time, offsets in changes],

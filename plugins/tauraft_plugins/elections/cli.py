@@ -39,7 +39,12 @@ def election() -> None:
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--value", default="", help="A value that others can read while this process leads.")
 @click.option("--priority", default=0, help="Candidates with a higher priority are elected first.")
-@click.option("--min-tenure", type=Seconds(0), default=0.0, help="Minimum seconds between this election and the next.")
+@click.option(
+    "--min-tenure",
+    type=Seconds(0),
+    default=0.0,
+    help="Seconds after this process is elected during which no successor is elected.",
+)
 @click.option("--grace", type=Seconds(0), default=5.0, help="Seconds from SIGTERM to SIGKILL; 5 by default.")
 @pass_target
 def run(
@@ -47,9 +52,9 @@ def run(
 ) -> int:
     """Campaign in the election NAME, and run COMMAND once elected.
 
-    As with `lock run`, the command gets TAURAFT_TOKEN, and all its processes are terminated if leadership is lost. The
-    exit code is then 125, and otherwise the command's own. --timeout limits the wait to be elected; the exit code is
-    124 if it expires.
+    As with `lock run`, the command gets the fencing token in TAURAFT_TOKEN, and its exit code is passed on. If
+    leadership is lost, all of the command's processes are terminated, and the exit code is 125. --timeout limits the
+    wait to be elected; the exit code is 124 if it expires.
     """
     with target.client(waits=True) as client:
         standing = client.election(name, min_tenure=min_tenure)

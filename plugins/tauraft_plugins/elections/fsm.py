@@ -5,8 +5,8 @@ first candidate, so a change of leader takes one commit. Each term has a fencing
 ones.
 
 A term ends on ``Resign``, on ``Transfer``, with its session, or when its caller gave up before it learned that it was
-elected. The next leader is elected no sooner than ``min_tenure`` after the previous one, which limits how often
-leadership can change. Only a transfer skips that wait.
+elected. At least ``min_tenure`` seconds must pass between two elections, which limits how often leadership can change.
+Only a transfer skips that wait.
 """
 
 from __future__ import annotations
@@ -84,8 +84,8 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
             raise WouldWait(
                 "would-wait",
                 worded(
-                    "the election has a leader, or the last leader's min_tenure has not passed, and this call "
-                    "does not wait"
+                    "cannot be elected now, and this call does not wait: the election has a leader, or the last "
+                    "leader's min_tenure has not passed"
                 ),
             )
         place = -command.priority, ticket.revision

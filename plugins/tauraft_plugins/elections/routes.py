@@ -24,7 +24,7 @@ class LeaderChange:
 
 @route("POST", "/elections/{name}/campaign", needs_session=True, waits=True)
 async def campaign(call: Call, name: str, value: bytes = b"", priority: Int32 = 0) -> Elected:
-    """Become the leader, publish `value`, and return the term's fencing token.
+    """Wait to be elected leader, publish `value`, and return the fencing token of this leadership.
 
     This fails with `wait-timeout` if the session is not elected within `wait` seconds. Once elected, the session leads
     until it resigns or ends.

@@ -21,8 +21,8 @@ from tauraft_plugins.rwlocks.fsm import RwLocks
 from tauraft_plugins.semaphores.fsm import Semaphores
 from tauraft_primitives.fencing.messages import FENCING, CheckHold
 
-# Loading this plugin also loads these, and clusters that were started without autoloading rely on that. The list has no
-# bearing on which tokens are accepted, so a new state machine does not belong in it.
+# Loading this plugin also loads these state machines, and clusters that were started without autoloading rely on that.
+# The list does not affect which tokens are accepted, so do not add new state machines to it.
 HOLDERS: tuple[type[FSM], ...] = (
     Locks,
     Semaphores,

@@ -46,9 +46,9 @@ def group() -> None:
 def join(target: Target, name: str, command: tuple[str, ...], id_: str | None, metadata: str, grace: float) -> int:
     """Be a member of the group NAME while COMMAND runs.
 
-    As with `lock run`, the command gets TAURAFT_TOKEN, and all its processes are terminated if the membership is lost.
-    The exit code is then 125, and otherwise the command's own. If another member has the same --id, this waits for up
-    to --timeout seconds.
+    As with `lock run`, the command gets the fencing token in TAURAFT_TOKEN, and its exit code is passed on. If the
+    membership is lost, all of the command's processes are terminated, and the exit code is 125. If another member has
+    the same --id, this command waits up to --timeout seconds for that member to leave.
     """
     with target.client(waits=True) as client:
         member = client.group(name).join(metadata, id=id_, timeout=target.wait_timeout)
@@ -80,8 +80,8 @@ def members(client: Client, name: str) -> Listing[GroupMember]:
 def watch(target: Target, name: str, since: int | None, require_leader: bool) -> None:
     """Print the members of the group NAME and each change to them, until interrupted.
 
-    With --json, each line is one object. The first has "event": "state" and all "members". Later lines have the event
-    joined, left or updated, and one "member". If the requested changes are no longer kept, a resync line has all
+    With --json, each line is one object. The first line has "event": "state" and all "members". Later lines have the
+    event joined, left or updated, and one "member". If the requested changes are no longer kept, a resync line has all
     members again. The watch survives reconnects. To resume it in another run, pass the last revision printed to
     --since.
     """
@@ -133,7 +133,7 @@ class MemberLines:
 def _what_became(old: MemberRow | None, new: MemberRow | None) -> list[tuple[str, MemberRow]]:
     if old is not None and new is not None and old.token == new.token:
         return [("updated", new)] if old != new else []
-    # A transaction may end a member and start another one with the same id, in one revision.
+    # One transaction can remove a member and add another with the same id, so report both events.
     both = [("left", old), ("joined", new)]
     return [(event, row) for event, row in both if row is not None]
 

@@ -65,7 +65,7 @@ def get(target: Target, key: str, consistency: Any, at_revision: int | None) -> 
 
 @kv.command()
 @click.argument("key", required=False)
-@click.option("--prefix", default=None, help="Delete all keys that start with it instead.")
+@click.option("--prefix", default=None, help="Delete all keys that start with this prefix.")
 @click.option("--range", "bounds", nargs=2, default=None, help="LOW HIGH: delete LOW <= key < HIGH instead.")
 @click.option("--all", "everything", is_flag=True, help="Delete every key instead.")
 @click.option("--in-parts", is_flag=True, help="Delete up to 1,000 keys at a time, so that other commands can run.")
@@ -92,7 +92,12 @@ def delete(
 
 @kv.command()
 @click.argument("prefix", default="")
-@click.option("--limit", type=int, default=None, help="List at most this many; the JSON has the next cursor.")
+@click.option(
+    "--limit",
+    type=int,
+    default=None,
+    help="List at most this many keys. With --json, the output has the cursor for the next page.",
+)
 @click.option("--cursor", default=None, help="The cursor from the previous page.")
 @pass_client
 def keys(client: Client, prefix: str, limit: int | None, cursor: str | None) -> Output:

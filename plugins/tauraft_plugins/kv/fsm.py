@@ -1,8 +1,8 @@
 """The state machine for the key-value store, and for the leases that keys can be attached to.
 
 Each write has a revision. As in etcd, ``created_revision`` is the revision at which the key was created, and
-``version`` counts its writes since then. A key with a ttl has one timer. The timer carries the revision of the write,
-so it does nothing if the key has been written again.
+``version`` counts its writes since then. A key with a ttl has one timer. The timer carries the revision of the write
+that set it, and does nothing if the key has been written again.
 
 A *lease* belongs to a session and has a ttl. Its id never changes, but a transfer to another session gives it a new
 token, which fences off the former holder. When a lease is revoked, expires, or loses its session, its keys are deleted
@@ -59,7 +59,8 @@ from tauraft_primitives.kv.messages import (
 )
 
 MAX_PAGE = 10_000
-MAX_DELETED = 50_000  # The limit for one command. Deleting this many keys blocks each replica for half a second.
+# The most keys that one command may delete. Deleting this many blocks each replica for half a second.
+MAX_DELETED = 50_000
 LAST = "\U0010ffff"
 
 
@@ -142,7 +143,8 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         if command.most_bytes is not None and sum([len(row.value) for _, row in rows]) > command.most_bytes:
             raise TooLarge(
                 worded(
-                    "the values to return exceed {most_bytes} bytes, so nothing was deleted; delete fewer keys at once",
+                    "the deleted values would total more than {most_bytes} bytes, so nothing was deleted; delete "
+                    "fewer keys at once",
                     most_bytes=command.most_bytes,
                 ),
                 option="most",
@@ -208,7 +210,8 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     @withdraws(GrantLease)
     def ungrant(self, command: GrantLease, ticket: Ticket[LeaseGrant], context: Context) -> None:
         lease = self.leases.get(ticket.revision)
-        if lease is not None and lease.token == ticket.revision:  # otherwise it has been transferred
+        # A different token means that the lease has been transferred.
+        if lease is not None and lease.token == ticket.revision:
             self._end(ticket.revision, context)
 
     @applies(AdoptLease, uses_reserve=True)

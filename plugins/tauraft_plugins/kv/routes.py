@@ -118,8 +118,8 @@ async def watch_keys(
 ) -> AsyncIterator[Event[KeyChanges]]:
     """Watch one `key`, or the keys that start with `prefix`, from now on or after `since_revision`.
 
-    Each event has all changes of one revision. If earlier changes are no longer kept, one event has `missed` set: list
-    the keys again, and ignore events up to the listing's revision.
+    Each event has all changes of one revision. If the requested changes are no longer kept, you get one event with
+    `missed` set. In that case, list the keys again, and ignore the events up to the revision of that listing.
     """
     if key is not None and prefix is not None:
         raise InvalidArgument("pass either key or prefix, not both", option="key")

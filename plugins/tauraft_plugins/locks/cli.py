@@ -83,13 +83,15 @@ def list_(client: Client) -> Listing[LockInfo]:
 
 @lock.command("break")
 @click.argument("name")
-@click.option("--reason", required=True, help="Why the lock is broken; recorded with who broke it.")
+@click.option(
+    "--reason", required=True, help="Why you are breaking the lock. The cluster records this with your identity."
+)
 @pass_target
 def break_(target: Target, name: str, reason: str) -> int:
     """Take the lock NAME away from its holder. Exits with 1 if it is not held.
 
-    The command returns when the next waiter can have the lock: the holder has been notified, or its ttl or session has
-    expired.
+    The command returns once the next waiter can acquire the lock. That is when the holder has been notified and has
+    released the lock, or when the holder's ttl or session has expired.
     """
     from tauraft.errors import WaitTimeout
     from tauraft_primitives.locks.messages import AwaitEnd
@@ -100,7 +102,7 @@ def break_(target: Target, name: str, reason: str) -> int:
             was_held = lock.break_(reason, timeout=SAY_AFTER_S)
         except WaitTimeout as waits:
             print_notice(f"tauraft: {waits}")
-            # Wait instead of breaking again, which could take the lock from its next holder.
+            # Wait for the broken hold to end. Calling ``break_`` again could take the lock from its next holder.
             broken = lock.info().last_break
             if broken is not None:
                 client.submit(AwaitEnd(name, broken.token), timeout=target.wait_timeout)
@@ -135,7 +137,7 @@ def watch(target: Target, name: str, since: int | None, require_leader: bool) ->
         reason = "" if hold.request.reason is None else f" ({hold.request.reason!r})"
         return line, f"{revision} {name} is held by {hold.request.owner}{reason}, token {hold.token}"
 
-    def is_news(old: Hold | None, new: Hold | None) -> bool:  # renewals are left out
+    def is_news(old: Hold | None, new: Hold | None) -> bool:  # a renewal does not count as a change
         return (old and old.token) != (new and new.token)
 
     watch_table(target, HOLDS, row_lines(line_of, is_news), since=since, require_leader=require_leader, key=name)
@@ -158,7 +160,7 @@ def explain(client: Client, name: str) -> Output:
             f"  if the hold is lost rather than released, the lock stays unavailable for {found.lock_delay:g} s"
         )
     for place, wait in enumerate(found.waits, start=1):
-        line = f"  {place}. {wait.owner} waits for {how_long_since(wait.since)}"
+        line = f"  {place}. {wait.owner} has waited for {how_long_since(wait.since)}"
         if wait.priority:
             line += f", priority {wait.priority}"
         if len(wait.names) > 1:

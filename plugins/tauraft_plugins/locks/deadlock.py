@@ -1,8 +1,8 @@
 """Detects deadlocks, which are cycles of lock requests that wait for each other.
 
-A request is identified by the revision of its command. An ``Edge`` leads from a request to another one that must finish
-first, and ``via`` is the lock between them. ``is_reserved`` means that the lock is free but reserved for the other
-request, which is first in its queue and is waiting for further locks.
+A request is identified by the revision of its command. An ``Edge`` leads from a waiting request to the request that
+blocks it, and ``via`` is the lock that it waits for. ``is_reserved`` means that this lock is free, but reserved for the
+blocking request. That request is first in the lock's queue, and is still waiting for other locks.
 
 The search depends only on ``edges``. It is depth-first with an explicit stack, because a handler must not hit Python's
 recursion limit. It stops after ``MAX_STEPS``, so longer cycles are resolved only by the callers' timeouts.

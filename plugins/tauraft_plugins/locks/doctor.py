@@ -11,7 +11,8 @@ from tauraft.types import Finding, Owner
 if TYPE_CHECKING:
     from tauraft import Client
 
-RECENT_BREAKS: Final = 100  # Checking only these keeps the cost independent of the number of locks that are held.
+# Only this many recent breaks are checked, so the cost does not depend on how many locks are held.
+RECENT_BREAKS: Final = 100
 
 
 def check(client: Client) -> Iterator[Finding]:
@@ -20,12 +21,13 @@ def check(client: Client) -> Iterator[Finding]:
         names = sorted({row["value"] for row in breaks})
         holds = [hold for name in names for hold in client.browse("tauraft_locks_holds", under=[name])]
     except TauraftError:
-        return  # Either the cluster does not run locks, or no member answers, which is a finding already.
+        # Either the cluster does not run the locks plugin, or no member answers, which another check reports.
+        return
     for hold in holds:
         if hold["is_broken"]:
             yield Finding(
                 False,
                 f"the lock {hold['key']!r} was broken, but {Owner(**hold['request']['owner'])} has not released it",
-                "nobody else can acquire it until that process releases it or loses its session; stop the process, "
-                "but if it runs a member, check `tauraft can-stop` first",
+                "nobody else can acquire the lock until that process releases it or loses its session. Stop the "
+                "process; if it runs a cluster member, check `tauraft can-stop` first",
             )

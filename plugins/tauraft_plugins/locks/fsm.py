@@ -8,17 +8,17 @@ A request for several locks is granted when all of them are free and it is first
 holds none of them. To keep such a request from starving, a free lock is *reserved* for it while it is first in that
 lock's queue.
 
-A hold ends when it is released, when its ttl or session expires, or when its caller gave up before it learned of the
-grant. Only the two kinds of expiry count as *lost*.
+A hold ends when it is released, when its ttl or session expires, or when the caller gave up before learning of the
+grant. The hold counts as *lost* only if its ttl or its session expired.
 
 An operator's ``Break`` invalidates the token at once and notifies the holder (``AwaitRecall``). The ttl can no longer
 be renewed. The lock is free when the holder releases it, or when its ttl or session expires (SAFETY 46).
 
-Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or what it waits for changes. In a cycle of
-held locks, the most recent request is refused with the names of the locks. If the cycle includes a reserved lock, no
-request is refused. Instead, the reservation is overridden and the lock goes to the request that waits for it. The
-request that had reserved it could not proceed anyway. A hold whose ttl is not renewed expires by itself, so it is never
-part of a cycle.
+Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or what it waits for changes. If all locks
+in a cycle are held, the most recent request is refused with an error that names them. If the cycle includes a reserved
+lock, no request is refused. Instead, the reservation is overridden, because its owner could not proceed anyway, and the
+lock goes to the request in the cycle that waits for it. A hold with a ttl that is not being renewed will expire by
+itself, so it never counts as part of a cycle.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ from tauraft_primitives.locks.messages import (
 )
 
 NANOSECONDS = 1_000_000_000
-MAX_OTHER_WAITS = 16  # how many of a party's other waits are checked for deadlocks after a grant
+# After a party (task or thread) is granted a lock, this many of its other waits are checked for deadlocks.
+MAX_OTHER_WAITS = 16
 MAX_BREAKS = 1_000  # how many recent breaks are kept here; older ones are in the history
 
 
@@ -344,7 +345,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         for name in names:
             hold = self.holds.get(name)
             if hold is not None and (hold.session, hold.request.ticket.sequence) == (ticket.session, ticket.sequence):
-                # If the session is lost, the caller may have learned of the grant and used the lock.
+                # If the session was lost, the caller may already have been using the lock, so treat the hold as lost.
                 self._free(name, hold, context, lost=context.session is None)
 
     def _free(self, name: str, hold: Hold, context: Context, *, lost: bool = False) -> None:
@@ -369,7 +370,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         """Grant locks and resolve deadlocks after a change.
 
         Each item of ``changed`` is either the name of a lock that may now be granted, or the revision of a request that
-        may now be in a cycle. Follow-up work goes into a queue, so that long chains need no deep recursion.
+        may now be in a cycle. One grant can lead to further grants, which are queued to avoid deep recursion.
         """
         to_do = deque(changed)
         while to_do:
@@ -380,7 +381,7 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
                 self._untangle(item, to_do, context)
 
     def _advance(self, name: str, to_do: deque[str | int], context: Context) -> None:
-        """Grant the first request in the queue of ``name``, if all the locks that it wants are available to it."""
+        """Grant the first request in the queue of the lock ``name``, if it can have all the locks that it wants."""
         first = self._head(name)
         if first is None or not self._are_free((name,)):
             return
@@ -407,7 +408,8 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
     def _grant_waiting(self, revision: int, to_do: deque[str | int], context: Context) -> None:
         request = self._dequeue(revision)
         context.answer(request.ticket, self._grant(request, context, waited=True))
-        # This party may wait for other locks as well, and now holds one that others wait for: there may be new cycles.
+        # The party that got the lock may be waiting for other locks too. Others now wait for this party, so check its
+        # other requests for new cycles.
         others = self.waits.under(request.ticket.session, request.party)
         to_do.extend(other for ((_, _, other), _), _ in zip(others, range(MAX_OTHER_WAITS), strict=False))
 

@@ -143,7 +143,7 @@ async def _history(view: View) -> Sequence[Block]:
         if token is not None:
             span = Span(person(json.loads(owner)), at, until, reason or "")
             if spans and spans[-1][0] == token:
-                spans[-1] = token, Span(span.label, at, spans[-1][1].end, span.text)  # it was renewed
+                spans[-1] = token, Span(span.label, at, spans[-1][1].end, span.text)  # the same hold, renewed
             else:
                 spans.append((token, span))
         until = at

@@ -42,12 +42,12 @@ class Broken:
 async def acquire_lock(
     call: Call, name: str, reason: str | None = None, priority: Int32 = 0, lock_delay: float = 0.0
 ) -> Acquired:
-    """Acquire a lock, and return its fencing token. The session holds it until it is released or the session ends.
+    """Acquire a lock, and return its fencing token. The lock is held until you release it or the session ends.
 
     This fails with `wait-timeout` if the lock is not free within `wait` seconds. Waiters with a higher `priority` go
     first. If the session expires, nobody gets the lock for another `lock_delay` seconds.
     """
-    # Each request is a party of its own. Otherwise two tasks that share a session would look like a deadlock.
+    # Make each HTTP request a separate party. Otherwise two tasks that share a session would appear to be deadlocked.
     command = Acquire(name, None, lock_delay, priority, reason, call.who, party=call.number)
     try:
         return Acquired((await call.wait_for(command)).token)

@@ -2,8 +2,8 @@
 
 The work is either not started, running under a fencing token, or done with a stored result. Other callers wait in a
 queue, and the commit that finishes the work sends the result to all of them. If the runner gives up, loses its session,
-or never learned that it was chosen, the next waiter runs the work. A result is kept until it is forgotten, or until its
-ttl expires.
+or stops waiting before it learns that it was chosen, the next waiter runs the work. A result is kept until it is
+forgotten, or until its ttl expires.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Run:
 
 
 class Once(IssuesTokens, FSM, name=ONCE, version=1):
-    teardown: ClassVar[int] = 20  # turns are cleaned up at the same stage as queue claims
+    teardown: ClassVar[int] = 20  # when a session ends, its turns are cleaned up at the same stage as its queue claims
     sql_views: ClassVar[Mapping[str, str]] = {"once": "SELECT key AS name, state, token, result FROM tauraft_once_runs"}
     runs: Table[str, Run]
     waiters: Table[tuple[str, int], Waiter]  # (name, revision)
@@ -173,6 +173,10 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         run = self.runs.get(name)
         if run is None or run.state != "running" or (run.token, run.owner.session) != (token, context.session):
             raise NotHolder(
-                worded("token {token} no longer has the turn to run {name!r}; nothing changed", token=token, name=name)
+                worded(
+                    "token {token} no longer gives the right to run the work {name!r}; nothing changed",
+                    token=token,
+                    name=name,
+                )
             )
         return run

@@ -95,8 +95,8 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         elif count != command.partitions:
             raise Mismatch(
                 worded(
-                    "{name!r} exists with {count} partitions, but this worker passed {partitions}; all workers "
-                    "must pass the same number",
+                    "the partitioner {name!r} exists with {count} partitions, but this worker passed {partitions}; "
+                    "all workers must pass the same number",
                     name=name,
                     count=count,
                     partitions=command.partitions,
@@ -141,7 +141,7 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         if found is None or found.owner.session != context.session:
             raise NotHolder(
                 worded(
-                    "worker {worker} is not a current worker of the partitions {name!r}, so it was not given a "
+                    "worker {worker} has left the partitioner {name!r} or lost its session, so it was not given a "
                     "partition",
                     worker=worker,
                     name=name,
@@ -265,7 +265,8 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         in_need = workers[::-1]  # reversed, so that the oldest worker is at the top of the stack
         for partition in reversed(homeless):
             row = rows[partition]
-            # A worker that was asked to release the partition but still holds it may keep it, if it is below its quota.
+            # The current holder may keep the partition if it is below its quota, even if it was already asked to
+            # release it.
             keeps = row.holder in has and has[row.holder] < quota[row.holder]
             while not keeps and has[in_need[-1]] >= quota[in_need[-1]]:
                 in_need.pop()

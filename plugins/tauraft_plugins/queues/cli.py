@@ -147,7 +147,7 @@ def reschedule(client: Client, name: str, id_: str, delay: float, if_revision: i
 
 
 def _not_changed(name: str, id_: str, state: ItemStatus | None, revision: int | None, advice: str = "") -> Exception:
-    """Return the error for an item that is unknown, finished or claimed. ``advice`` is for a claimed one."""
+    """Return the error for an item that is unknown, finished or claimed. ``advice`` is added if the item is claimed."""
     from tauraft.errors import Refused
 
     if state is None:
@@ -227,11 +227,11 @@ def resume(client: Client, name: str) -> Output:
 def watch(target: Target, name: str, since: int | None, require_leader: bool) -> None:
     """Print the counts of the queue NAME and each change to an item, until interrupted.
 
-    Bodies and extended claims are not printed. With --json, each line is one object. The first has "event": "state" and
-    all current "items". Later lines have one "item" and the event put, due, claimed, returned, acked, dead, redriven,
-    rescheduled, interrupted, cancelled, expired or purged. If the requested changes are no longer kept, a resync line
-    has all items again. The watch survives reconnects. To resume it in another run, pass the last revision printed to
-    --since.
+    Item bodies and extensions of claims are not printed. With --json, each line is one object. The first line has
+    "event": "state" and all current "items". Later lines have one "item" and the event put, due, claimed, returned,
+    acked, dead, redriven, rescheduled, interrupted, cancelled, expired or purged. If the requested changes are no
+    longer kept, a resync line has all items again. The watch survives reconnects. To resume it in another run, pass the
+    last revision printed to --since.
     """
     from tauraft.handle import check_name
     from tauraft_primitives.queues.messages import ITEMS, items_of

@@ -10,13 +10,13 @@ from its put until the ledger evicts it (docs/internals/queues-and-cron.md). The
     claims, by_session   the claimed items, by token and by the session and command that claimed them
     waiters, wanted      the blocked claim requests, by queue and by the group that they want ("" for any)
 
-No request stays blocked while ``ready`` has an item for it, because a command that makes an item claimable also offers
-it to the first matching request. Each claim gets its own token (``new_revision``), since one command may create many
-claims.
+A blocked request is served as soon as ``ready`` has an item for it, because a command that makes an item claimable also
+offers it to the first matching request. Each claim gets its own token (``new_revision``), since one command may create
+many claims.
 
 An item has at most one timer for its delay or its claim (``at/ORDER``), and one for its ttl (``ttl/ORDER``). A claimed
-item does not expire. If its ttl has passed, it expires when it is returned to the queue. Likewise, a claimed item that
-is cancelled stays with its worker, and is removed when it is returned.
+item does not expire. If its ttl runs out during the claim, the item expires when the worker returns it to the queue.
+Likewise, a claimed item that is cancelled stays with its worker, and is removed when the worker returns it.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ NANOSECONDS: Final = 1_000_000_000
 MAX_LEDGER: Final = 10_000  # finished items that are remembered, across all queues
 # How many items one command purges or redrives. This takes about 15 ms, so other commands are not delayed for long.
 MAX_SWEPT: Final = 100
-MAX_SWEPT_BEFORE: Final = 1_000  # the batch size below the cluster level ``SWEEPS_LITTLE``
+MAX_SWEPT_BEFORE: Final = 1_000  # the batch size while the cluster level is below ``SWEEPS_LITTLE``
 SWEEPS_LITTLE: Final = 2
 MAX_HISTORY: Final = 8
 SNOOZED: Final = "snoozed"
@@ -86,7 +86,8 @@ MAX_LISTED: Final = 1_000  # dead-lettered items in one answer; their ids, group
 MAX_ATTEMPTS: Final = "max-attempts"
 DEFAULT_ATTEMPTS: Final = 20  # the default ``max_attempts``, from the cluster level ``LIMITS_ATTEMPTS`` on
 LIMITS_ATTEMPTS: Final = 2
-COUNTS_HEADERS: Final = 3  # from this cluster level on, headers count towards the size of an answer with claims
+# From this cluster level on, item headers count towards the size limit of the answer to a claim request.
+COUNTS_HEADERS: Final = 3
 COUNTED: Final = ("ready", "delayed", "claimed", "dead")
 NOTHING: Final = QueueRow()
 END: Final = (1 << 63) - 1
@@ -134,7 +135,10 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return Enqueued(id_, False, order)
 
     def _enqueue_all(self, command: Enqueue, context: Context) -> Enqueued:
-        """Add several items. This updates the counts and serves waiters once, so it is much faster than many commands."""
+        """Add several items at once.
+
+        This is much faster than one command per item, because the counts are updated and waiters are served only once.
+        """
         queue, first, bodies = command.queue, context.revision, (command.body, *command.more)
         orders = {
             (queue, generated_id(order)): order for order in [first, *[context.new_revision() for _ in bodies[1:]]]
@@ -197,7 +201,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         taken, freed = self._take(queue, waiter, context)
         self._offer(queue, freed, context)
         if taken or not command.wait:
-            # Return even an empty result. Raising would roll back the dead-lettering of items with no attempts left.
+            # Return the result even if it is empty. ``_take`` may have dead-lettered items that had no attempts left,
+            # and an exception would roll that back.
             return taken
         self.waiters[queue, ticket.revision] = waiter
         for group in groups or ("",):
@@ -211,8 +216,9 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             self._dismiss(command.queue, waiter)
             return
         if context.session is None:
-            return  # The lost session may have received the items, so ``return_claims`` counts the attempt.
-        # The caller gave up before it learned of its claims: return them, without counting the attempt.
+            # The session was lost. Its worker may have received the items, so ``return_claims`` will count the attempt.
+            return
+        # The caller gave up before it received its claims. Return the items to the queue without counting the attempt.
         self._return_all(self.by_session.under(ticket.session, ticket.sequence), context, counts=False)
 
     @applies(Ack, uses_reserve=True)
@@ -226,7 +232,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         kind = SNOOZED if command.snooze else "nack"
         note = kind if command.reason is None else f"{kind}: {command.reason}"
         if command.snooze and row.history and row.history[-1].startswith(SNOOZED):
-            row = replace(row, history=row.history[:-1])  # repeated snoozes must not push failures out of the history
+            # Replace the previous snooze note, so that repeated snoozes do not push failures out of the history.
+            row = replace(row, history=row.history[:-1])
         freed = self._return(key, row, context, note=note, delay_ns=_ns(command.delay), counts=not command.snooze)
         self._offer(key[0], freed, context)
 
@@ -240,7 +247,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         extended = []
         for token in command.tokens:
             found = self._find(token, context)
-            if found is not None and not found[1].is_cancelled:  # the refusal tells the worker to stop
+            # The claim of a cancelled item is not extended, which is how its worker learns that it must stop.
+            if found is not None and not found[1].is_cancelled:
                 key, row = found
                 due_ns = context.now_ns + _ns(command.seconds)
                 self.items[key] = replace(row, due_ns=due_ns)
@@ -356,7 +364,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         freed: list[Place] = []
         count = 0
         for key in keys:
-            row = self.items.get(key)  # an earlier item of this batch may have pushed it out of the ledger
+            # None if finishing an earlier item of this batch has evicted this one from the ledger.
+            row = self.items.get(key)
             if row is None or row.ended is not None or row.order > up_to:
                 continue
             if row.state == "acked":
@@ -384,7 +393,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return None if oldest is None else (now_ns - self.items[queue, oldest[1]].put_ns) / NANOSECONDS
 
     def measurements(self, context: QueryContext) -> Iterator[Sample]:
-        # Only the first samples are reported, so queues that need attention come first, and empty ones last.
+        # The number of samples that get reported is limited, so put queues that need attention first, and empty ones
+        # last.
         for queue, row in sorted(self.queues.items(), key=lambda item: _urgency(item[1]), reverse=True):
             for state in COUNTED:
                 labels = (("queue", queue), ("state", state))
@@ -430,7 +440,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     # ---- one item by its id ----
 
     def _look_up(self, key: Key, context: QueryContext) -> Peeked | None:
-        if context.level < ITEMS_BY_ID:  # otherwise the result would depend on the release of the member that is asked
+        # Below this level, the result would depend on the tauraft version of the member that answers.
+        if context.level < ITEMS_BY_ID:
             raise InvalidCommand(f"reading an item by its id needs cluster level {ITEMS_BY_ID}")
         row = self.items.get(key)
         if row is None:
@@ -445,7 +456,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         if is_accepted and not row.is_cancelled:
             marked = replace(row, history=(*row.history, CANCELLED)[-MAX_HISTORY:])
             if row.state == "claimed":
-                # Ending the claim now would release the item's group and its id while the worker is still running.
+                # Only mark the item as cancelled. Ending the claim now would unblock the item's group and free its id
+                # while the worker is still running.
                 self.items[key] = marked
             else:
                 self._offer(key[0], self._finish(key, marked, "purged", context), context)
@@ -506,7 +518,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _next(
         self, queue: str, groups: tuple[str, ...] | None, freed: list[Place], context: Context
     ) -> tuple[Key, ItemRow] | None:
-        """Return the next item to claim, or None. Dead-letter any items before it that have no attempts left."""
+        """Return the next item to claim, or None. Items that have no attempts left are dead-lettered on the way."""
         settings = self.queues.get(queue, NOTHING)
         if settings.is_paused:
             return None
@@ -532,7 +544,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return min((place for place in heads if place is not None and place in self.ready), default=None)
 
     def _head(self, queue: str, group: str) -> Place | None:
-        """Return the position of a group's first item, whether or not it can be claimed, or None if it has none."""
+        """Return the position of a group's first item, even if it cannot be claimed, or None if the group is empty."""
         first = next(self.lanes.under(queue, group), None)
         return None if first is None else _place(queue, self.items[queue, first[1]])
 
@@ -553,7 +565,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             for freed in self._serve(queue, waiter, context):
                 heappush(waiting, freed)
             if place in self.ready and (queue, waiter.ticket.revision) not in self.waiters:
-                # The request took a better item that had just become claimable, so offer this one again.
+                # The request took a different item, which had just become claimable and comes earlier in delivery
+                # order. Offer this item again.
                 heappush(waiting, place)
 
     def _serve_all(self, queue: str, context: Context) -> None:
@@ -628,7 +641,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         if key is None:
             return None
         row = self.items[key]
-        # Timers fire before commands, but only a limited number per log entry, so check the deadline as well.
+        # Check the deadline too. Due timers normally fire before a command, but only a limited number fire per log
+        # entry, so an expired claim may still be in the table.
         return (key, row) if row.due_ns is not None and context.now_ns < row.due_ns else None
 
     def _held(self, token: int, context: Context) -> tuple[Key, ItemRow]:
@@ -696,7 +710,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _finish(self, key: Key, row: ItemRow, state: ItemState, context: Context) -> list[Place]:
         """Give an item its final state, and update the queue's counts.
 
-        The item moves to the ledger at once or, if it was acknowledged, after its ``dedupe_for`` period.
+        An acknowledged item moves to the ledger of finished items after its ``dedupe_for`` period. Any other item moves
+        there at once.
         """
         self._count(key[0], row.state, state)
         return self._end(key, row, state, context)
@@ -707,7 +722,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         del self.contents[key]
         changes = self._end_claim(row)
         if state == "acked":
-            changes["token"] = row.token  # for ``AckedBy``
+            changes["token"] = row.token  # kept so that the query ``AckedBy`` can return it
         is_kept = state == "acked" and row.dedupe_ns > 0
         ended = None if is_kept else context.revision
         self.items[key] = replace(row, state=state, due_ns=None, expires_ns=None, ended=ended, **changes)

@@ -79,20 +79,23 @@ async def _one(view: View) -> Sequence[Block]:
         if item is not None:
             told = (_why(item), await _body(view, name, place["value"])) if view.has_signed_in else ()
             rows.append((place["value"], item["attempts"], *told))
-    # Reasons need a sign-in, because they are often exception messages that contain private data.
+    # Show reasons only to users who have signed in, because they are often exception messages with private data.
     columns = ("item", "attempts", "reason", "body") if view.has_signed_in else ("item", "attempts")
     return [*blocks, Grid(columns, rows, more=dead.more, empty="There are no dead letters.")]
 
 
 async def _max_attempts(view: View, queue: Mapping[str, Any]) -> Cell:
-    """Return the limit that is in effect, which depends on the cluster level if the queue has none of its own."""
+    """Return the queue's ``max_attempts``. If none is set, return the default, which depends on the cluster level."""
     if queue["max_attempts"] is not None:
         return int(queue["max_attempts"])
     return DEFAULT_ATTEMPTS if (await view.reach("status")).level >= LIMITS_ATTEMPTS else "no limit"
 
 
 async def _claims(view: View) -> Grid:
-    """List this queue's claims. Claims are indexed by token across all queues, so only the newest are searched."""
+    """List this queue's claims.
+
+    The claims of all queues share one index, ordered by token, so only the newest claims in it are searched.
+    """
     claims = await view.rows("tauraft_queues_claims", limit=MOST_CLAIMS, reverse=True, from_start=True)
     rows: list[Sequence[Cell]] = []
     for claim in claims:

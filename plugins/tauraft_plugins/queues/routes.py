@@ -82,8 +82,8 @@ async def claim_items(
 ) -> Claims:
     """Claim up to `n` items (1 by default). `claims` is empty if none is ready within `wait` seconds.
 
-    An item is delivered again unless it is acknowledged within `visibility` seconds (30 by default), and before the
-    session ends.
+    Acknowledge each item within `visibility` seconds (30 by default). If that time passes or the session ends first,
+    the item is delivered again.
     """
     try:
         taken = await call.wait_for(TakeItems(queue, visibility, n, groups, wait=True))
@@ -112,7 +112,7 @@ async def get_item(call: Call, queue: str, id: str) -> ItemInfo:
 async def cancel_item(
     call: Call, queue: str, id: str, interrupt: bool = False, if_revision: int | None = None
 ) -> ItemChanged:
-    """Cancel a ready, delayed or dead-lettered item or, with `interrupt`, a claimed one.
+    """Cancel a ready, delayed or dead-lettered item. With `interrupt`, a claimed item can be cancelled too.
 
     This fails with `wrong-state` for an item in another state.
     """
@@ -156,7 +156,10 @@ async def bury_claim(call: Call, token: int, reason: str) -> None:
 
 @route("POST", "/claims/{token}/extend")
 async def extend_claim(call: Call, token: int, seconds: float) -> None:
-    """Make a claim expire `seconds` from now. This fails with `stale-claim` if it has ended or was cancelled."""
+    """Make a claim expire `seconds` from now.
+
+    This fails with `stale-claim` if the claim has ended or its item was cancelled.
+    """
     if not await call.submit(Extend((token,), seconds)):
         raise StaleClaim(f"the claim with the token {token} has ended, or its item was cancelled; nothing changed")
 

@@ -1,9 +1,9 @@
 """The state machine for rate limits, which are token buckets that refill in cluster time.
 
-A bucket's level is stored as one number, the time at which it will be full again (``full_ns``). The bucket lacks one
-token for each ``period_ns`` that remains until that time. Consuming ``n`` tokens adds ``n`` periods, and is allowed if
-``full_ns`` is then at most ``burst`` periods away. All values are whole nanoseconds, so all replicas round the same
-way.
+The number of tokens in a bucket is not stored. Instead, the bucket stores the time at which it will be full again
+(``full_ns``). One token is added every ``period_ns``, so consuming ``n`` tokens moves ``full_ns`` later by ``n``
+periods. A request is allowed if that leaves ``full_ns`` at most ``burst`` periods in the future. All values are whole
+nanoseconds, so all replicas round the same way.
 
 Waiters are served in order, with one timer set for when the first of them can be served. A full bucket with no waiters
 is the same as a new one, so it is deleted. Each request for tokens deletes at most two such buckets, oldest first. A
@@ -94,7 +94,9 @@ class Rates(FSM, name=RATES, version=1):
         if waiting is not None and waiting.ticket == ticket:
             del self.waiters[name, ticket.revision]
         elif context.session is None or bucket is None or bucket.born > ticket.revision:
-            return  # the caller may have used the tokens, or the bucket has filled up since
+            # Refund nothing. If the session was lost, the caller may have used the tokens. If the bucket was deleted
+            # since the request, it has already refilled.
+            return
         else:
             self._set(name, replace(bucket, full_ns=bucket.full_ns - command.n * bucket.period_ns))
         self._advance(name, context)

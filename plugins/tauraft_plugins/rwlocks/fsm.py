@@ -6,8 +6,8 @@ the next writer.
 
 A party (a task or thread, see ``tauraft_primitives.locks.messages``) that holds the read lock can acquire it again at
 once, ahead of the queue. If it asks for the write lock, it would wait for itself, so it gets ``UpgradeRefused``. For
-the same reason, a writer that asks again without a timeout gets ``Deadlock``. ``Downgrade`` turns a writer into a
-reader.
+the same reason, a party that holds the write lock and requests the lock again without a timeout gets ``Deadlock``.
+``Downgrade`` turns a writer into a reader.
 """
 
 from __future__ import annotations
@@ -73,8 +73,8 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
         if own == "read":
             raise UpgradeRefused(
                 worded(
-                    "cannot acquire the write lock {name!r} while holding its read lock, which is still held; "
-                    "release the read lock first, or acquire the write lock from the start",
+                    "cannot acquire the write lock {name!r}, because this caller holds its read lock (and still "
+                    "does); release the read lock first, or acquire the write lock from the start",
                     name=command.name,
                 )
             )

@@ -5,7 +5,8 @@ or the current size, and otherwise get ``Mismatch``. A request for more permits 
 requests behind it, so that large requests do not starve. Permits return to the pool when they are released, when their
 holder's session ends, or when the caller gave up before it learned of the grant.
 
-To remember their sizes, the ``MAX_IDLE`` most recently used idle pools are kept. Older ones are deleted.
+A pool that nobody uses is kept, so that its size is remembered. If there are more than ``MAX_IDLE`` such pools, the
+least recently used one is deleted.
 """
 
 from __future__ import annotations

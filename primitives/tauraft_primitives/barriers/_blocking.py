@@ -157,7 +157,8 @@ class DoubleBarrier:
         self._parties = check_count(parties, "parties", MAX_PARTIES)
         self._on_loss = check_on_loss(on_loss, "on_loss")
         self._holder = holder
-        self._places: Acquisitions[int] = Acquisitions()  # the place of each party that is inside
+        # For each party inside, the id (*place*) that the cluster gave it.
+        self._places: Acquisitions[int] = Acquisitions()
         self._blocks: dict[FrameType, int] = {}  # the place of each ``with`` block, by its stack frame
 
     @Here.remembers_caller
@@ -190,11 +191,12 @@ class DoubleBarrier:
     def leave(self, timeout: float | timedelta | None = None) -> None:
         """Leave the barrier, and wait until all parties inside are leaving too.
 
-        Raises ``BrokenBarrier`` if one of them was lost, and ``NotHolder`` if this task or thread has not entered.
-        Whether the call returns or raises, this party has left and the others no longer wait for it.
+        Raises ``BrokenBarrier`` if another party inside was lost, and ``NotHolder`` if this task or thread has not
+        entered. Whether the call returns or raises, this party has left and the others no longer wait for it.
 
-        Either call may be passed to ``asyncio.wait_for`` or ``shield``. If the task or thread that entered through this
-        handle has finished, any other may leave in its place.
+        You may wrap ``enter()`` and ``leave()`` in ``asyncio.wait_for`` or ``shield``, although those run the call in
+        another task. If the task or thread that entered through this handle has finished, any other task or thread may
+        call ``leave()`` for it.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
@@ -208,7 +210,8 @@ class DoubleBarrier:
                 f"double barrier {self.name!r} was not entered in this task or thread; call enter() before leave()"
             )
         try:
-            self._places.add(place, Here.scope())  # so that the next caller finds another party's place
+            # Mark the place as this caller's, so that a concurrent ``leave`` picks another party's place.
+            self._places.add(place, Here.scope())
             wait_for(self._holder, Leave(self.name, place, wait_timeout), wait_timeout)
         except BaseException as error:
             if not isinstance(error, errors.Refused | errors.WaitTimeout):
@@ -243,7 +246,8 @@ class DoubleBarrier:
             else:
                 self._depart(self._left_here())
         except BaseException:
-            self._depart(self._blocks.get(sys._getframe(1)))  # Ctrl-C may have come before anything was sent
+            # Ctrl-C may have interrupted the call before ``Leave`` was sent.
+            self._depart(self._blocks.get(sys._getframe(1)))
             raise
         finally:
             self._blocks.pop(sys._getframe(1), None)
@@ -269,9 +273,9 @@ class DoubleBarrier:
 class CyclicBarrier:
     """A reusable barrier at which ``parties`` tasks or threads wait for each other in each round.
 
-    ``action`` is called once per round, after all parties have arrived and before any continues. Of the parties that
-    have an action, the last to arrive runs it. If the action raises, the barrier stays broken until ``reset``, like a
-    ``threading.Barrier``. Creating the handle does no I/O, and tasks and threads may share it.
+    ``action`` is called once per round, after all parties have arrived and before any continues. If several parties
+    passed an action, only the last of them to arrive runs its action. If the action raises, the barrier stays broken
+    until ``reset``, like a ``threading.Barrier``. Creating the handle does no I/O, and tasks and threads may share it.
 
     A failed action is never retried, and its exception is raised by ``wait`` in the party that ran it. The cluster
     deletes a barrier that has no parties and expects none to return.
@@ -297,9 +301,11 @@ class CyclicBarrier:
     def wait(self, timeout: float | timedelta | None = None) -> int:
         """Wait until all parties have arrived, and return this party's arrival index, starting at 0.
 
-        A timeout or a cancellation breaks the barrier for all parties. The exception is ``timeout=0``, which fails
-        without counting as an arrival. Raises ``BrokenBarrier``, whose ``who`` is the party that was lost or gave up,
-        and ``Mismatch`` if the barrier is in use with different options.
+        A timeout or a cancellation breaks the barrier for all parties. The exception is ``timeout=0``: if that call
+        would have to wait, it fails and leaves the barrier intact.
+
+        Raises ``BrokenBarrier`` if the barrier is broken. The error's ``who`` is the party that was lost or gave up.
+        Raises ``Mismatch`` if the barrier is in use with different options.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
@@ -321,7 +327,7 @@ class CyclicBarrier:
                 self._act(arrived, give_up)
             return arrived.index
         except (errors.Refused, errors.WaitTimeout):
-            raise  # the cluster knows that this wait has ended
+            raise  # the cluster has already ended this wait, so there is nothing to undo
         except BaseException:
             self._holder.submit_soon(give_up)
             raise

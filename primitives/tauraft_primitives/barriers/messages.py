@@ -3,7 +3,7 @@
 Several messages share these fields:
 
 - ``who`` identifies the caller to other users. The state machine fills in the session.
-- ``attempt`` numbers one wait, so that the wait can be undone if the caller is interrupted.
+- ``attempt`` is a number that identifies one wait, so that the wait can be undone if the caller is interrupted.
 - ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
   instead of waiting.
 """
@@ -178,7 +178,10 @@ class Depart(Command[None], fsm=DOUBLES):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackPlace(Command[None], fsm=DOUBLES):
-    """Undo this session's ``Enter`` with this ``attempt``, if it succeeded. Sent when the caller was interrupted."""
+    """Undo the ``Enter`` that this session sent with the same ``attempt`` number, if that command succeeded.
+
+    Sent when the caller was interrupted.
+    """
 
     name: str
     attempt: int
@@ -233,7 +236,7 @@ class Acted(Command[None], fsm=CYCLICS):
 
 @dataclass(frozen=True, slots=True)
 class GiveUp(Command[None], fsm=CYCLICS):
-    """Break a cyclic barrier if this session's ``attempt`` is still waiting or running the action.
+    """Break a cyclic barrier if the party that sent ``Arrive`` with this ``attempt`` is still waiting or acting.
 
     Sent when the caller was interrupted or the action failed.
     """
@@ -270,8 +273,8 @@ class AskCyclic(Query[BarrierInfo | None], fsm=CYCLICS):
 class CyclicRow:
     """The stored state of a cyclic barrier.
 
-    ``made_with`` is the original number of parties, before any shrinking. ``actor`` is the arrival revision of the
-    party that is running the action, or 0 if none is.
+    ``made_with`` is the original number of parties, before any shrinking. ``actor`` identifies the party that is
+    running the barrier's action, by the revision at which it arrived. It is 0 while no action runs.
     """
 
     parties: int
@@ -290,8 +293,8 @@ class CyclicRow:
 class DoubleRow:
     """The stored state of a double barrier.
 
-    ``arrived`` parties are waiting to enter, ``inside`` parties have entered, and ``leaving`` of those are waiting to
-    leave. ``is_broken`` applies only to the parties inside.
+    ``arrived`` counts the parties that wait to enter, and ``inside`` those that have entered. ``leaving`` counts the
+    parties inside that wait to leave. ``is_broken`` applies only to the parties inside.
     """
 
     parties: int

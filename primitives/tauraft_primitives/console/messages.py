@@ -37,7 +37,7 @@ Hash: TypeAlias = Annotated[str, _check_hash]
 class Visitor:
     """A console user who has signed in (``has_entered``) or has an unused sign-in code.
 
-    ``is_operator`` allows making changes. ``since_ns`` is wall-clock time.
+    ``is_operator`` says whether the user may make changes. ``since_ns`` is a wall-clock time.
     """
 
     who: Owner
@@ -49,7 +49,7 @@ class Visitor:
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """Where a console is served. ``address`` is the HOST:PORT that it listens on, as seen from ``host``."""
+    """The location of a running console. It listens on ``address`` (HOST:PORT) on the machine named ``host``."""
 
     host: str
     address: str
@@ -86,7 +86,7 @@ class AdmitOperator(Checked, Command[None], fsm=CONSOLE, by_operator=True):
 class Enter(Checked, Command[bool], fsm=CONSOLE):
     """Exchange a sign-in code for a browser session (a visit). Returns False if the code is unknown, used or expired.
 
-    ``code`` is the secret itself, because every client can read its hash.
+    ``code`` is the secret itself, not its hash. The hash would prove nothing, because every client can read it.
     """
 
     code: Name
@@ -118,7 +118,7 @@ class WhoVisits(Query[Visitor | None], fsm=CONSOLE):
 class IsAdmitted(Query[bool], fsm=CONSOLE):
     """Return whether the sign-in code with this hash is still valid.
 
-    Anybody can trigger this check, so it is a query, which does not append to the log.
+    Users who have not signed in can trigger this check. It is a query so that they cannot make the log grow.
     """
 
     code: str

@@ -2,8 +2,8 @@
 """The handles for counters and unique ids: ``Counter`` and ``Ids``.
 
 An id is never issued twice. ``next`` takes ids from a block that the handle has reserved, so most calls need no commit.
-The unused rest of a block is lost when the process exits, so there may be gaps. After a restore, a
-recovery or the healing of a split brain, ids continue at about 2 * 10**15.
+The unused ids of a block are lost when the process exits, so there may be gaps. After a restore, a recovery or the
+healing of a split brain, ids jump to about 2 * 10**15, so that they cannot repeat earlier ones.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -76,7 +76,7 @@ class Ids:
         return range(first, first + n)
 
     def next(self, *, timeout: float | timedelta | None = None) -> int:
-        """Return the next id from this handle's block, and reserve a new block first if it is used up.
+        """Return the next id from the block that this handle has reserved. If none is left, reserve a new block first.
 
         - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
         """
@@ -91,7 +91,7 @@ class Ids:
                 self._own.extend(self.reserve(self._block, timeout=timeout))
 
     def forget(self) -> bool:
-        """Delete this name's record, and return False if there was none.
+        """Delete the cluster's record of the ids issued under this name. Return False if there was no record.
 
         Use this only for a name that will not be used again, because its ids would start over.
         """

@@ -21,7 +21,10 @@ Number: TypeAlias = Annotated[int, partial(check_count, most=MOST, least=LEAST)]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Add(Checked, Command[int], fsm=COUNTERS):
-    """Add ``n`` to a counter, and return the new value. Refused with ``overflow`` if it exceeds 64 bits."""
+    """Add ``n`` to a counter, and return the new value.
+
+    The command is refused with the code ``overflow`` if the sum does not fit in 64 bits.
+    """
 
     counter: Name
     n: Number = 1

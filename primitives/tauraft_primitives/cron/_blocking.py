@@ -1,17 +1,18 @@
 # Generated from tauraft_primitives.cron.handle by `python -m tauraft.twin`; change that file, not this one.
 """The handles for cron: ``Schedules`` manages the cluster's jobs, and ``Cron`` runs this process's functions.
 
-A *tick* is one scheduled run of a job. Each cluster object has one ``Cron``. At the start it declares its jobs and
-registers as a runner. It then asks for ticks, one blocking command at a time. Job functions run concurrently with that
-loop, coroutine functions as tasks and others in worker threads, and never on the engine's thread.
+A *tick* is one scheduled run of a job. Each cluster object has one ``Cron``. When the cluster object starts,
+``Cron`` declares its jobs and registers this process as a runner. It then requests ticks in a loop, one blocking
+command at a time. Job functions run concurrently with that loop: coroutine functions as tasks, and plain functions in
+worker threads. They never run on the engine's thread.
 
 A function runs only after the cluster has confirmed ``Start``. Without that confirmation the tick is handed back
 (SAFETY 22). The outcome of a run is resent until the cluster accepts it or the session ends.
 
-Each run has a local deadline (``tauraft.handle.Tenure``). The run is marked as lost when the session is lost, when it
-times out, or when ``overlap="replace"`` replaces it, in each case before the cluster gives the tick to another process.
-``Tick.lost`` is then set, and a coroutine is cancelled. A lost run is never reported as successful, because its
-function may have returned early on seeing ``lost``.
+Each run has a local deadline (``tauraft.handle.Tenure``). The run is marked as lost when the session is lost, when the
+run times out, or when ``overlap="replace"`` replaces it. This always happens before the cluster gives the tick to
+another process. ``Tick.lost`` is then set, and a coroutine is cancelled. A lost run is never reported as
+successful, because its function may have returned early on seeing ``lost``.
 
 When the cluster object closes, it stops accepting ticks (``on_closing``). Running functions may finish and report their
 outcome while the session lasts.
@@ -79,7 +80,8 @@ R = TypeVar("R")
 
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 MAX_AT_ONCE: Final = 100  # ticks that this process runs at the same time
-# Up to this many jobs are cheap to register again with each new one, and to look up one by one.
+# Up to this many jobs, a process looks up each job separately, and resends its whole job list when it adds one. With
+# more jobs, it lists all jobs in one query and registers only the additions.
 FEW_JOBS: Final = 16
 RETRY_S: Final = 0.5
 PAUSE_S: Final = 0.05  # the polling interval while ``MAX_AT_ONCE`` ticks are running
@@ -152,7 +154,7 @@ class Schedules:
         - ``timezone``: The time zone of a cron expression.
         - ``run_on``: Which processes run the job: ``leader``, ``any``, ``all``, or a process label.
         - ``delivery``: Whether a run is repeated if its process is lost while running it.
-        - ``misfire``: Which missed runs are made up for.
+        - ``misfire``: Which missed runs are still run, late.
         - ``grace``: How many seconds late a run may start.
         - ``overlap``: What happens if the previous run has not finished.
         - ``retries``: How many times a failed run is retried.
@@ -180,8 +182,8 @@ class Schedules:
     def pause(self, name: str) -> None:
         """Pause the job called ``name`` until ``resume``.
 
-        A run in progress continues, and runs missed during the pause are not made up for. Raises ``Refused`` if the job
-        does not exist.
+        A run in progress continues, and runs that fall due during the pause are skipped for good. Raises ``Refused`` if
+        the job does not exist.
         """
         self._do(Pause(name, True))
 
@@ -206,7 +208,7 @@ class Schedules:
     def next(self, name: str, n: int = 1) -> Sequence[datetime]:
         """Return the next ``n`` times at which the job called ``name`` is due, without jitter.
 
-        There are fewer if the schedule ends sooner. Raises ``Refused`` if the job does not exist.
+        The list is shorter if the schedule ends sooner. Raises ``Refused`` if the job does not exist.
         """
         return self._ask(NextTicks(name, n))
 
@@ -234,7 +236,7 @@ class Schedules:
         return self._holder.query(query)
 
     def _after_declarations(self) -> None:
-        """Wait until the jobs just added with ``cluster.cron`` have reached the cluster, so that calls see them."""
+        """Wait until jobs just added with ``cluster.cron`` have reached the cluster, so that later calls see them."""
         cron = self._holder.background(Cron, create=False)
         if cron is not None:
             cron.tasks.settled()
@@ -262,8 +264,8 @@ class Cron(BackgroundWork):
         name = check_name(name)
         if spec is None and (policy != Policy() or timezone != "UTC"):
             raise errors.InvalidArgument(
-                f"job {name!r} has options but no schedule (spec=None); pass a spec, or remove the options to use "
-                "those that were declared with the schedule",
+                f"job {name!r} was given options together with spec=None; either pass a spec, or remove the options so "
+                "that those from schedules.put() apply",
                 option="spec",
             )
         declare = None if spec is None else Declare(name, read_spec(spec, timezone), policy)
@@ -309,15 +311,16 @@ class Cron(BackgroundWork):
             self.holder.submit_soon(Register((), self.holder.whoami()))
 
     def on_stop(self) -> None:
-        """Tell the functions that are still running that their runs are lost."""
+        """Mark all runs that are still in progress as lost, which tells their functions to stop."""
         self._runs.stop()
         here = Here.scope()
         for tenure, where in list(self._live.items()):
             try:
-                if where != here:  # a function that is closing its own cluster must not be interrupted
+                # Do not interrupt the job function that is itself closing the cluster object.
+                if where != here:
                     tenure.lose()
             except errors.Shutdown:
-                pass  # closed already, or in a forked child
+                pass  # the cluster object is already closed, or this is a forked child
 
     def wait_stopped(self, timeout: float) -> None:
         """Wait for the functions that are still running."""
@@ -331,7 +334,7 @@ class Cron(BackgroundWork):
         self._declare([one for name in _take_all(self._undeclared) if (one := self._declares.get(name))])
         names = [name for name in _take_all(self._unregistered) if name in self._functions]
         if not names:
-            return  # a concurrent call has taken them
+            return  # a concurrent call is already registering the new jobs
         try:
             self._register(names)
         except BaseException:
@@ -342,7 +345,7 @@ class Cron(BackgroundWork):
             self.tasks.start(self._serve)
 
     def _declare(self, declares: Sequence[Declare]) -> None:
-        """Declare the jobs, and warn about each one whose declaration this changes."""
+        """Declare the jobs, and log a warning for each job that the cluster had with a different declaration."""
         holder = self.holder
         listed = {job.name: job for job in _all_jobs(holder)} if len(declares) > FEW_JOBS else None
         for declare in declares:
@@ -356,9 +359,10 @@ class Cron(BackgroundWork):
                 )  # fmt: skip
 
     def _register(self, names: Sequence[str]) -> None:
-        """Register this process as a runner for these jobs as well."""
+        """Add the jobs in ``names`` to those that this process is registered to run."""
         if self._serves and len(self._functions) > FEW_JOBS:
-            with suppress(errors.InvalidCommand):  # the cluster is below level 3, or this is a new session
+            # Adding is refused below cluster level 3, and in a new session. In both cases, register all jobs below.
+            with suppress(errors.InvalidCommand):
                 self.holder.submit(Register(tuple(names), self.holder.whoami(), adds=True))
                 return
         self._register_all()
@@ -376,7 +380,7 @@ class Cron(BackgroundWork):
                 self.tasks.pause(PAUSE_S)
                 continue
             try:
-                if not has_joined:  # this session may have followed a lost one
+                if not has_joined:  # a new session, which replaces a lost one, has to register again
                     self._register_all()
                     has_joined = True
                 replica, is_own = self.holder.place()
@@ -393,8 +397,8 @@ class Cron(BackgroundWork):
             self._runs.start(self._run, assigned)
 
     def _run(self, assigned: Assigned) -> None:
-        # Register the work before checking ``_is_closing``. Closing sets that flag and then waits for registered work,
-        # so one side always sees the other.
+        # Register the work before checking ``_is_closing``. ``close`` does the reverse: it sets the flag and then waits
+        # for registered work. So either this code sees the flag, or ``close`` sees the work.
         work = self.holder.begin_work()
         try:
             if self._is_closing:
@@ -410,7 +414,7 @@ class Cron(BackgroundWork):
         try:
             holder.submit(Start(token))
         except errors.Refused:
-            return  # another process has it by now
+            return  # the cluster has already reassigned the tick
         except errors.TauraftError as error:
             # ``Start`` may have been committed, in which case the cluster thinks that the function is running.
             logger.warning(
@@ -449,7 +453,7 @@ class Cron(BackgroundWork):
         error: Exception | None = None
         try:
             with LossGuard(tenure), tracing.running(assigned.job, tick.scheduled_at.isoformat(), assigned.attempt):
-                tick.check()  # the confirmation of the start may have taken longer than the job's timeout
+                tick.check()  # the run may already have timed out while waiting for ``Start`` to be confirmed
                 Calls.in_background(self._functions[assigned.job], tick)
         except Exception as raised:
             error = raised
@@ -476,7 +480,7 @@ class Cron(BackgroundWork):
 
 
 def _take_all(names: dict[str, None]) -> list[str]:
-    """Remove and return the keys of ``names``. If threads race, each key goes to only one of them."""
+    """Remove all keys from the dict ``names``, and return them. If threads race, each key goes to only one thread."""
     return [name for name in list(names) if names.pop(name, False) is None]
 
 

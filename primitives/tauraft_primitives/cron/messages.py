@@ -44,7 +44,8 @@ MIN_EVERY_US: Final = SECOND_US
 LAST_MOMENT_US: Final = 253_370_764_800 * SECOND_US  # the year 9999
 FIRST_MOMENT: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LAST_MOMENT: Final = FIRST_MOMENT + timedelta(microseconds=LAST_MOMENT_US + SECOND_US)
-# A runner treats its run as expired before the cluster does, by 0.1 s or by 3 % of a long timeout.
+# The shortest allowed timeout. A runner treats its run as expired a little before the cluster does: 0.1 s earlier, or 3
+# % earlier for a long timeout.
 MIN_TIMEOUT_S: Final = 0.2
 LAST: Final = -1  # as a day, the last day of the month; for a weekday, its last occurrence in the month
 LAST_WEEKDAY: Final = -2
@@ -58,9 +59,9 @@ Page: TypeAlias = Annotated[int, partial(check_count, most=MAX_PAGE)]
 class TickRow:
     """The record of one scheduled run of a job, and its outcome.
 
-    The states OK, FAILED, LOST and SKIPPED are final, and ``reason`` explains them. ``token`` is the fencing token of
-    the latest attempt, or 0 if there was none. One SKIPPED row can cover many consecutive runs, and ``until`` is then
-    the time of the last one.
+    The states OK, FAILED, LOST and SKIPPED are final, and ``reason`` says why the run ended in that state. ``token`` is
+    the fencing token of the latest attempt, or 0 if there was none. One SKIPPED row can cover many consecutive runs,
+    and ``until`` is then the time of the last one.
     """
 
     job: str
@@ -96,9 +97,10 @@ class JobInfo:
 class Calendar:
     """A parsed cron expression, with the matching values of each field in ascending order.
 
-    ``days`` are days of the month, and may include ``LAST`` and ``LAST_WEEKDAY``. ``weekdays`` are pairs of a weekday
-    (0 for Sunday to 6) and its occurrence in the month (0 for every one, 1 to 5, or ``LAST``). If ``needs_both`` is
-    set, a date must match both ``days`` and ``weekdays``, and otherwise either is enough.
+    ``days`` are days of the month, and may include ``LAST`` and ``LAST_WEEKDAY``. Each item of ``weekdays`` is a pair
+    (weekday, occurrence). The weekday is 0 (Sunday) to 6. The occurrence selects the 1st to 5th or the ``LAST`` such
+    day of the month, and 0 selects all of them. If ``needs_both`` is set, a date must match both ``days`` and
+    ``weekdays``, and otherwise either is enough.
 
     ``is_fixed`` means that the job runs at fixed times of day, because neither the minute nor the hour field begins
     with ``*``. The daylight saving options ``gap`` and ``repeat`` apply only to such jobs.
@@ -142,9 +144,9 @@ _FIELDS: Final = (
 class Schedule:
     """A job's parsed schedule.
 
-    Exactly one of three fields is set: ``calendar`` for a cron expression, ``every_us`` for an interval (aligned to
-    multiples since 1970), or ``at_us`` for a single run. ``text`` is the original spec. ``zone`` holds the rules of
-    ``timezone`` in TZif format, from tzdata release ``zone_version``, and is empty for UTC.
+    Exactly one of three fields is set: ``calendar`` for a cron expression, ``every_us`` for an interval (due at each
+    multiple of the interval since 1970), or ``at_us`` for a single run. ``text`` is the original spec. ``zone`` holds
+    the rules of ``timezone`` in TZif format, from tzdata release ``zone_version``, and is empty for UTC.
     """
 
     text: str
@@ -166,7 +168,8 @@ class Schedule:
             )
         if self.every_us and not MIN_EVERY_US <= self.every_us <= LAST_MOMENT_US:
             raise InvalidSpec(
-                f"the interval must be from 1 s to under 8,000 years, got {self.every_us / SECOND_US:g} s; nothing was sent",
+                f"the interval must be at least 1 s and less than 8,000 years, got {self.every_us / SECOND_US:g} s; "
+                "nothing was sent",
                 option="spec",
                 field="every",
             )
@@ -213,9 +216,9 @@ class Policy(Checked):
 class Tick:
     """The stored record of one scheduled run, keyed by job and scheduled time.
 
-    ``order`` is the revision at which the tick was fired. ``until`` is the last time covered by a SKIPPED row that
-    stands for many ticks. ``token``, ``runner`` and ``started`` describe the latest attempt. ``failures``, ``losses``
-    and ``open_runs`` count the attempts that failed, were lost, and have not ended yet.
+    ``order`` is the revision at which the run (tick) was created. One SKIPPED row can stand for many ticks, and
+    ``until`` is then the time of the last one. ``token``, ``runner`` and ``started`` describe the latest attempt.
+    ``failures``, ``losses`` and ``open_runs`` count the attempts that failed, were lost, and have not ended yet.
     """
 
     state: TickState
@@ -296,8 +299,8 @@ class Register(Command[None], fsm=CRON, declares=True):
 class Serve(Command[Assigned], fsm=CRON, declares=True, takes_work=True):
     """Wait until a run of one of this session's registered jobs is assigned to it.
 
-    ``replica`` is the node whose data directory the process uses, or "" if there is none. ``is_own`` says whether the
-    process runs that node itself.
+    ``replica`` is the node whose data directory the process uses, or "" if there is none. ``is_own`` says whether that
+    node runs inside the process.
     """
 
     waits: ClassVar[bool] = True
@@ -342,7 +345,7 @@ class AwaitStop(Command[None], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class Pause(Checked, Command[None], fsm=CRON):
-    """Pause or resume a job. Runs that are missed during a pause are not made up for."""
+    """Pause or resume a job. Runs that fall due during a pause are skipped for good."""
 
     job: Job
     paused: bool

@@ -1,9 +1,9 @@
 # Generated from tauraft_primitives.elections.handle by `python -m tauraft.twin`; change that file, not this one.
 """The handles for leader elections: ``Election``, ``Term`` and ``RaftLeadership``.
 
-A campaign is a single command that blocks in the cluster and returns the term's fencing token. A term is a hold
-(``tauraft.holds``). It lasts as long as the session, and this process marks it as lost before the cluster elects
-another leader.
+A *term* is one period of leadership in such an election, and is unrelated to Raft terms. A campaign is a single command
+that blocks in the cluster and returns the term's fencing token. A term is a hold, like a held lock (``tauraft.holds``).
+It lasts as long as the session, and this process marks it as lost before the cluster elects another leader.
 
 ``leadership`` wraps a term in a ``with`` block. In a coroutine, losing the term cancels the block. The term is released
 only after the block has exited, so that the next leader does not overlap with it. If another task or thread calls
@@ -65,9 +65,9 @@ RAFT: Final = "tauraft.raft"
 
 
 class Term(Hold):
-    """One period of leadership in an election, which lasts until the leader resigns or loses it.
+    """One period of leadership in an election, which lasts until the leader resigns or its leadership is lost.
 
-    It has a fencing ``token``. Once it is lost, ``check`` and ``verify`` raise ``LeadershipLost``.
+    The term has a fencing ``token``. Once leadership is lost, ``check`` and ``verify`` raise ``LeadershipLost``.
     """
 
     value: bytes
@@ -108,14 +108,15 @@ class Term(Hold):
     def _transfer(self, to: int) -> None:
         command = Transfer(self.name, self.token, to)
         if self._is_elsewhere():
-            # Also resign, in case the target session is no longer a candidate when the block exits.
+            # Queue a resignation after the transfer, which fails if the target is no longer a candidate when the block
+            # exits.
             self._cut(command, self._release)
             return
         self._must_lead()
         try:
             self._holder.submit(command)
         except errors.Refused:
-            raise  # nothing changed
+            raise  # the cluster refused the transfer, so nothing changed
         except BaseException:
             # The caller was interrupted or got no answer. Stop leading, and let the engine retry the transfer.
             self._end()
@@ -179,9 +180,9 @@ class Leading(SingleHoldBlock[Term]):
 class Election:
     """A named leader election. Creating the handle does no I/O, and tasks and threads may share it.
 
-    ``min_tenure`` is the minimum number of seconds between this process's election and the next one, which keeps
-    leadership from changing too often. ``on_elected(term)`` is called before ``campaign`` returns. ``on_lost(term)`` is
-    called in a separate thread when leadership is lost.
+    ``min_tenure`` keeps leadership from changing too often: after this process is elected, no successor is elected for
+    that many seconds. ``on_elected(term)`` is called before ``campaign`` returns. ``on_lost(term)`` is called in a
+    separate thread when leadership is lost.
     """
 
     def __init__(
@@ -300,7 +301,7 @@ class Election:
     def resign(self) -> None:
         """Give up the leadership that was won through this handle.
 
-        Raises ``NotHolder`` if it does not lead. See ``Term.resign``.
+        Raises ``NotHolder`` if this handle is not the leader. See ``Term.resign``.
         """
         self._term().resign()
 
@@ -336,7 +337,8 @@ class Election:
 
         The watch yields None when there is no leader. It does not miss changes across reconnects.
 
-        - ``since_revision``: Yield only the changes after this revision, without the current leader first.
+        - ``since_revision``: Yield only the changes after this revision, and skip the initial report of the current
+          leader.
         """
         has_begun = since_revision is not None
         watch = self._holder.watch(TERMS, key=self.name, since_revision=since_revision, with_state=not has_begun)
@@ -354,11 +356,11 @@ class Election:
 
 
 class RaftLeadership(Leading):
-    """Held while this node is the Raft leader: ``with cluster.raft_leadership() as term``.
+    """An election that follows the Raft leader. Use it as ``with cluster.raft_leadership() as term``.
 
-    Only a process that uses the Raft leader's node is elected. The block is cancelled when the process learns that
-    another node leads Raft, or when its session is lost. Any process can find the current leader with ``leader`` and
-    ``observe``.
+    The winner is always a process that uses the Raft leader's node. Its ``with`` block is cancelled when the process
+    learns that another node leads Raft, or when its session is lost. Any process can find the current leader with
+    ``leader`` and ``observe``.
     """
 
     def __init__(self, holder: Holder) -> None:
@@ -392,7 +394,7 @@ class RaftLeadership(Leading):
                 continue
             term = self._election.campaign()
             try:
-                if standing.changed.is_set:  # another replica leads Raft by now
+                if standing.changed.is_set:  # another node has become the Raft leader in the meantime
                     term.resign()
                     continue
                 return self._following(term, standing)

@@ -1,7 +1,7 @@
 """The commands, queries and results of elections.
 
-``attempt`` numbers one campaign, so that a term can be released if its caller was interrupted before it learned the
-token.
+``attempt`` is a number that identifies one campaign. A caller that was interrupted before it received its token uses
+this number to give up any leadership that it has won.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from tauraft.types import NOBODY, Owner
 
 ELECTIONS: Final = "tauraft.elections"
 MAX_LISTED: Final = 1_000
-MAX_LISTED_BYTES: Final = 1 << 20  # the total size of the values in one page, unless it has only one
+# The limit on the total size of the values in one page. A page always has at least one value.
+MAX_LISTED_BYTES: Final = 1 << 20
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -44,9 +45,8 @@ class ElectionInfo:
 class Campaign(Checked, Command[Grant], fsm=ELECTIONS, takes_work=True):
     """Become a candidate in the election ``name``, and wait to be elected.
 
-    ``min_tenure`` is the minimum number of seconds between this candidate's election and the next one. ``patience`` is
-    the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait`` instead of
-    waiting.
+    After this candidate is elected, no successor is elected for ``min_tenure`` seconds. ``patience`` is the caller's
+    timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait`` instead of waiting.
     """
 
     name: Name
@@ -68,7 +68,10 @@ class Resign(Command[None], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackTerm(Command[None], fsm=ELECTIONS):
-    """End the term that this session's ``attempt`` won, if any. Sent when the caller was interrupted."""
+    """Give up the leadership won by this session's ``Campaign`` with the same ``attempt`` number, if it won.
+
+    Sent when the caller was interrupted.
+    """
 
     name: str
     attempt: int
@@ -114,7 +117,7 @@ class AskElection(Query[ElectionInfo], fsm=ELECTIONS):
 
 @dataclass(frozen=True, slots=True)
 class ElectionsPage:
-    """One page of elections. Pass ``after`` to ``ListElections`` for the next page; it is None on the last."""
+    """One page of elections. Pass ``after`` to ``ListElections`` to get the next page. It is None on the last page."""
 
     elections: tuple[ElectionInfo, ...]
     after: str | None

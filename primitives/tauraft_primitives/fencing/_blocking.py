@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.fencing.handle by `python -m tauraft.twin`; change that file, not this one.
 """Fenced commands, each of which is sent in one transaction with a check that a fencing token is still valid.
 
-``Fenced`` has the submitter interface, so any handle can use it: ``KV(Fenced(cluster, hold.token))``.
+Any handle accepts an ``Fenced`` in place of the cluster object: ``KV(Fenced(cluster, hold.token))``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -24,7 +24,7 @@ V = TypeVar("V")
 class Fenced:
     """Submits commands that take effect only while the fencing ``token`` is valid.
 
-    Once its lock, lease or other hold has ended, commands raise ``NotHolder``. Queries are not fenced.
+    Once the token's lock, lease or other hold has ended, commands raise ``NotHolder``. Queries are not fenced.
     """
 
     def __init__(self, submitter: Submitter, token: int) -> None:
@@ -34,7 +34,8 @@ class Fenced:
     def submit(self, command: Command[R], *, timeout: float | timedelta | None = None) -> R:
         """Submit a command in one transaction with the token check, and return its result.
 
-        - ``command``: The command. One that may block cannot be in a transaction, and raises ``InvalidCommand``.
+        - ``command``: The command to submit. A command that may block cannot be in a transaction, and raises
+          ``InvalidCommand``.
         - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
         """
         _, answer = self._submitter.transaction(self._check, command, timeout=timeout)

@@ -1,6 +1,6 @@
 """Fenced commands, each of which is sent in one transaction with a check that a fencing token is still valid.
 
-``AsyncFenced`` has the submitter interface, so any handle can use it: ``AsyncKV(AsyncFenced(cluster, hold.token))``.
+Any handle accepts an ``AsyncFenced`` in place of the cluster object: ``AsyncKV(AsyncFenced(cluster, hold.token))``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -23,7 +23,7 @@ V = TypeVar("V")
 class AsyncFenced:
     """Submits commands that take effect only while the fencing ``token`` is valid.
 
-    Once its lock, lease or other hold has ended, commands raise ``NotHolder``. Queries are not fenced.
+    Once the token's lock, lease or other hold has ended, commands raise ``NotHolder``. Queries are not fenced.
     """
 
     def __init__(self, submitter: AsyncSubmitter, token: int) -> None:
@@ -33,7 +33,8 @@ class AsyncFenced:
     async def submit(self, command: Command[R], *, timeout: float | timedelta | None = None) -> R:
         """Submit a command in one transaction with the token check, and return its result.
 
-        - ``command``: The command. One that may block cannot be in a transaction, and raises ``InvalidCommand``.
+        - ``command``: The command to submit. A command that may block cannot be in a transaction, and raises
+          ``InvalidCommand``.
         - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
         """
         _, answer = await self._submitter.transaction(self._check, command, timeout=timeout)

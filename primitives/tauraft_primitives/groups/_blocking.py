@@ -56,9 +56,9 @@ logger: Final = logging.getLogger("tauraft.locks")  # noqa: TID251 - never used 
 class Membership(Hold):
     """This process's membership of a group. Used with ``with``, it leaves the group when the block exits.
 
-    If the session is lost, the other members see this one leave, ``lost`` is set, and ``check`` raises. As soon as
-    there is a new session, the member rejoins automatically with the same id and metadata, and gets a new ``token`` and
-    a new ``lost`` signal.
+    If the session is lost, the rest of the group sees this member leave, ``lost`` is set, and ``check`` raises. As soon
+    as there is a new session, the member rejoins automatically with the same id and metadata, and gets a new ``token``
+    and a new ``lost`` signal.
 
     If another member has taken the id in the meantime, this process logs the conflict instead of rejoining.
     """
@@ -128,8 +128,8 @@ class Group:
         """Join the group, and return the membership.
 
         With ``with group.join(...)``, the membership ends when the block exits. Otherwise it lasts until
-        ``leave``. A session may join more than once. During a Raft election the call can take up to 3 s longer than
-        ``timeout``, and then raises ``Unavailable``.
+        ``leave``. A session may join more than once. If the cluster has no Raft leader when ``timeout`` expires, the
+        call waits up to 3 s more before it raises ``Unavailable``.
 
         - ``metadata``: Data that the other members can read.
         - ``id``: The member's id, or None to generate one. If another member has this id, the call waits for it to

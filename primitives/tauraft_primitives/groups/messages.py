@@ -1,6 +1,6 @@
 """The commands, queries and results of groups.
 
-``attempt`` numbers one join, so that the membership can be undone if the caller is interrupted.
+``attempt`` is a number that identifies one ``Join``, so that the membership can be undone if the caller is interrupted.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Join(Checked, Command[Joined], fsm=GROUPS):
 
 @dataclass(frozen=True, slots=True)
 class LeaveGroup(Command[None], fsm=GROUPS):
-    """Leave a group. Raises ``NotHolder`` unless ``token`` is that member's."""
+    """Leave a group. Raises ``NotHolder`` unless ``token`` is the member's current fencing token."""
 
     group: str
     id: str
@@ -76,7 +76,7 @@ class LeaveGroup(Command[None], fsm=GROUPS):
 
 @dataclass(frozen=True, slots=True)
 class UpdateMember(Checked, Command[None], fsm=GROUPS):
-    """Replace a member's metadata. Raises ``NotHolder`` unless ``token`` is that member's."""
+    """Replace a member's metadata. Raises ``NotHolder`` unless ``token`` is the member's current fencing token."""
 
     group: str
     id: str
@@ -86,7 +86,7 @@ class UpdateMember(Checked, Command[None], fsm=GROUPS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackMember(Command[None], fsm=GROUPS):
-    """Undo this session's ``Join`` with this ``attempt``, if it succeeded."""
+    """Undo the ``Join`` that this session sent with the same ``attempt`` number, if that command succeeded."""
 
     group: str
     attempt: int
@@ -94,7 +94,7 @@ class GiveBackMember(Command[None], fsm=GROUPS):
 
 @dataclass(frozen=True, slots=True)
 class MembersPage:
-    """One page of members. Pass ``after`` to ``ListMembers`` for the next page; it is None on the last."""
+    """One page of members. Pass ``after`` to ``ListMembers`` to get the next page. It is None on the last page."""
 
     members: tuple[GroupMember, ...]
     after: str | None

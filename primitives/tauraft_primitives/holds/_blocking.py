@@ -1,5 +1,5 @@
 # Generated from tauraft_primitives.holds.handle by `python -m tauraft.twin`; change that file, not this one.
-"""Re-exports ``tauraft.holds`` under its old name, for plugins that were written for release 0.3 or earlier."""
+"""Re-exports ``tauraft.holds`` under its old name, for plugins that were written for tauraft 0.3 or earlier."""
 
 from tauraft.holds.blocking import (
     Acquirable as ByName,

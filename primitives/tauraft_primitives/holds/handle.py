@@ -1,4 +1,4 @@
-"""Re-exports ``tauraft.holds`` under its old name, for plugins that were written for release 0.3 or earlier."""
+"""Re-exports ``tauraft.holds`` under its old name, for plugins that were written for tauraft 0.3 or earlier."""
 
 from tauraft.holds import (
     AsyncAcquirable as AsyncByName,

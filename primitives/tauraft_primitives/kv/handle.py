@@ -57,7 +57,8 @@ R = TypeVar("R")
 LAST_CODE_POINT = 0x10FFFF
 MAX_NUMBER = (1 << 63) - 1
 PART = 1_000
-PART_BYTES = 16 << 20  # Each replica hashes the deleted values, which takes about 30 ms for this many.
+# The size limit of one batch of deletions. Each replica hashes the deleted values, which takes about 30 ms for 16 MiB.
+PART_BYTES = 16 << 20
 
 
 class AsyncKV:
@@ -113,9 +114,9 @@ class AsyncKV:
         - ``key``: The key, 1 to 512 bytes of UTF-8.
         - ``value``: The value, up to 1 MiB. A string is stored as UTF-8.
         - ``ttl``: Delete the key after this many seconds.
-        - ``attach``: Delete the key when this lease ends or, with ``"session"``, when this session ends. Raises
-          ``NotHolder`` or ``LockLost`` if the lease has already ended. A later write without ``attach`` detaches the
-          key.
+        - ``attach``: A lease, or ``"session"`` for this session. The key is deleted when that lease or session ends.
+          Raises ``NotHolder`` or ``LockLost`` if the lease has already ended. A later write without ``attach`` detaches
+          the key.
         - ``if_revision``: Raise ``CompareFailed`` unless the key has this revision. 0 means that it must not exist.
         - ``if_absent``: Raise ``CompareFailed`` if the key exists.
         - ``return_previous``: Return a ``PutResult``, which also has the entry that was replaced.
@@ -164,8 +165,8 @@ class AsyncKV:
     ) -> int:
         """Delete a key, a prefix or a range, and return how many keys were deleted.
 
-        Pass exactly one of ``key``, ``prefix`` and ``range``. By default the deletion is atomic and delays other
-        commands while it runs, so more than 50,000 keys raise ``TooLarge``.
+        Pass exactly one of ``key``, ``prefix`` and ``range``. By default the deletion is atomic, and other commands
+        wait while it runs. It is therefore limited to 50,000 keys, and raises ``TooLarge`` if more keys match.
 
         Other commands wait about 10 ms for every 1,000 deleted keys, plus 2 ms for every MiB of deleted values.
 
@@ -221,8 +222,8 @@ class AsyncKV:
 
         - ``prefix``: The prefix to match. The default matches every key.
         - ``limit``: The maximum number of keys to return. None returns all of them.
-        - ``cursor``: The ``cursor`` of the previous page. If it is too old, the call raises ``Compacted``, and you must
-          restart the listing.
+        - ``cursor``: The ``cursor`` of the previous page. If the cursor is too old, the call raises ``Compacted``, and
+          you must restart the listing.
         - ``timeout``: How many seconds to wait for each request. None uses the timeout of the cluster object.
         """
         return await self._pages(Keys, prefix, limit, cursor, timeout)
@@ -286,8 +287,8 @@ class AsyncKV:
         """Atomically check some conditions, and run one of two lists of operations.
 
         The operations can be commands and queries of any plugin (``tauraft.commands``), or nested ``Transaction``
-        objects. If one of them is refused, the whole transaction is rolled back and raises that error. A command that
-        may block raises ``InvalidCommand``.
+        objects. If an operation is refused, the whole transaction is rolled back, and this call raises the operation's
+        error. A command that may block raises ``InvalidCommand``.
 
         - ``when``: The conditions to check.
         - ``then``: The operations to run if all conditions hold.

@@ -57,8 +57,8 @@ class PutResult:
 class Compare:
     """A condition for ``kv.transaction``, such as ``Compare("k", "value", "==", b"x")``.
 
-    ``Compare("k", "exists", "==", True)`` tests whether a key exists. For a missing key, the revisions and the version
-    are 0, and a comparison of the value is true only with ``!=``.
+    ``Compare("k", "exists", "==", True)`` tests whether a key exists. A missing key counts as having ``revision``,
+    ``created_revision`` and ``version`` 0. A condition on its ``value`` is true only if the operator is ``!=``.
     """
 
     key: str
@@ -84,7 +84,8 @@ class TransactionResult:
     """The result of ``kv.transaction``.
 
     ``succeeded`` says whether all conditions held. ``results`` has the result of each operation that ran, in order.
-    ``revision`` is the revision of the last command, or of the transaction itself if nothing ran.
+    ``revision`` is the revision of the last command that ran. If none ran, it is the revision of the transaction
+    itself.
     """
 
     succeeded: bool
@@ -181,8 +182,9 @@ class Delete(Checked, Command[int], fsm=KV):
 class DeleteRange(Command[int], fsm=KV):
     """Delete the keys with ``low <= key < high``, and return how many were deleted.
 
-    If ``high`` is None, there is no upper bound. ``most`` limits the deletion to that many keys, lowest first. If the
-    total size of their values exceeds ``most_bytes``, the command raises ``TooLarge`` (from cluster level 3).
+    If ``high`` is None, there is no upper bound. ``most`` limits the deletion to that many keys, lowest first. The
+    command raises ``TooLarge`` if the values to delete total more than ``most_bytes``. That field needs cluster level
+    3.
     """
 
     low: str
@@ -217,8 +219,8 @@ class WriteBatch(Command[int], fsm=KV):
                 size += len(write.value)
         if len(self.writes) > MAX_BATCH_WRITES or size > MAX_BATCH_BYTES:
             raise TooLarge(
-                f"a batch of {len(self.writes)} writes and {size} bytes: the limits are {MAX_BATCH_WRITES} and "
-                f"{MAX_BATCH_BYTES}; nothing was sent",
+                f"the batch has {len(self.writes)} writes and {size} bytes, but the limits are {MAX_BATCH_WRITES} "
+                f"writes and {MAX_BATCH_BYTES} bytes; nothing was sent",
                 option="batch",
             )
 
@@ -250,7 +252,7 @@ class Transact(Command[Transacted], fsm=KV):
         for option, given in (("when", self.when), ("then", self.then), ("otherwise", self.otherwise)):
             if len(given) > MAX_PARTS:
                 raise TooLarge(
-                    f"{option} has {len(given)} parts: the limit is {MAX_PARTS}; nothing was sent", option=option
+                    f"{option} has {len(given)} items, but the limit is {MAX_PARTS}; nothing was sent", option=option
                 )
 
 
@@ -349,7 +351,8 @@ class Get(Checked, Query[Entry | None], fsm=KV):
 class Keys(Query[Page[str]], fsm=KV):
     """Return a page of up to ``limit`` keys that start with ``prefix``, continuing from ``cursor``.
 
-    All pages are read at the revision of the first, and raise ``Compacted`` once it is no longer kept.
+    All pages are read at the revision of the first page. The query raises ``Compacted`` if that revision is no longer
+    kept.
     """
 
     prefix: str = ""

@@ -1,4 +1,4 @@
-"""Encodes a ``kv.transaction`` and decodes its results. Both kinds of handle share this code.
+"""Encodes a ``kv.transaction`` and decodes its results. The async and sync handles share this code.
 
 The operations are encoded in the caller's process, so an operation that cannot be sent raises an error there. Each
 result is decoded with the message that produced it. The state machine decides which branch runs
@@ -29,7 +29,7 @@ class Transaction:
     ) -> None:
         for compare in when:
             if not isinstance(compare, Compare):
-                raise TypeError(f"each item of when must be a Compare, not {type(compare).__name__}")
+                raise TypeError(f"each item of when= must be a Compare, not {type(compare).__name__}")
         self._then, self._otherwise = tuple(then), tuple(otherwise)
         self.command = Transact(tuple(when), *[tuple(map(_part, parts)) for parts in (self._then, self._otherwise)])
 

@@ -80,7 +80,7 @@ class Lease:
             raise self._lost()
 
     def keep_alive(self) -> float:
-        """Renew the lease now, in addition to the automatic renewals, and return the new ``remaining()``.
+        """Renew the lease now, in addition to the automatic renewals, and return how many seconds it has left.
 
         Raises ``LockLost`` if the lease is already lost.
         """
@@ -122,7 +122,7 @@ class Lease:
             raise
 
     def __enter__(self) -> Self:
-        with suppress(errors.ForkedProcess):  # a forked child is told when it leaves the block
+        with suppress(errors.ForkedProcess):  # in a forked child, the error is raised when the block exits
             if self._tenure.is_lost or self._is_over:
                 self._end()
                 raise self._lost()

@@ -83,7 +83,8 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
                 f"reentrant must be 'task', 'thread', 'session' or None, got {reentrant!r}", option="reentrant"
             )
         renews = ttl is not None and renew
-        # The command converts a timedelta by itself, and this runs for every lock.
+        # Pass the durations unconverted. ``Acquire`` converts a timedelta itself, and converting twice would slow down
+        # every lock.
         self._command = Acquire(name, ttl, lock_delay, priority, reason, renews=renews)  # type: ignore[arg-type]
         never_collect(self._command)
         self._reentrant = reentrant
@@ -112,9 +113,12 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
     async def release(self) -> None:
         """Release the hold that the current task or thread most recently acquired through this handle.
 
-        Either call may be passed to ``asyncio.wait_for`` or ``shield``. If the task or thread that acquired the lock has
-        finished, any other may release it. A reentrant lock may be released through any reentrant handle for its name.
-        Raises ``NotHolder`` if there is no such hold.
+        You may wrap ``acquire()`` and ``release()`` in ``asyncio.wait_for`` or ``shield``, although those run the call
+        in another task. If the task or thread that acquired the lock has finished, any other task or thread may release
+        it.
+
+        A reentrant lock may be released through any reentrant handle for its name. Raises ``NotHolder`` if the caller
+        has no hold to release.
         """
         caller = self._held.caller(AsyncHere.scope())
         hold = self._held.own(caller) or self._shared_hold(caller) or self._held.orphan()
@@ -132,14 +136,15 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         return (await self.info()).token is not None
 
     async def info(self) -> LockInfo:
-        """Return the lock's holder, when and why it was acquired, its waiters, and who last broke it."""
+        """Return the lock's holder, when and why the lock was acquired, its waiters, and who last broke the lock."""
         return await self._holder.query(Info(self.name))
 
     async def break_(self, reason: str, timeout: float | timedelta | None = None) -> bool:
-        """Take the lock away from its holder, and return False if it was not held. This is meant for operators.
+        """Take the lock away from its holder. Return False if the lock was not held. This is meant for operators.
 
-        The holder's token becomes invalid at once, and its ``lost`` signal is set. The call returns when the next
-        waiter can have the lock: after the holder has released it, or its ttl or session has expired.
+        The holder's token becomes invalid at once, and its ``lost`` signal is set. The call returns once the next
+        waiter can acquire the lock. That is when the holder has released the lock, or when the holder's ttl or session
+        has expired.
 
         - ``reason``: Why the lock is being broken. The cluster records this with the caller's identity.
         - ``timeout``: How many seconds to wait for the lock to be free before raising ``WaitTimeout``. The lock stays

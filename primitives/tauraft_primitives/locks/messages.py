@@ -3,8 +3,8 @@
 A *party* is a task or thread within a session, identified by a number that the client chooses. Deadlocks are detected
 between parties rather than sessions, because two threads of one process can make progress independently.
 
-An *attempt* numbers one acquire, so that the cluster can release a lock that was granted to a caller that gave up
-before it learned the token.
+An *attempt* is a number that identifies one acquire. A caller that gave up before it received its token uses this
+number to release any lock that it was granted.
 """
 
 from __future__ import annotations
@@ -103,7 +103,9 @@ class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
                 "names must have at least one name, and no duplicates; nothing was sent", option="names"
             )
         if len(self.names) > MAX_NAMES:
-            raise TooLarge(f"{len(self.names)} names: the limit is {MAX_NAMES}; nothing was sent", option="names")
+            raise TooLarge(
+                f"got {len(self.names)} lock names, but the limit is {MAX_NAMES}; nothing was sent", option="names"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,9 +118,9 @@ class Release(Command[None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBack(Command[None], fsm=LOCKS):
-    """Release any locks granted to this session's ``attempt``.
+    """Release any locks that were granted to this session's request with the same ``attempt`` number.
 
-    Sent when the caller was interrupted before it learned the token.
+    Sent when the caller was interrupted before it received the token.
     """
 
     names: tuple[str, ...]
@@ -165,9 +167,10 @@ class AwaitEnd(Command[None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS, only_listens=True):
-    """Wait until an operator breaks one of this session's locks whose token is not in ``known``.
+    """Wait until an operator breaks one of this session's locks that the caller does not yet know to be broken.
 
-    Returns the tokens of all the session's broken locks (``tauraft.handle.Recall``).
+    ``known`` has the tokens of the broken locks that the caller already knows about. The command returns the tokens of
+    all the session's broken locks (``tauraft.handle.Recall``).
     """
 
     known: tuple[int, ...]
@@ -183,7 +186,7 @@ class HoldEnds(Command[None], fsm=LOCKS, by_timer=True):
 
 @dataclass(frozen=True, slots=True)
 class DelayEnds(Command[None], fsm=LOCKS, by_timer=True):
-    """Make a lock available again when the ``lock_delay`` after a lost hold has passed. Sent by a timer."""
+    """Make a lock available again once its ``lock_delay`` has passed. Sent by a timer."""
 
     name: str
 
@@ -220,7 +223,7 @@ class AskStanding(Query[QueuePosition | None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class WaitExplained:
-    """One waiter in the result of ``ExplainLock``. ``names`` has several locks if it called ``lock_all``."""
+    """One waiter in the result of ``ExplainLock``. ``names`` has several locks if the waiter called ``lock_all``."""
 
     owner: Owner
     since: datetime
@@ -259,7 +262,7 @@ class ExplainLock(Query[LockExplained], fsm=LOCKS):
 class Request:
     """A request for one or more locks.
 
-    It is kept with the hold after it is granted. ``is_bounded`` means that the caller waits with a timeout.
+    Once granted, the request is stored with the hold. ``is_bounded`` means that the caller waits with a timeout.
     """
 
     ticket: Ticket[Grant]

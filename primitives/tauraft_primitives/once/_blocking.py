@@ -73,9 +73,11 @@ class Once:
     ) -> bytes:
         """Run ``work`` unless it has already succeeded in some process, and return the stored result.
 
-        If another process is running the work, this call waits. If that run raises or its process is lost, the next
-        waiter runs the work. If this process loses its turn, a coroutine is cancelled, while a blocking function must
-        check ``turn.lost`` itself. The call then raises ``LockLost``.
+        If another process is running the work, this call waits. If the work raises an exception there, or that process
+        is lost, the next waiter runs the work.
+
+        If this process loses its right to run the work (its *turn*), a coroutine is cancelled, while a blocking
+        function must check ``turn.lost`` itself. The call then raises ``LockLost``.
 
         ``work`` may return None, or up to 1 MiB of bytes or text. Any other type raises ``TypeError``, and the work
         counts as not done. The result is resent until it is committed, even if the caller is interrupted.
@@ -128,7 +130,7 @@ class _AsyncOneTurn(SingleHoldBlock[Turn]):
                 release=GiveUpTurn(name, begun.token),
                 holds=HasTurn(name, begun.token),
             )
-            if not begun.token:  # the work is done: there is no turn
+            if not begun.token:  # the work is already done, so no turn was granted
                 turn.result = begun.result
                 turn._end()
             return turn

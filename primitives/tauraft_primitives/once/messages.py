@@ -1,7 +1,7 @@
 """The commands, queries and results of ``once``.
 
-A *turn* is the right to run the work. ``attempt`` numbers one request for it, so that the turn can be released if the
-caller is interrupted.
+A *turn* is the right to run the work. ``attempt`` is a number that identifies one request for a turn, so that the turn
+can be released if the caller is interrupted.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Begin(Checked, Command[Begun], fsm=ONCE):
     instead of waiting.
 
     Set ``expires`` if the result will have a TTL. If some member does not support TTLs, the cluster then refuses this
-    command. Otherwise it would refuse the result, after the work has already run.
+    command, before the work runs. Without ``expires``, the refusal would come only when the result is sent.
     """
 
     name: Name
@@ -89,7 +89,10 @@ class GiveUpTurn(Command[None], fsm=ONCE):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackTurn(Command[None], fsm=ONCE):
-    """Release the turn granted to this session's ``attempt``, if any. Sent when the caller was interrupted."""
+    """Release the turn granted to this session's ``Begin`` with the same ``attempt`` number, if there is one.
+
+    Sent when the caller was interrupted.
+    """
 
     name: str
     attempt: int

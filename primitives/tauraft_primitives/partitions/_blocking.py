@@ -45,17 +45,19 @@ from tauraft_primitives.partitions.messages import (
 class Partition(Hold):
     """A partition that this worker holds, with a fencing ``token``.
 
-    When the partition is reassigned or the session is lost, ``lost`` is set and ``check`` raises. Used with ``async
-    with``, the partition is released when the block exits. On a reassignment, a coroutine is cancelled, while blocking
-    code must check ``lost`` or call ``check`` itself. The block then exits without an error. Entering the block raises
-    ``LockLost`` if the partition was already released or the session was lost.
+    When the partition is reassigned or the session is lost, ``lost`` is set and ``check`` raises.
+
+    Used with ``with``, the partition is released when the block exits. If the partition is reassigned meanwhile,
+    a coroutine is cancelled, while blocking code must check ``lost`` or call ``check`` itself. The block then exits
+    without an error. Entering the block raises ``LockLost`` if the partition was already released or the session was
+    lost.
     """
 
     partition: int
     _guard: LossGuard | None = None
 
     def release(self) -> None:
-        """Release the partition to the worker that it is assigned to, which may be this one again.
+        """Release the partition. The worker that it is assigned to can then acquire it, and that may be this worker.
 
         Raises ``NotHolder`` if it was already released or the session was lost.
         """
@@ -74,7 +76,8 @@ class Partition(Hold):
             raise
 
     def __enter__(self) -> Self:
-        # A partition that is only being reassigned may be entered, because nobody else gets it before the block exits.
+        # The block may be entered while the partition is being reassigned, because no other worker gets the partition
+        # before the block exits.
         if self._is_released or not self._is_kept():
             self._end()
             raise self._lost()
@@ -128,7 +131,7 @@ class Partition(Hold):
 
 
 class Partitioner:
-    """One of the workers that share a group's partitions. It takes part for the length of its ``with`` block.
+    """One of the workers that share a group's partitions. The worker is in the group while its ``with`` block runs.
 
     When workers join or leave, as few partitions as possible are reassigned. When the block exits, all of this worker's
     partitions go to other workers at once, so finish working on them first. Creating the handle does no I/O, and tasks
@@ -141,8 +144,8 @@ class Partitioner:
         self._holder = holder
         self._worker = 0
         self._tenure: Tenure | None = None  # tracks whether the worker's session is still valid
-        # Holds the id of the worker that the next join replaces. Several threads may rejoin at the same time, and only
-        # the one that pops this item keeps its new worker.
+        # A list of one item: the id of the worker that the next join replaces. If several threads rejoin at the same
+        # time, only the thread that pops the item keeps its new worker.
         self._place: list[int] = []
         self._held: dict[Partition, None] = {}
         self._work: Work | None = None
@@ -181,7 +184,8 @@ class Partitioner:
         try:
             return wait_for(self._holder, command, None, GiveBackWorker(self.name, attempt), joined)
         except BaseException:
-            if self._worker and not place and self._place is place:  # interrupted after the pop: undo it
+            # The join was interrupted after it had popped the worker's id, so put the id back.
+            if self._worker and not place and self._place is place:
                 self._place = [self._worker]
             raise
 
@@ -207,8 +211,8 @@ class Partitioner:
 
         If the session was lost, the worker rejoins first. Raises ``NotHolder`` if the worker leaves during the wait.
 
-        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever, and also keeps
-          trying to rejoin for as long as that takes.
+        - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None sets no limit, either on the wait
+          or on rejoining.
         """
         wait_timeout = check_patience(timeout)
         if not self._worker:

@@ -1,7 +1,7 @@
 """The commands, queries and results of partitioners.
 
-``worker`` is the id that the cluster gives to each worker that joins. ``attempt`` numbers one request, so that its
-effect can be undone if the caller is interrupted.
+``worker`` is the id that the cluster gives to each worker that joins. ``attempt`` is a number that identifies one
+request, so that its effect can be undone if the caller is interrupted.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ MAX_PARTITIONS: Final = 4_096
 class PartitionInfo:
     """The state of one partition.
 
-    ``holder`` is the worker that holds it now, or None. ``next`` is the worker that it is assigned to, if that is not
-    the holder.
+    ``holder`` is the worker that holds the partition now, or None. ``next`` is set if the partition is assigned to a
+    different worker, which will hold it next.
     """
 
     partition: int
@@ -65,7 +65,7 @@ class LeaveWorkers(Command[None], fsm=PARTITIONS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackWorker(Command[None], fsm=PARTITIONS):
-    """Undo this session's ``JoinWorkers`` with this ``attempt``, if it succeeded."""
+    """Undo the ``JoinWorkers`` that this session sent with the same ``attempt`` number, if that command succeeded."""
 
     name: str
     attempt: int
@@ -93,7 +93,7 @@ class TakePartition(Command[TakenPartition], fsm=PARTITIONS, takes_work=True):
 
 @dataclass(frozen=True, slots=True)
 class ReleasePartition(Command[None], fsm=PARTITIONS):
-    """Release a partition to the worker that it is assigned to, which may be the same one.
+    """Release a partition. The worker that it is assigned to can then acquire it, and that may be the same worker.
 
     Raises ``NotHolder`` unless ``token`` holds the partition.
     """
@@ -105,7 +105,7 @@ class ReleasePartition(Command[None], fsm=PARTITIONS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackPartition(Command[None], fsm=PARTITIONS):
-    """Release the partition granted to this session's ``attempt``, if any."""
+    """Release the partition granted to this session's ``TakePartition`` with the same ``attempt`` number, if any."""
 
     name: str
     attempt: int

@@ -3,12 +3,12 @@
 
 Claiming is a single command that blocks in the cluster. If anything fails before the caller receives the claim, the
 engine returns the item to the queue (``submit_soon``), and the attempt is not counted. This process marks a claim as
-lost before the cluster gives the item to another worker (SAFETY 2). A claim that was granted after a wait is extended
-before the caller receives it.
+lost before the cluster gives the item to another worker (SAFETY 2). If the claim arrives after a long wait, this
+process extends it before returning it to the caller.
 
-The cluster decides whether a claim is still valid, by its token. An acknowledgement is therefore accepted after the
-local deadline, as long as the claim has not ended in the cluster. Once the cluster has ended the claim, acknowledging
-raises ``StaleClaim``.
+The cluster decides whether a claim is still valid, by its token. An acknowledgement is therefore accepted even after
+this process has marked the claim as lost, as long as the claim has not ended in the cluster. Once the cluster has ended
+the claim, acknowledging raises ``StaleClaim``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -84,21 +84,23 @@ FIRST_DELAY_S: Final = 1.0
 LOOK_S: Final = 1.0
 LONGEST_DELAY_S: Final = 600.0
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
-# Up to this many items, ``put_many`` sends a transaction, which every cluster accepts at the first attempt.
+# Up to this many items, ``put_many`` sends a transaction, which works at every cluster level. For more items it first
+# tries a single ``Enqueue``, which needs level 3.
 FEW_ITEMS: Final = 50
 
 
 class Claim:
     """A queue item that this worker has claimed.
 
-    No other worker gets the item until it is returned or its visibility timeout expires. Pass the fencing ``token`` to
-    any external system that the work writes to. ``attempts`` starts at 1.
+    No other worker gets the item until this worker returns it or the claim's visibility timeout expires. Pass the
+    fencing ``token`` to any external system that the work writes to. ``attempts`` starts at 1.
 
     Inside ``with``, the claim is renewed automatically. When the block exits normally, the item is acknowledged,
     unless a transaction in the block already did that (``tauraft.commands.Ack``). If the block raises, the item is
     returned to the queue (``nack``) with a delay, so that it does not hold up other items. The delay starts at one
-    second and doubles with each attempt, up to ten minutes. Entering the block raises ``StaleClaim`` if the claim has
-    already ended or may have expired.
+    second and doubles with each attempt, up to ten minutes.
+
+    Entering the block raises ``StaleClaim`` if the claim has already ended or may have expired.
     """
 
     def __init__(self, queue: Queue, claimed: Claimed, tenure: Tenure, visibility: float) -> None:
@@ -139,10 +141,10 @@ class Claim:
         self._end(Nack(self.token, as_seconds(delay), reason))
 
     def snooze(self, delay: float | timedelta, *, reason: str | None = None) -> None:
-        """Return the item like ``nack``, but without using up an attempt. Use this when it is too early for the work.
+        """Return the item like ``nack``, but without using up an attempt. Use this if the work cannot be done yet.
 
         The item's ``ttl`` keeps running, and later items of its group wait for it. Raises ``StaleClaim`` if the claim
-        has ended. Below cluster level 3 it raises ``InvalidCommand``, and the claim remains valid.
+        has ended. Below cluster level 3 this call raises ``InvalidCommand``, and the claim remains valid.
 
         - ``delay``: Seconds before the item can be claimed again.
         - ``reason``: A note to add to the item's history.
@@ -186,7 +188,8 @@ class Claim:
     def _was_acked(self) -> None:
         """Mark the claim as ended, because its ``with`` block has acknowledged the item in a transaction.
 
-        Asking the cluster later would be unreliable, because a new item with the same id replaces this one's record.
+        This is recorded locally because the cluster may not know it later: a new item with the same id replaces the
+        record of the acknowledged item.
         """
         self._is_over = True
         self._tenure.end()
@@ -215,7 +218,8 @@ class Claim:
         try:
             self.ack()
         except errors.StaleClaim:
-            # Another cluster object may have acknowledged it, or a transaction whose answer did not arrive.
+            # The item may already have been acknowledged with this token, either through another cluster object or by a
+            # transaction whose answer was lost. That is not an error.
             if self._queue._holder.query(AckedBy(self._queue.name, self.id)) != self.token:
                 raise
 
@@ -232,7 +236,8 @@ class Claim:
         try:
             holder.submit(command)
         except errors.InvalidCommand:
-            self._is_over = not may_be_unsupported  # the worker can still end the claim in another way
+            # If the cluster does not support snoozing, the claim stays open for ``ack`` or ``nack``.
+            self._is_over = not may_be_unsupported
             raise
         except errors.Refused:
             raise
@@ -261,9 +266,10 @@ Claiming: TypeAlias = Opening[Claim]
 class Queue:
     """A named, durable work queue with at-least-once delivery. Putting the first item creates it.
 
-    An item that has been claimed ``max_attempts`` times without an acknowledgement is dead-lettered. The setting
-    applies to the whole queue from the first use of this handle, and the latest setting wins. None keeps the queue's
-    current limit, which is 20 by default. Creating the handle does no I/O, and tasks and threads may share it.
+    An item that has been claimed ``max_attempts`` times without an acknowledgement is dead-lettered. This handle sends
+    ``max_attempts`` to the cluster when it is first used. The value applies to the whole queue, and replaces any
+    earlier value. None keeps the queue's current limit, which is 20 by default. Creating the handle does no I/O, and
+    tasks and threads may share it.
 
     Putting, claiming and acknowledging an item take O(log n) time. An empty queue takes no space, unless it is paused
     or has its own ``max_attempts``.
@@ -300,7 +306,7 @@ class Queue:
         - ``delay``: Seconds before the item can be claimed.
         - ``group``: Items in the same group are claimed one at a time, in the order in which they were put.
         - ``dedupe_for``: For how many seconds after the item is acknowledged its id still counts as a duplicate.
-        - ``ttl``: Seconds after which the item expires, unless it is claimed.
+        - ``ttl``: Seconds after which the item is dropped if it is still waiting in the queue.
         - ``headers``: String metadata for the worker.
         - ``timeout``: How many seconds to wait for the cluster. None uses the timeout of the cluster object.
         """
@@ -313,7 +319,8 @@ class Queue:
     def put_many(self, bodies: Sequence[Bytes], *, timeout: float | timedelta | None = None) -> list[Enqueued]:
         """Atomically add one item for each of ``bodies``, waiting up to ``timeout`` seconds for the cluster.
 
-        It takes up to 10,000 items. Other commands wait while they are added, so prefer batches of 1,000 or fewer.
+        One call accepts up to 10,000 items. Other commands wait while the items are added, so prefer batches of 1,000
+        or fewer.
         """
         timeout_s = check_timeout(timeout)
         if isinstance(bodies, bytes | str) or not isinstance(bodies, Sequence):
@@ -325,7 +332,8 @@ class Queue:
             self._declare()
             if FEW_ITEMS < len(values) <= MAX_PARTS:
                 command = _traced(Enqueue(self.name, values[0], more=tuple(values[1:])))
-                # It is refused below cluster level 3, or if one of its ids is taken. Nothing has changed then.
+                # The command is refused below cluster level 3, or if a generated id is already taken. Nothing has
+                # changed in that case, so fall back to a transaction.
                 with suppress(errors.InvalidCommand):
                     first = (self._holder.submit(command, timeout=timeout_s)).revision
                     return [Enqueued(generated_id(one), False, one) for one in range(first, first + len(values))]
@@ -341,7 +349,8 @@ class Queue:
     ) -> Opening[Claim]:
         """Claim the next item.
 
-        During a Raft election the call can take up to 3 s longer than ``timeout``, and then raises ``Unavailable``.
+        If the cluster has no Raft leader when ``timeout`` expires, the call waits up to 3 s more before it raises
+        ``Unavailable``.
 
         - ``visibility``: Seconds until the item is delivered again, unless the claim is acknowledged or extended.
         - ``timeout``: How many seconds to wait for an item before raising ``QueueEmpty``. None waits forever.
@@ -364,10 +373,11 @@ class Queue:
         return self._claim(self._take(as_seconds(visibility), n, None, wait_timeout), wait_timeout)
 
     def get(self, id: str) -> ItemInfo | None:
-        """Return the item with this ``id`` in whatever state it is, without claiming it, or None if it is unknown.
+        """Return the item with this ``id`` without claiming it, or None if the cluster has no record of it.
 
-        A finished item is returned without its body, until its id is reused or 10,000 later items of any queue have
-        finished. This needs cluster level 3.
+        The item can be in any state. A finished item is returned without its body. The cluster forgets a finished item
+        when its id is reused, or when 10,000 more items have finished in all queues together. This call needs cluster
+        level 3.
         """
         query = Peek(self.name, check_name(id, "id"))
         with _needs_level("reading an item by its id"):
@@ -382,8 +392,10 @@ class Queue:
 
         - ``id``: The item's id.
         - ``interrupt``: Cancel a claimed item too. Its claim can no longer be renewed, which sets the worker's ``lost``
-          signal, and the item is removed when the claim ends. A worker that finishes first can still acknowledge it.
-        - ``if_revision``: The ``revision`` from ``put`` or ``get``. Another item with the same id counts as unknown.
+          signal, and the item is removed when the claim ends. If the worker finishes before then, it can still
+          acknowledge the item.
+        - ``if_revision``: The ``revision`` from ``put`` or ``get``. If the id now belongs to an item with a different
+          revision, nothing is cancelled.
         """
         if not isinstance(interrupt, bool):
             raise TypeError(f"interrupt must be bool, not {type(interrupt).__name__}")
@@ -402,13 +414,17 @@ class Queue:
 
         - ``id``: The item's id.
         - ``delay``: Seconds before the item can be claimed. This replaces any earlier delay.
-        - ``if_revision``: The ``revision`` from ``put`` or ``get``. Another item with the same id counts as unknown.
+        - ``if_revision``: The ``revision`` from ``put`` or ``get``. If the id now belongs to an item with a different
+          revision, nothing is rescheduled.
         """
         command = Redrive(self.name, 1, id=check_name(id, "id"), if_revision=if_revision, delay=as_seconds(delay))
         return self._change(command, "rescheduling an item")
 
     def stats(self) -> QueueStats:
-        """Return the number of ready, delayed, claimed and dead-lettered items, and the age of the oldest live one."""
+        """Return the number of ready, delayed, claimed and dead-lettered items, and the age of the oldest item.
+
+        Dead-lettered items do not count for the age.
+        """
         return self._holder.submit(Stats(self.name))
 
     def dead(self, limit: int = 100) -> list[Item]:
@@ -460,9 +476,10 @@ class Queue:
     def delete(self) -> int:
         """Delete the queue with its settings and all its items, and return how many items were deleted.
 
-        This includes dead-lettered items, and claimed ones, whose workers then get ``StaleClaim``. Ids no longer count
-        as duplicates. Items that are put after the call began are kept, and blocked ``claim`` calls keep waiting. A
-        large queue is deleted in batches, so call this again if it is interrupted.
+        Dead-lettered and claimed items are deleted too, and the workers of claimed items then get ``StaleClaim``. The
+        queue also forgets the ids that it remembered for deduplication. Items that are put after the call began are
+        kept, and blocked ``claim`` calls keep waiting. A large queue is deleted in batches, so call this again if it is
+        interrupted.
         """
         count, after_id, up_to = 0, "", None
         while True:
@@ -553,7 +570,7 @@ class Queue:
                 raise
             except errors.Unavailable:
                 # There was no Raft leader to answer, or the session was lost. Try again, without blocking if the
-                # deadline has passed. Any items that the failed attempt still gets are returned first.
+                # deadline has passed. If the failed attempt was granted any items, they go back to the queue first.
                 if not command.wait:
                     raise
                 continue
@@ -563,7 +580,7 @@ class Queue:
     def _confirmed(self, taken: Sequence[Claimed], visibility: float, started: float) -> list[Claim]:
         """Build the claims for the items in ``taken``.
 
-        If the answer arrived late, extend the claims first, and leave out those that have expired.
+        If the answer arrived late, extend the claims first, and leave out any claim that has already expired.
         """
         holder = self._holder
         claims: list[Claim] = []

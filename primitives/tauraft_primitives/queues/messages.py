@@ -1,7 +1,7 @@
 """The commands, queries and watchable rows of queues.
 
-A claim is identified by its token alone, so anybody who has the token can acknowledge, extend or end it. Once the claim
-has ended, acknowledging or ending it raises ``StaleClaim``.
+A claim is identified by its token alone, so anybody who has the token can acknowledge, extend or end it. After the
+claim has ended, an attempt to acknowledge or return the item raises ``StaleClaim``.
 """
 
 from __future__ import annotations
@@ -38,11 +38,13 @@ MAX_REASON_BYTES: Final = 512
 MAX_PRIORITY: Final = (1 << 31) - 1
 MAX_CLAIMED_AT_ONCE: Final = 1_000
 MAX_GROUPS: Final = 100
-# A client treats its claim as lost before the cluster ends it, by 0.1 s or by 3 % of a long visibility timeout.
+# The shortest allowed visibility timeout. A client treats its claim as lost a little before the cluster ends it: 0.1 s
+# earlier, or 3 % earlier for a long timeout.
 MIN_VISIBILITY_S: Final = 0.2
 ITEMS_BY_ID: Final = 3  # the cluster level from which one item can be read, cancelled, rescheduled or snoozed
 _BY_ID: Final = {"tauraft_level": ITEMS_BY_ID}
-# The last entry in the history of a cancelled item. A worker's notes always have a prefix, so none can equal this.
+# The last entry in the history of a cancelled item. A note from a worker always gets a prefix such as "nack: ", so it
+# cannot be mistaken for this entry.
 CANCELLED: Final = "cancelled"
 
 
@@ -55,7 +57,9 @@ def _check_headers(headers: Mapping[str, str], _: str) -> None:
             raise TypeError(f"headers must map str to str, got {type(name).__name__} to {type(value).__name__}")
         size += utf8_size(name, "headers") + utf8_size(value, "headers")
     if size > MAX_HEADERS_BYTES:
-        raise TooLarge(f"headers of {size} bytes: the limit is {MAX_HEADERS_BYTES}; nothing was sent", option="headers")
+        raise TooLarge(
+            f"the headers have {size} bytes, but the limit is {MAX_HEADERS_BYTES}; nothing was sent", option="headers"
+        )
 
 
 Reason: TypeAlias = Annotated[str, partial(check_name, most=MAX_REASON_BYTES)]
@@ -154,8 +158,8 @@ class QueueStats:
 class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
     """Add an item, unless the queue already has its ``id``. If ``id`` is None, the queue generates one.
 
-    For ``put_many``, ``more`` holds the bodies of further items with the same options, which needs cluster level 3.
-    They get consecutive revisions after the first item's, and ids from ``generated_id``.
+    ``put_many`` passes the bodies of further items in ``more``, which needs cluster level 3. Those items have the same
+    options as the first. They get the revisions that follow the first item's, and ids from ``generated_id``.
     """
 
     queue: Name
@@ -196,13 +200,13 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
 
 
 def generated_id(revision: int) -> str:
-    """Return the id that the queue generates for an item that was put at ``revision``, unless that id is taken."""
+    """Return the generated id for an item that was put at ``revision``. If it is taken, the queue picks another id."""
     return f"revision-{revision}"
 
 
 @dataclass(frozen=True, slots=True)
 class Claimed:
-    """A claimed item with its fencing ``token``. ``attempts`` includes this one."""
+    """A claimed item with its fencing ``token``. ``attempts`` includes the current attempt."""
 
     token: int
     id: str
@@ -307,9 +311,10 @@ class Pause(Checked, Command[None], fsm=QUEUES):
 class Swept:
     """The result of one batch of ``Redrive`` or ``Purge``, which changed ``count`` items.
 
-    Pass ``after`` and ``up_to`` to the next command to continue. ``after`` is None after the last batch. A ``Purge``
-    with ``everything`` continues at ``after_id`` instead. If the command had an ``id``, ``found`` is the previous state
-    of that item.
+    To continue, pass ``after`` and ``up_to`` to the next command. ``after`` is None once the last batch is done. To
+    continue a ``Purge`` that has ``everything`` set, pass ``after_id`` instead.
+
+    If the command named one item by its ``id``, ``found`` is the state that the item had before the command.
     """
 
     count: int
@@ -323,7 +328,8 @@ class Swept:
 class Redrive(Checked, Command[Swept], fsm=QUEUES):
     """Requeue one batch of at most ``limit`` dead-lettered items.
 
-    Only items put after revision ``after`` and up to ``up_to`` are included. None means the current revision.
+    The batch includes only items whose revision is greater than ``after`` and at most ``up_to``. If ``up_to`` is None,
+    the current revision is used.
 
     With ``id``, reschedule that item instead: if it is ready, delayed or dead-lettered, make it available in ``delay``
     seconds. With ``if_revision``, an item that was put at another revision is treated as unknown.
@@ -342,10 +348,12 @@ class Redrive(Checked, Command[Swept], fsm=QUEUES):
 class Purge(Checked, Command[Swept], fsm=QUEUES):
     """Delete one batch of ready and delayed items or, with ``dead``, of dead-lettered items.
 
-    Only items put after revision ``after`` and up to ``up_to`` are included. None means the current revision.
+    The batch includes only items whose revision is greater than ``after`` and at most ``up_to``. If ``up_to`` is None,
+    the current revision is used.
 
-    ``everything`` deletes the queue: its items in any state, the ids that it remembers as duplicates, and with the last
-    batch its settings. These batches go in the order of ids, and begin after ``after_id``.
+    With ``everything``, delete the whole queue: its items in any state, and the ids that it remembers for
+    deduplication. The batches go in order of id, starting after ``after_id``. The last batch also deletes the queue's
+    settings.
 
     With ``id``, cancel only that item. It must be ready, delayed or dead-lettered; ``interrupt`` also allows a claimed
     one. With ``if_revision``, an item that was put at another revision is treated as unknown.
@@ -371,7 +379,7 @@ class Stats(Checked, Command[QueueStats], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Peeked(Item):
-    """The answer to ``Peek``. Without ``info``, it is encoded like ``Item``, which older clients expect."""
+    """The answer to ``Peek``. If ``info`` is not set, the encoding is that of ``Item``, which older clients expect."""
 
     info: ItemInfo | None = None
 
@@ -380,7 +388,8 @@ class Peeked(Item):
 class Peek(Checked, Query[Peeked | None], fsm=QUEUES):
     """Return the next item without claiming it, or None if there is none.
 
-    With ``id``, return that item instead, in any state. Only the ``info`` field of the answer then describes the item.
+    With ``id``, return that item instead, in any state. The item is then in the ``info`` field of the answer, and the
+    other fields have no meaning.
     """
 
     queue: Name
@@ -409,7 +418,7 @@ class AckedBy(Checked, Query[int | None], fsm=QUEUES):
 class DeadItems:
     """One page of dead-lettered items, oldest first.
 
-    Pass ``after`` to ``Dead`` for the next page; it is None on the last.
+    Pass ``after`` to ``Dead`` to get the next page. It is None on the last page.
     """
 
     items: tuple[Item, ...]
@@ -463,8 +472,10 @@ class ItemRow:
 
     ``order`` is the revision at which the item was put. ``due_ns`` is when its delay or its claim expires. ``token``,
     ``session`` and ``sequence`` identify the claim and the command that made it, and an acknowledged item keeps its
-    ``token``. ``ended`` is the revision at which the item moved to the ledger of finished items. It is None while the
-    id is still taken, either by a live item or during ``dedupe_for``.
+    ``token``.
+
+    ``ended`` is the revision at which the item moved to the ledger of finished items, which frees its id for reuse. It
+    is None while the item is unfinished, and during its ``dedupe_for`` period.
     """
 
     state: ItemState
@@ -487,7 +498,7 @@ class ItemRow:
     def is_cancelled(self) -> bool:
         """Whether the item was cancelled.
 
-        If a worker had claimed it at the time, its state may still be claimed, or may have become acknowledged.
+        An item that was cancelled while a worker had claimed it can still be in the state "claimed" or "acked".
         """
         return bool(self.history) and self.history[-1] == CANCELLED
 

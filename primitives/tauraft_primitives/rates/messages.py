@@ -38,7 +38,7 @@ def check_bucket(rate: float, burst: int) -> None:
 class RateInfo:
     """The state of a rate limit.
 
-    ``available`` tokens can be consumed now, and the bucket will be full in ``full_in`` seconds.
+    ``available`` is the number of tokens that can be consumed now, and the bucket will be full in ``full_in`` seconds.
     """
 
     name: str

@@ -20,7 +20,7 @@ Mode: TypeAlias = Literal["read", "write"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RwLockInfo:
-    """The state of a read-write lock. ``waiters`` has both readers and writers, in the order of the queue."""
+    """The state of a read-write lock. ``waiters`` lists both readers and writers, in queue order."""
 
     name: str
     readers: tuple[Owner, ...]
@@ -50,7 +50,7 @@ class ReleaseRw(Command[None], fsm=RWLOCKS):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackRw(Command[None], fsm=RWLOCKS):
-    """Release the lock granted to this session's ``attempt``, if any."""
+    """Release the lock granted to this session's ``AcquireRw`` with the same ``attempt`` number, if any."""
 
     name: str
     attempt: int

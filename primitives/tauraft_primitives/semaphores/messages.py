@@ -37,7 +37,8 @@ class SemaphoreInfo:
 class AcquirePermits(Checked, Command[Grant], fsm=SEMAPHORES):
     """Wait for ``count`` permits, and acquire them.
 
-    ``permits`` is the total that the caller expects. Raises ``Mismatch`` unless it is the current or original size.
+    ``permits`` is the total that the caller expects. Raises ``Mismatch`` if that number is neither the semaphore's
+    current size nor its original size.
     """
 
     name: Name
@@ -58,7 +59,7 @@ class ReleasePermits(Command[None], fsm=SEMAPHORES):
 
 @dataclass(frozen=True, slots=True)
 class GiveBackPermits(Command[None], fsm=SEMAPHORES):
-    """Release the permits granted to this session's ``attempt``, if any."""
+    """Release the permits granted to this session's ``AcquirePermits`` with the same ``attempt`` number, if any."""
 
     name: str
     attempt: int
@@ -68,7 +69,8 @@ class GiveBackPermits(Command[None], fsm=SEMAPHORES):
 class Resize(Checked, Command[None], fsm=SEMAPHORES):
     """Change a semaphore's total number of permits.
 
-    Holders keep their permits, so after a reduction new ones are granted only when enough have been released.
+    Current holders keep their permits. After a reduction, waiters get no permits until the number in use has dropped
+    far enough.
     """
 
     name: Name

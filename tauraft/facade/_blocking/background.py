@@ -1,8 +1,9 @@
 # Generated from tauraft.facade.background by `python -m tauraft.twin`; change that file, not this one.
 """Starts and stops the background work of one cluster object (``tauraft.handle.BackgroundWork``).
 
-Any thread, and a signal handler, may start or close the cluster object or ask for background work. So this module takes
-no lock: each step is claimed with one atomic ``dict.setdefault``, and runs at most once for each start.
+Any thread, and a signal handler, may start or close the cluster object or ask for background work. A lock could
+deadlock in a signal handler, so this module uses none. Instead, a caller claims each step, such as starting one piece
+of work, with an atomic ``dict.setdefault``. Each step thus runs at most once per start of the cluster object.
 
 The sync version, ``tauraft/facade/_blocking/background.py``, is generated from this file.
 """
@@ -23,15 +24,16 @@ logger: Final = get_logger("tauraft.background")
 
 
 class Background:
-    """The background work of one cluster object, with one instance for each class."""
+    """Manages the background work of one cluster object, with one instance of each ``BackgroundWork`` class."""
 
     def __init__(self) -> None:
         self._instances: dict[type[Any], Any] = {}
-        self._claims: dict[tuple[type[Any], str], object] = {}  # the steps that were taken since the last start
+        # The (work class, step) pairs that were claimed since the last start.
+        self._claims: dict[tuple[type[Any], str], object] = {}
         self._phase: Literal["new", "running", "closing"] = "new"
 
     def get(self, kind: type[W], holder: Holder, *, create: bool) -> W | None:
-        """Return the instance of ``kind``. A new one is started at once if the cluster object is running."""
+        """Return the instance of the class ``kind``. A new instance starts at once if the cluster object is running."""
         if not (isinstance(kind, type) and issubclass(kind, BackgroundWork)):
             raise TypeError(f"expected a subclass of tauraft.handle.BackgroundWork, got {kind!r}")
         work: W | None = self._instances.get(kind)
@@ -43,7 +45,7 @@ class Background:
             try:
                 work.tasks.soon(work.on_start)
             except BaseException:
-                # Forget it, so that the next call tries again with a new instance.
+                # Discard the instance that failed to start, so that the next call creates a new one.
                 self._stop(work)
                 del self._instances[kind]
                 self._claims.pop((kind, "start"), None)
@@ -52,13 +54,13 @@ class Background:
         return work
 
     def reset(self) -> None:
-        """Prepare for another start of a cluster object that was closed, or that has stopped by itself."""
+        """Prepare to restart a cluster object that was closed, or that stopped because of an error."""
         self.drain()
         self.stop()
         self._claims, self._phase = {}, "new"
 
     def start(self) -> None:
-        """Start all work in the order in which it was added. The first exception ends the start."""
+        """Start all background work in the order in which it was added. Stop at the first exception, and raise it."""
         if self._phase == "new":
             self._phase = "running"
         for work in list(self._instances.values()):
@@ -92,7 +94,8 @@ class Background:
             return False
         if work.tasks.is_closed:
             work.tasks = Tasks()
-        # Checked last: either a concurrent close sees the claim and stops the new tasks, or this sees the close.
+        # Check the phase last. Then a concurrent close either sees the claim and stops the new tasks, or has already
+        # changed the phase.
         return self._phase == "running"
 
     def _stop(self, work: BackgroundWork) -> None:
@@ -105,16 +108,19 @@ class Background:
         return self._claims.setdefault((type(work), step), mine) is mine
 
     def _started(self) -> list[BackgroundWork]:
-        """Return the work whose start was attempted, newest first, because it may depend on older work."""
+        """Return the background work that was started or failed to start, newest first.
+
+        Work is stopped in this order, because newer work may depend on older work.
+        """
         return [work for kind, work in list(self._instances.items())[::-1] if (kind, "start") in self._claims]
 
 
 def _call_logged(hook: Callable[[], None]) -> None:
-    """Call a hook. Its failure must not keep the cluster object, or other work, from closing."""
+    """Call a hook and log any exception, so that a failure cannot prevent the cluster object from closing."""
     try:
         with AsException():
             hook()
     except errors.Shutdown:
-        pass  # the cluster object has stopped by itself, or this is its copy in a forked child
+        pass  # the cluster object has already stopped, or this is a forked child
     except Exception:
         logger.exception("%s failed", getattr(hook, "__qualname__", hook))

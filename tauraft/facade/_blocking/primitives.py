@@ -60,7 +60,8 @@ C = TypeVar("C")
 W = TypeVar("W", bound=BackgroundWork)
 
 MAX_BARRIER_S = 30.0
-CUT_OFF_S: Final = 2.0  # how long a close waits for work that ran out of time and was told to stop
+# After a close has told overdue work to stop, it waits this long for the work to end.
+CUT_OFF_S: Final = 2.0
 
 
 class Session:
@@ -94,7 +95,7 @@ class Session:
 
 
 class Past:
-    """The cluster at an earlier moment, as returned by ``cluster.as_of(...)``. It can be queried any number of times."""
+    """A view of the cluster at an earlier moment, as returned by ``cluster.as_of(...)``. It can be reused."""
 
     def __init__(self, cluster: Primitives, at: datetime | int) -> None:
         self._cluster = cluster
@@ -151,7 +152,7 @@ class Primitives(With):
         can also start an object that its parent had started, without affecting the parent.
         """
         if self._caller.is_forked:
-            self.close()  # this process's copy
+            self.close()  # close only the forked child's copy of this object
         self._begin_anew()
         self._caller.start(check_patience(timeout))
         try:
@@ -174,8 +175,8 @@ class Primitives(With):
 
         The object first stops accepting new work. Work in other tasks and threads then gets ``timeout`` seconds to
         finish, by default 5. That covers cron functions, claimed queue items, and ``with`` blocks that hold a lock,
-        leadership or partition. After that, their ``lost`` signals are set, and the cluster can grant what they held to
-        other clients.
+        leadership or partition. When that time is up, the ``lost`` signal of any unfinished work is set, and the
+        cluster can grant its holds to other clients.
         """
         wait_timeout = check_patience(timeout)
         has_ended = False
@@ -215,7 +216,7 @@ class Primitives(With):
         if is_told_to_end:
             raise SystemExit(0)
 
-    # ---- what handles are made of ----
+    # ---- building blocks for handles ----
 
     def submit(
         self, command: Command[R], *, timeout: float | timedelta | None = None, reminder: Reminder | None = None
@@ -223,7 +224,7 @@ class Primitives(With):
         """Run ``command`` exactly once and return its answer.
 
         A command that waits, for example for a lock, waits forever by default. After ``timeout`` it raises
-        ``WaitTimeout`` and holds nothing. ``reminder`` says what to log if the wait takes long.
+        ``WaitTimeout`` and has acquired nothing. ``reminder`` says what to log if the wait takes long.
 
         Any other command raises ``Unavailable`` after ``timeout``, which defaults to the cluster object's ``timeout``
         option. The error's ``outcome`` says whether the command may have taken effect.
@@ -286,7 +287,7 @@ class Primitives(With):
     def whoami(self) -> Owner:
         """Return this process's identity, as other clients see it in a lock's holder or waiters.
 
-        Its ``peer_id`` is that of the connected replica. This is for the authors of handles.
+        Its ``peer_id`` is that of the connected replica. This method is for the authors of handles.
         """
         return self._caller.whoami()
 
@@ -405,18 +406,20 @@ class Primitives(With):
     ) -> tauraft.Lock | tauraft.HoldDecorator:
         """Return the distributed lock with this name. Use it as ``with cluster.lock("x") as hold``.
 
-        It can also decorate a function. ``name`` may then be a function that computes the name for each call, from all
-        of its arguments or from some of them by name: ``@cluster.lock(lambda user: f"user/{user}")``.
+        It can also decorate a function. ``name`` may then be a function that computes the name for each call. That
+        function takes either all of the call's arguments, or some of them by name:
+        ``@cluster.lock(lambda user: f"user/{user}")``.
 
         - ``timeout`` is how long ``with`` waits, and the default for ``acquire``. None waits forever.
-        - ``ttl`` makes the hold a lease of so many seconds. By default it lasts as long as the session.
-        - ``renew`` renews that lease automatically. With False, the lease expires.
-        - ``lock_delay`` keeps the lock unavailable for so many seconds after a hold was lost.
+        - ``ttl`` makes the hold expire after this many seconds, unless it is renewed. By default the hold lasts as long
+          as the session.
+        - ``renew`` renews a hold with a ``ttl`` automatically. With False, the hold expires.
+        - ``lock_delay`` keeps the lock unavailable for this many seconds after a hold was lost.
         - ``reentrant`` lets the same ``task``, ``thread`` or ``session`` acquire the lock again without blocking.
         - ``priority`` orders the waiters, highest first. Equal priorities are served in order of arrival.
         - ``reason`` is shown to waiters and in SQL.
-        - ``on_loss`` says what happens to a block in an event loop when its hold is lost: ``cancel`` cancels the body,
-          and ``signal`` only sets ``hold.lost``.
+        - ``on_loss`` says what happens to an block when its hold is lost: ``cancel`` cancels the block, and
+          ``signal`` only sets ``hold.lost``.
         """
         make = partial(
             tauraft.Lock,
@@ -438,7 +441,7 @@ class Primitives(With):
 
     @property
     def schedules(self) -> tauraft.Schedules:
-        """The cluster's cron jobs, and the history of their ticks."""
+        """The cluster's cron jobs, and the history of their runs."""
         return tauraft.Schedules(self)
 
     def cron(
@@ -459,22 +462,23 @@ class Primitives(With):
         gap: tauraft.types.Gap = "run_after",
         repeat: tauraft.types.Repeat = "first",
     ) -> Callable[[F], F]:
-        """Return a decorator that runs a function on a schedule, once for each tick in the whole cluster.
+        """Return a decorator that runs a function on a schedule. Each scheduled run (*tick*) goes to one process.
 
             @cluster.cron("*/5 * * * *", name="cleanup")
             def cleanup(tick): ...
 
-        It can be used before or after the start, and returns the function unchanged. The function takes one ``Tick``. A
-        plain function runs on a worker thread. In an event loop, a coroutine function runs as a task.
+        The decorator can be used before or after the cluster object has started, and returns the function unchanged.
+        The function takes one ``Tick``. A plain function runs on a worker thread. In an event loop, a coroutine
+        function runs as a task.
 
         If the function calls ``sys.exit()``, or raises another ``BaseException`` such as a stray ``CancelledError``,
         the run fails as after any exception and the process continues. Ctrl-C and the exceptions of signal handlers
         still reach the application.
 
         - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or
-          ``@every 30s``, a ``timedelta`` as an interval, or a single moment. None uses the schedule that
-          ``schedules.put(name, ...)`` declared. A wrong spec raises ``InvalidSpec``, whose ``field`` names the wrong
-          part.
+          ``@every 30s``, a ``timedelta`` as an interval, or a ``datetime`` for a single run. None uses the schedule
+          that ``schedules.put(name, ...)`` declared. A wrong spec raises ``InvalidSpec``, whose ``field`` names the
+          wrong part.
         - ``timezone`` is the zone of a cron line. ``gap`` and ``repeat`` say what happens to the times that daylight
           saving skips or repeats.
         - ``run_on`` selects the process: ``leader`` (a process that uses the Raft leader's data directory, or any
@@ -482,10 +486,11 @@ class Primitives(With):
         - ``delivery`` says whether a tick runs again if its process is lost while running it.
         - ``misfire`` says which missed ticks are run late. ``grace`` is how many seconds late a tick may be.
         - ``overlap`` says what happens if the previous tick is still running.
-        - ``retries`` is how often a function that raised is run again. The delay begins at ``backoff`` seconds and
-          doubles each time.
+        - ``retries`` is how many times the function is retried if it raises an exception. The delay begins at
+          ``backoff`` seconds and doubles each time.
         - ``timeout`` is the number of seconds after which a run counts as failed.
-        - ``jitter`` delays each tick by up to so many seconds. The delay does not depend on who runs the tick.
+        - ``jitter`` delays each tick by up to this many seconds. The delay does not depend on which process runs the
+          tick.
         """
         from tauraft_primitives.cron._blocking import Cron
         from tauraft_primitives.cron.messages import Policy
@@ -546,8 +551,9 @@ class Primitives(With):
     ) -> tauraft.Semaphore | tauraft.HoldDecorator:
         """Return the semaphore with this name, which has ``permits`` permits for the whole cluster.
 
-        ``timeout`` is how long ``with`` waits, and the default for ``acquire``. As a decorator, it holds one permit
-        during each call, and ``name`` may be a function, as for ``lock``. Each name then has its own ``permits``.
+        ``timeout`` is how long ``with`` waits, and the default for ``acquire``. Used as a decorator, the semaphore
+        holds one permit during each call, and ``name`` may be a function, as for ``lock``. Each name then has its own
+        ``permits``.
         """
         make = partial(tauraft.Semaphore, self, permits=permits, timeout=timeout)
         return tauraft.HoldDecorator("semaphore", name, make) if callable(name) else make(name)
@@ -610,8 +616,8 @@ class Primitives(With):
         """Return the leader election with this name.
 
         ``min_tenure`` prevents flapping: after this process is elected, no successor is elected for that many seconds,
-        except by ``transfer``. ``on_elected`` is called with the term before ``campaign`` returns. ``on_lost`` is
-        called with the term, on a thread of its own, when the term is lost.
+        except by ``transfer``. ``on_elected(term)`` is called before ``campaign`` returns. ``on_lost(term)`` is called
+        in a separate thread when leadership is lost.
         """
         return tauraft.Election(self, name, min_tenure=min_tenure, on_elected=on_elected, on_lost=on_lost)
 
@@ -629,7 +635,7 @@ class Primitives(With):
         """Return an election that only a process on the Raft leader's node can win.
 
         Use it as ``with cluster.raft_leadership() as term``. The block starts once this process is elected. The
-        term is lost when another node becomes the Raft leader, or when the session is lost.
+        process loses this leadership when another node becomes the Raft leader, or when the session is lost.
 
         If the elected process is disconnected from the cluster, the next process is elected only after the
         disconnected process's session has expired.
@@ -658,16 +664,17 @@ class Primitives(With):
     def fenced(self, token: int) -> tauraft.KV:
         """Return a view of the key-value store whose writes are guarded by the fencing token ``token``.
 
-        A write raises ``NotHolder`` unless the lock or other hold with that token is still held. The token may come
-        from any plugin that issues tokens (``tauraft.fsm.holds.IssuesTokens``).
+        A write raises ``NotHolder`` once the lock or other hold with that token has ended. The token may come from any
+        plugin that issues tokens (``tauraft.fsm.holds.IssuesTokens``).
         """
         from tauraft_primitives.fencing._blocking import Fenced
 
         return tauraft.KV(Fenced(self, token))
 
     def lease(self, ttl: float | timedelta, *, adopt: int | None = None) -> tauraft.Lease:
-        """Acquire a lease that is renewed automatically. Pass ``adopt`` to take over a lease transferred to this
-        session.
+        """Acquire a lease that is renewed automatically.
+
+        To accept a lease that was transferred to this session, pass its id as ``adopt``.
         """
         return tauraft.Lease.grant(self, ttl, adopt)
 
@@ -709,7 +716,9 @@ class Primitives(With):
         return self._ask_sql(query, parameters, None, consistency, timeout)
 
     def as_of(self, time: datetime | None = None, *, revision: int | None = None) -> Past:
-        """Return the cluster as it was at a ``time`` on its wall clock, or after a ``revision``, for SQL queries.
+        """Return a view for SQL queries that shows the cluster as it was at a past ``time`` or ``revision``.
+
+        ``time`` is compared with the cluster's wall clock.
 
             past = cluster.as_of(datetime(2026, 1, 27, 14, 3, tzinfo=UTC))
             past.sql("SELECT * FROM locks")
@@ -781,10 +790,10 @@ class Primitives(With):
 
         - ``under`` selects the keys that begin with these parts, such as a queue's name. ``prefix`` narrows that to the
           keys whose next part starts with this text.
-        - ``limit`` is the most rows on a page. A page has fewer if its rows are large.
+        - ``limit`` is the maximum number of rows on a page. A page has fewer if its rows are large.
         - ``reverse`` returns the last rows first.
         - ``longest`` truncates text and bytes to this length.
-        - ``cursor`` continues after the page that returned it.
+        - ``cursor`` is the cursor of the previous page, after which this page continues.
 
         The connected node answers from its own state, even without a leader. Raises ``Refused`` if there is no such
         table.
@@ -832,12 +841,13 @@ class Primitives(With):
         seconds = check_patience(timeout)
         give_up = None if seconds is None else self.now() + seconds
         while True:
-            # A committed barrier proves that there is a leader now, and the status names it.
+            # If a barrier commits, the cluster has a leader now, and the status will say which member it is.
             left = 60.0 if give_up is None else max(0.001, min(60.0, give_up - self.now()))
             try:
                 self._caller.submit(Barrier(), left)
                 status = status_of(self._caller.call("status", {}, left))
-                # A member that relays its clients may know no leader itself, but its clients are told of one.
+                # A member that relays its clients' requests to another member may not know the leader itself. The
+                # session is still told who leads, so use that.
                 named = self._caller.named_leader()
                 leader = status.leader or next((one for one in status.members if one.peer_id == named), None)
             except errors.Unavailable as error:
