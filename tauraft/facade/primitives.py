@@ -474,6 +474,11 @@ class AsyncPrimitives(AsyncWith):
         the run fails as after any exception and the process continues. Ctrl-C and the exceptions of signal handlers
         still reach the application.
 
+        If daylight saving time skips the scheduled time, ``gap="run_after"`` runs the job right after the clocks
+        change, and ``"skip"`` omits the run. If the scheduled time occurs twice, ``repeat="first"`` runs the job once,
+        and ``"both"`` runs it twice. These options do not affect ``@every`` schedules, or schedules whose minute or
+        hour field starts with ``*``.
+
         - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or
           ``@every 30s``, a ``timedelta`` as an interval, or a ``datetime`` for a single run. None uses the schedule
           that ``schedules.put(name, ...)`` declared. A wrong spec raises ``InvalidSpec``, whose ``field`` names the

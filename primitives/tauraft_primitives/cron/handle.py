@@ -92,6 +92,8 @@ class AsyncTick:
     Pass the fencing ``token`` to any external system that the function writes to. ``scheduled_at`` is when the run was
     due, and ``attempt`` starts at 1. ``lost`` is set when the run should stop because the session was lost, the run
     timed out, or a newer run replaced it.
+
+    If the process uses Django, the thread's database connections are closed after each run of a synchronous function.
     """
 
     def __init__(self, assigned: Assigned, tenure: Tenure) -> None:
@@ -145,6 +147,8 @@ class AsyncSchedules:
         """Create or update a job, and return its state. Idempotent.
 
         The job is run by processes that have a function decorated with ``cluster.cron(None, name=...)``.
+
+        At most 1,000 runs of a job can wait for a process, even with ``overlap="allow"``.
 
         - ``name``: The job's name.
         - ``spec``: A cron expression, a shorthand such as ``@daily`` or ``@every 30s``, a timedelta as an interval, or a

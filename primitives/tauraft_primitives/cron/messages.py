@@ -62,6 +62,13 @@ class TickRow:
     The states OK, FAILED, LOST and SKIPPED are final, and ``reason`` says why the run ended in that state. ``token`` is
     the fencing token of the latest attempt, or 0 if there was none. One SKIPPED row can cover many consecutive runs,
     and ``until`` is then the time of the last one.
+
+    A run is LOST if a later run replaced it, or if ten of its attempts were interrupted by the death of a process. With
+    ``at_most_once``, one such attempt is enough. If a process dies before it starts the function, another process gets
+    the run, and no attempt is counted.
+
+    The ``reason`` of a SKIPPED run is ``misfire``, ``overlap``, ``paused`` or ``deleted``. ``error`` describes the
+    exception of the last attempt.
     """
 
     job: str

@@ -59,6 +59,9 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
 
     In an asynchronous generator that its caller may abandon, pass ``on_loss="signal"``. Otherwise, losing the lock
     cancels the task that started the generator.
+
+    If the lock is lost or released after it was granted but before its block begins, entering the block raises
+    ``LockLost``.
     """
 
     def __init__(

@@ -264,7 +264,10 @@ class AsyncPartitioner:
         return await self.next()
 
     async def info(self) -> PartitionsInfo:
-        """Return the workers, the holder of each partition, and the pending reassignments."""
+        """Return the workers, the holder of each partition, and the pending reassignments.
+
+        A pending reassignment can be dropped if another worker joins before the partition has moved.
+        """
         found = await self._holder.query(AskPartitions(self.name))
         return PartitionsInfo(self.name, (), ()) if found is None else found
 

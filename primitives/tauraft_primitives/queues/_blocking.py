@@ -273,6 +273,8 @@ class Queue:
 
     Putting, claiming and acknowledging an item take O(log n) time. An empty queue takes no space, unless it is paused
     or has its own ``max_attempts``.
+
+    A change of ``max_attempts`` is logged. Methods that need cluster level 3 raise ``InvalidCommand`` at a lower level.
     """
 
     def __init__(self, holder: Holder, name: str, *, max_attempts: int | None = None) -> None:
@@ -352,6 +354,9 @@ class Queue:
         If the cluster has no Raft leader when ``timeout`` expires, the call waits up to 3 s more before it raises
         ``Unavailable``.
 
+        Each new item wakes one waiting worker. If this call is cancelled or times out just as it gets an item, the item
+        goes back into the queue without using up an attempt.
+
         - ``visibility``: Seconds until the item is delivered again, unless the claim is acknowledged or extended.
         - ``timeout``: How many seconds to wait for an item before raising ``QueueEmpty``. None waits forever.
         - ``groups``: Claim only an item that is in one of these groups.
@@ -364,6 +369,9 @@ class Queue:
         self, n: int, *, visibility: float | timedelta = 30, timeout: float | timedelta | None = 0
     ) -> list[Claim]:
         """Claim several items, waiting only for the first.
+
+        A claim is renewed only inside its own ``with`` block, so the later claims can expire while you work on the
+        earlier ones.
 
         - ``n``: The maximum number of items. Fewer are returned if their bodies are large.
         - ``visibility``: Seconds until an item is delivered again, unless its claim is acknowledged or extended.
@@ -389,6 +397,8 @@ class Queue:
 
         The result is false if the item is claimed, finished or unknown, and its ``previous_state`` says which. The id
         of a removed item can be put again at once, despite ``dedupe_for``. This needs cluster level 3.
+
+        If a worker claims the item at the same moment, either the claim or the cancellation succeeds, but never both.
 
         - ``id``: The item's id.
         - ``interrupt``: Cancel a claimed item too. Its claim can no longer be renewed, which sets the worker's ``lost``
