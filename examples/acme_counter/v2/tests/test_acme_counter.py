@@ -1,4 +1,4 @@
-"""It keeps the rules, does what it says, and survives what a cluster survives."""
+"""Checks that the plugin is deterministic, counts correctly, and survives the death of the leader."""
 
 from __future__ import annotations
 

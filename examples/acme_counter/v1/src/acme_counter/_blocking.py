@@ -1,5 +1,9 @@
 # Generated from handle.py by `tauraft twin`; change that file, not this one.
-"""What a caller holds. ``_blocking.py`` is its sync version: ``tauraft twin src/acme_counter/handle.py`` writes it."""
+"""The API that applications use.
+
+Edit ``handle.py``, and then run ``tauraft twin src/acme_counter/handle.py`` to generate its sync version,
+``_blocking.py``.
+"""
 
 from __future__ import annotations
 
@@ -10,21 +14,27 @@ from tauraft.handle import Submitter, Watch, Frame, State, check_name
 
 
 class AcmeCounter:
-    """A number by name, 0 at first. ``cluster``: any Cluster or Client. Made without I/O."""
+    """A named counter that starts at 0.
+
+    ``cluster`` is any Cluster or Client. Creating this object does no I/O.
+    """
 
     def __init__(self, cluster: Submitter, name: str) -> None:
         self.name = check_name(name)
         self._cluster = cluster
 
     def add(self, amount: int = 1, *, timeout: float | None = None) -> int:
-        """Add ``amount`` once, and return the sum. Raises ``Refused`` (``too-large``), nothing changed."""
+        """Add ``amount`` exactly once, and return the new total.
+
+        Raises ``Refused`` with the code ``too-large``, and changes nothing, if the total would be out of range.
+        """
         return self._cluster.submit(Add(self.name, amount), timeout=timeout)
 
     def get(self, *, timeout: float | None = None) -> int:
         return self._cluster.query(Get(self.name), timeout=timeout)
 
     def watch(self) -> Watch[int]:
-        """The sum when the watch is entered (``with``), and then each new one."""
+        """Return a watch that yields the current total when it is entered, and then each new total."""
         return self._cluster.watch(COUNTS, key=self.name, with_state=True).map(_sums)
 
 

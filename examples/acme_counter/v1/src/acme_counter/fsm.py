@@ -1,4 +1,4 @@
-"""What is decided, by every replica alike, in the order of the log."""
+"""The state machine. Every replica runs its handlers for the same commands, in the order of the log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MOST: Final = 2**53
 
 
 class AcmeCounterFSM(FSM, name=FSM_NAME, version=1):
-    """Snapshots, undo, SQL, history and watches come with the tables."""
+    """Stores the counters. tauraft provides snapshots, rollback, SQL, history and watches for each table."""
 
     counts: Table[str, int]
 
@@ -21,7 +21,8 @@ class AcmeCounterFSM(FSM, name=FSM_NAME, version=1):
     def add(self, command: Add, context: Context) -> int:
         total = self.counts.get(command.name, 0) + command.amount
         if abs(total) > MOST:
-            # An answer: nothing has changed. Any other exception is a bug, undone on every replica.
+            # The caller gets this error, and nothing changes. Any other exception counts as a bug, and the command is
+            # rolled back on every replica.
             raise Refused("too-large", f"{command.name} would be {total}; nothing changed")
         self.counts[command.name] = total
         return total

@@ -1,4 +1,8 @@
-"""What a caller holds. ``_blocking.py`` is its sync version: ``tauraft twin src/acme_counter/handle.py`` writes it."""
+"""The API that applications use.
+
+Edit ``handle.py``, and then run ``tauraft twin src/acme_counter/handle.py`` to generate its sync version,
+``_blocking.py``.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +13,27 @@ from tauraft.handle import AsyncSubmitter, AsyncWatch, Frame, State, check_name
 
 
 class AsyncAcmeCounter:
-    """A number by name, 0 at first. ``cluster``: any AsyncCluster or AsyncClient. Made without I/O."""
+    """A named counter that starts at 0.
+
+    ``cluster`` is any AsyncCluster or AsyncClient. Creating this object does no I/O.
+    """
 
     def __init__(self, cluster: AsyncSubmitter, name: str) -> None:
         self.name = check_name(name)
         self._cluster = cluster
 
     async def add(self, amount: int = 1, *, timeout: float | None = None) -> int:
-        """Add ``amount`` once, and return the sum. Raises ``Refused`` (``too-large``), nothing changed."""
+        """Add ``amount`` exactly once, and return the new total.
+
+        Raises ``Refused`` with the code ``too-large``, and changes nothing, if the total would be out of range.
+        """
         return await self._cluster.submit(Add(self.name, amount), timeout=timeout)
 
     async def get(self, *, timeout: float | None = None) -> int:
         return await self._cluster.query(Get(self.name), timeout=timeout)
 
     def watch(self) -> AsyncWatch[int]:
-        """The sum when the watch is entered (``async with``), and then each new one."""
+        """Return a watch that yields the current total when it is entered, and then each new total."""
         return self._cluster.watch(COUNTS, key=self.name, with_state=True).map(_sums)
 
 

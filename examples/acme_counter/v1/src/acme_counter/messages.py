@@ -1,6 +1,7 @@
-"""What is sent. Data only: whoever only sends these needs no state machine.
+"""The commands and queries. They are plain data, so a client can send them without importing the state machine.
 
-A message's class name is its name on the wire and on disk (``tag=`` keeps it when you rename the class). New fields get defaults.
+A message's class name identifies it on the wire and on disk. If you rename a class, pass its old name as ``tag=``.
+Give every new field a default.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ COUNTS: Final = TableName(FSM_NAME, "counts", str, int)
 
 @dataclass(frozen=True, slots=True)
 class Add(Command[int], fsm=FSM_NAME):
-    """Answered with the sum."""
+    """Adds ``amount`` to a counter. The answer is the new total."""
 
     name: str
     amount: int = 1
@@ -24,6 +25,6 @@ class Add(Command[int], fsm=FSM_NAME):
 
 @dataclass(frozen=True, slots=True)
 class Get(Query[int], fsm=FSM_NAME):
-    """0 where nobody has added anything."""
+    """Reads a counter's total, which is 0 if nothing has been added."""
 
     name: str

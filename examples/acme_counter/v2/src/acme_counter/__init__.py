@@ -1,4 +1,7 @@
-"""A counter that a tauraft cluster keeps: ``AcmeCounter`` for threads, ``AsyncAcmeCounter`` for asyncio and trio."""
+"""Named counters that are replicated by a tauraft cluster.
+
+Use ``AcmeCounter`` from threads, and ``AsyncAcmeCounter`` from asyncio or trio.
+"""
 
 from acme_counter._blocking import AcmeCounter
 from acme_counter.handle import AsyncAcmeCounter

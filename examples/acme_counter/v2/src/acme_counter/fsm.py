@@ -1,6 +1,6 @@
-"""What is decided, by every replica alike, in the order of the log: by version 1 until every voter has this package, then by version 2.
+"""The state machine, in two versions. The cluster runs version 1 until every voter has this package, then version 2.
 
-Version 1 stays as it was: what it did with a command is what the log means.
+Version 1 must not change, because replicas still use it to replay the older log entries.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MOST: Final = 2**53
 
 
 class AcmeCounterFSM(FSM, name=FSM_NAME, version=1):
-    """Snapshots, undo, SQL, history and watches come with the tables."""
+    """Stores the counters. tauraft provides snapshots, rollback, SQL, history and watches for each table."""
 
     counts: Table[str, int]
 
@@ -24,7 +24,8 @@ class AcmeCounterFSM(FSM, name=FSM_NAME, version=1):
     def add(self, command: Add, context: Context) -> int:
         total = self.counts.get(command.name, 0) + command.amount
         if abs(total) > MOST:
-            # An answer: nothing has changed. Any other exception is a bug, undone on every replica.
+            # The caller gets this error, and nothing changes. Any other exception counts as a bug, and the command is
+            # rolled back on every replica.
             raise Refused("too-large", f"{command.name} would be {total}; nothing changed")
         self.counts[command.name] = total
         return total
@@ -40,9 +41,9 @@ class AcmeCounterFSM2(AcmeCounterFSM, version=2):
     additions: Table[str, int]
 
     def upgrade(self, from_version: int, context: Context) -> None:
-        """Runs once, in the entry that activates this version; ``counts`` has its rows already."""
+        """Fill the new table from the existing ``counts``. This runs once, in the entry that activates this version."""
         for name, _ in self.counts.items():
-            self.additions[name] = 1  # at least once, or it would not be there
+            self.additions[name] = 1  # an existing counter was added to at least once
 
     def add(self, command: Add, context: Context) -> int:
         total = super().add(command, context)
