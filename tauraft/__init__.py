@@ -12,9 +12,9 @@
 ``tauraft.fsm`` lets you write your own state machines.
 
 A note for contributors: importing this package is cheap, because libp2p, DuckDB, trio and cryptography are imported
-only when they are needed. A name is imported from its module when it is first used (PEP 562); ``_EXPORTS`` says which
-module has it. ``_exported.pyi`` tells type checkers the same and is generated from it. To export a name, add it to
-``_EXPORTS`` and run ``make fix``.
+only when they are needed. Each public name is imported from its module on first use (PEP 562). ``_EXPORTS`` maps the
+modules to their names, and the stub file ``_exported.pyi`` is generated from it for type checkers. To export a name,
+add it to ``_EXPORTS`` and run ``make fix``.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ _EXPORTS: Final = {
     "tauraft_primitives.semaphores.handle": ("AsyncSemaphore",),
     "tauraft_primitives.semaphores.messages": ("SemaphoreInfo",),
 }
-# Public modules: `tauraft.events` works without an import of its own.
+# These public submodules are imported on first use, so `tauraft.events` works after a plain `import tauraft`.
 _MODULES: Final = ("commands", "errors", "events", "fencing", "fsm", "handle", "holds", "testing", "types")
 _MODULE_OF: Final = MappingProxyType({name: module for module, names in _EXPORTS.items() for name in names})
 
@@ -147,9 +147,9 @@ _MODULE_OF: Final = MappingProxyType({name: module for module, names in _EXPORTS
 def _whole(module: str) -> Any:
     """Import a module in a way that a signal handler cannot interrupt, and return it.
 
-    A handler that uses the cluster would otherwise see a partly initialized module. Handlers run in the main thread, so
-    the import runs in another thread. The exception is when a tauraft module is already being imported, because the two
-    threads would then deadlock.
+    A signal handler that uses the cluster would otherwise see a partly initialized module. Signal handlers run in the
+    main thread, so the import runs in another thread. If a tauraft module is already being imported, the import stays
+    in the calling thread, because two threads would deadlock.
     """
     found = sys.modules.get(module)
     if found is None and not any(_is_partial(name) for name in list(sys.modules) if name.startswith("tauraft")):
@@ -159,7 +159,7 @@ def _whole(module: str) -> Any:
             importer = threading.Thread(target=importlib.import_module, args=(module,), daemon=True)
             try:
                 importer.start()
-            except RuntimeError:  # the interpreter is ending
+            except RuntimeError:  # the interpreter is shutting down
                 return importlib.import_module(module)
             importer.join()
     return importlib.import_module(module)
@@ -175,7 +175,7 @@ def __getattr__(name: str) -> Any:
 
         try:
             return version("tauraft")
-        except PackageNotFoundError:  # in a frozen program
+        except PackageNotFoundError:  # a frozen program has no package metadata
             return "unknown"
     if name in _MODULES:
         return _whole(f"tauraft.{name}")
@@ -183,7 +183,7 @@ def __getattr__(name: str) -> Any:
     if module is None:
         raise AttributeError(f"module 'tauraft' has no attribute {name!r}")
     value = getattr(_whole(module), name)
-    # Kept, so that the next use is an ordinary look-up.
+    # Cache the name, so that the next access does not call this function.
     globals()[name] = value
     return value
 

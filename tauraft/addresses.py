@@ -68,7 +68,7 @@ def normal(text: str) -> str:
         raise ValueError(f"the port must be a number from 0 to 65535, got {port!r}")
     if kind.startswith("dns"):
         if re.fullmatch(r"\d+(\.\d+){3}", host) and any(int(part) > 255 for part in host.split(".")):
-            # Do not accept it as a host name either, because the lookup would be retried forever.
+            # Do not accept this as a host name either, because its DNS lookup would be retried forever.
             raise ValueError(f"{host!r} is not a valid IPv4 address: each of its numbers must be at most 255")
         if not _HOST.fullmatch(host):
             raise ValueError(f"{host!r} is not a valid host name")
@@ -100,7 +100,7 @@ def split_address(address: str) -> tuple[str, str | None]:
     For example, ``/ip4/10.0.0.1/tcp/4001/p2p/12D3...`` becomes (``/ip4/10.0.0.1/tcp/4001``, ``12D3...``).
     """
     place, found, peer_id = address.rpartition("/p2p/")
-    if not found or "/" in peer_id:  # a peer id in the middle is that of a relay
+    if not found or "/" in peer_id:  # a peer id in the middle of an address belongs to a relay
         return address, None
     return place, peer_id
 
@@ -133,7 +133,10 @@ def meant_address(text: str) -> str:
 
 
 def meant_peer(text: str) -> str:
-    """Convert user input to the multiaddr of a peer. Raises ``ValueError`` also for a wildcard host or port 0."""
+    """Convert user input to the multiaddr of a peer.
+
+    Raises ``ValueError`` if the input is invalid, or has a wildcard host (such as ``0.0.0.0``) or port 0.
+    """
     address = meant_address(text)
     if is_wildcard(address) or address.split("/")[4] == "0":
         raise ValueError(
@@ -168,7 +171,7 @@ def end_point(address: str) -> tuple[str, int]:
 
 
 def _host(address: str) -> str | None:
-    """Return the host of a multiaddr, or None if the address has a form that only its own transport understands."""
+    """Return the host of a multiaddr, or None if the address has a form that tauraft does not parse."""
     parts = address.split("/")
     return parts[2] if len(parts) >= 5 and parts[1] in _KINDS else None
 
@@ -196,9 +199,9 @@ def reachable(listening: Sequence[str], interfaces: Callable[[], Iterable[str]])
 def as_seen(told: Sequence[str], remote_ip: str | None) -> tuple[str, ...]:
     """Correct the addresses that a peer advertised (``told``), given that its connection came from ``remote_ip``.
 
-    The result begins with ``remote_ip`` combined with the advertised ports, because NAT, containers or multiple
-    networks may make the advertised addresses unreachable from here. Loopback addresses are dropped unless the peer is
-    on this host.
+    The result begins with ``remote_ip`` combined with the advertised ports. Those addresses come first because NAT,
+    containers or multiple networks may make the advertised ones unreachable from here. Loopback addresses are dropped
+    unless the peer is on this host.
     """
     if remote_ip is None:
         return tuple(told)

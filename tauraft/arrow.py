@@ -55,7 +55,7 @@ def table_of(columns: Sequence[str], types: Sequence[str], rows: Sequence[Sequen
         raise ModuleNotFoundError(
             "an Arrow table needs pyarrow, which is not installed: pip install 'tauraft[arrow]'", name="pyarrow"
         ) from error
-    kinds = types or [""] * len(columns)  # nodes of older releases do not send the types
+    kinds = types or [""] * len(columns)  # nodes with an older tauraft version do not send the types
     arrays = [
         _array(pyarrow, kind, [row[place] for row in rows])
         for place, kind in zip(range(len(columns)), kinds, strict=True)
@@ -90,6 +90,6 @@ def _map(pa: Any, values: list[Any]) -> Any:
     items = [item for value in values if value is not None for item in value.items()]
     keys, held = pa.array([key for key, _ in items]), pa.array([value for _, value in items])
     if not items:
-        keys = pa.array([], pa.string())  # a map must have some type of keys
+        keys = pa.array([], pa.string())  # Arrow requires a key type, even for an empty map
     pairs = [None if value is None else list(value.items()) for value in values]
     return pa.array(pairs, pa.map_(keys.type, held.type))

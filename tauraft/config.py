@@ -7,9 +7,9 @@ An option is taken from the first of these sources that sets it: the constructor
 invalid value raises ``InvalidOption`` (or ``InvalidNamespace``), which names the option and its source. These functions
 do no I/O apart from reading ``tauraft.toml``, the environment and a key file.
 
-``tauraft.user_input`` converts strings from the environment and the file to the option's type. An empty variable counts as
-unset, unless an empty value is valid for its option. Unknown ``TAURAFT_*`` variables and unknown entries in the file
-are rejected, so that a mistyped option is not silently ignored.
+``tauraft.user_input`` converts strings from the environment and the file to the option's type. An empty variable counts
+as unset, except for the few options that accept an empty value. Unknown ``TAURAFT_*`` variables and unknown entries in
+the file are rejected, so that a mistyped option is not silently ignored.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class ClusterOptions:
         return PRESETS[self.preset]
 
     def node(self) -> NodeOptions:
-        """Return the options for the node that a ``Cluster`` creates when it does not share one."""
+        """Return the options for the ``Cluster``'s own node, which it creates when it was not given a ``Node``."""
         shared = {field.name: getattr(self, field.name) for field in fields(NodeOptions)}
         return NodeOptions(**{**shared, "data_dir": self.data_dir or ""})
 
@@ -135,7 +135,7 @@ class NodeOptions:
 
     @property
     def is_on_mesh(self) -> bool:
-        """Whether the node runs on a py-libp2p host, which is the application's or its own."""
+        """Whether the node runs on a py-libp2p host, either the application's or one that tauraft starts."""
         return self.host is not None or bool(self.libp2p)
 
     def __repr__(self) -> str:
@@ -269,14 +269,14 @@ def check_credentials(options: ClusterOptions | NodeOptions, option: str, addres
 
 
 def _check_network(options: ClusterOptions | NodeOptions) -> None:
-    """Validate the network options against each other.
+    """Check that the network options are consistent with each other.
 
     A node without credentials may listen only on loopback (SAFETY 33). A node that searches for peers on other hosts
     should listen on an address that those hosts can reach.
     """
     option, listen = ("libp2p", options.libp2p) if options.libp2p else ("listen", options.listen)
     check_credentials(options, option, listen)
-    # The addresses of an application's host are known only when the node starts, and are checked then.
+    # If the application passes its own libp2p host, the addresses are only known, and checked, when the node starts.
     if options.host is None and all(map(is_loopback, listen)):
         remedy = f'set {option}=["0.0.0.0:4001"], or another address and port of this machine'
         for way in filter(leads_elsewhere, options.discovery):
@@ -286,8 +286,7 @@ def _check_network(options: ClusterOptions | NodeOptions) -> None:
                 option=option,
             )
         elsewhere = [plain(address) for address in options.peers if not is_loopback(address)]
-        # This is only a warning, because the peers may be gone permanently, and the list may contain this host's own
-        # addresses.
+        # This is only a warning, because those peers may be gone permanently, or may be this machine's own addresses.
         if elsewhere:
             _log.warning(
                 "peers= includes %s, but this node listens only on loopback, so other hosts cannot reach it; %s",
@@ -323,7 +322,7 @@ def client_options(namespace: object, given: Mapping[str, Any]) -> ClientOptions
 def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
     names = {field.name for field in fields(kind)} - {"namespace"}
     every = {field.name for field in fields(ClusterOptions)} | {field.name for field in fields(ClientOptions)}
-    every -= {"host", "host_discovery"}  # these are objects, which only an argument can pass
+    every -= {"host", "host_discovery"}  # these options are objects, so they can only be passed as arguments
     of_file: dict[str, tuple[str, Any]] = {}
     for name, value in _of_file().items():
         if name not in every:
@@ -350,7 +349,7 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
             of_environment[name] = (variable, _Text(text))
     found: dict[str, tuple[str, Any]] = {}
     for source in (of_file, of_environment, {name: (name, value) for name, value in given.items()}):
-        # A key or key file from this source overrides both options from the sources of lower priority.
+        # If this source sets encryption_key or key_file, ignore both options in all sources of lower priority.
         if _KEYS & source.keys():
             found = {name: said for name, said in found.items() if name not in _KEYS}
         found |= source
@@ -364,7 +363,7 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
     if checked.get("encryption_key", ()) is None:
         checked["encryption_key"] = ()
     if checked.get("host") is not None and "discovery" in names:
-        checked.setdefault("discovery", ())  # the host's peers take the place of the nodes on this machine
+        checked.setdefault("discovery", ())  # search among the libp2p host's peers instead of this machine's nodes
     if checked.get("host_discovery") is not None and checked.get("host") is None:
         raise InvalidOption("host_discovery= needs host=; pass your libp2p host as host=", option="host_discovery")
     return checked
@@ -471,7 +470,8 @@ def _path(where: str, value: Any) -> str:
             raise _refuse(
                 where, f"cannot expand {meant_path!r} because the home directory is unknown; use an absolute path"
             )
-    # An earlier release used the path exactly as it was typed. Keep using that path if only it exists.
+    # An earlier tauraft version used the path exactly as it was typed. If that path exists and the cleaned-up path does
+    # not, keep using it.
     return text if meant_path != text and os.path.exists(text) and not os.path.exists(meant_path) else meant_path
 
 
@@ -579,7 +579,7 @@ def _libp2p(where: str, value: Any) -> tuple[str, ...]:
 def _of_libp2p(where: str, value: Any) -> Any:
     """Accept an option whose value is a py-libp2p object, without checking its type.
 
-    ``tauraft.mesh.options`` checks it later, because that requires importing the library.
+    ``tauraft.mesh.options`` checks the type later, because the check has to import py-libp2p.
     """
     _require_libp2p(where)
     return value

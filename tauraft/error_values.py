@@ -3,10 +3,12 @@
 Unlike messages and rows, errors have no declared fields, so each value carries its own type: None, bools, numbers,
 text and bytes stand for themselves, and everything else is a list that begins with a tag.
 
-Nothing is unpickled or imported. An enum, dataclass or named tuple is rebuilt only if the receiver has already loaded
-its class, and no constructor of a dataclass runs. Otherwise the receiver gets the enum's value, a dict or a tuple.
+Nothing is unpickled or imported, and no constructor of a dataclass runs. An enum, dataclass or named tuple is rebuilt
+only if the receiver has already loaded its class. If the class is not loaded, the receiver gets the enum's value, a
+dict or a tuple instead.
 
-``errors`` imports this module on first use, which keeps ``decimal`` and ``uuid`` out of the start of a process.
+``tauraft.errors`` imports this module on first use, so that a process starts without importing ``decimal`` and
+``uuid``.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from uuid import UUID
 from zlib import crc32
 
 MAX_DEPTH: Final = 16
-MAX_ITEMS: Final = 10_000  # per attribute; also ends values that contain themselves
+MAX_ITEMS: Final = 10_000  # per attribute; this also stops the packing of a value that contains itself
 
 # Types that are sent as text. ``datetime`` is a subclass of ``date``, so it comes first.
 _AS_TEXT: Final[dict[str, tuple[type, Callable[[Any], str], Callable[[str], Any]]]] = {
@@ -30,7 +32,7 @@ _AS_TEXT: Final[dict[str, tuple[type, Callable[[Any], str], Callable[[str], Any]
     "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
     "date": (date, date.isoformat, date.fromisoformat),
     "time": (time, time.isoformat, time.fromisoformat),
-    "int": (int, hex, lambda text: int(text, 16)),  # only those beyond 64 bits
+    "int": (int, hex, lambda text: int(text, 16)),  # only for integers beyond 64 bits
 }
 _COLLECTIONS: Final[dict[str, type]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 _found: dict[tuple[str, bytes], type] = {}
@@ -115,9 +117,9 @@ def origin_of(kind: type) -> bytes:
 def best_match(candidates: list[type], origin: bytes) -> type | None:
     """Choose which of several classes with the same name a received value belongs to.
 
-    Prefer the newest class that has the same module and qualified name as the sender's class. If there is none, accept
-    a class only if all candidates have one module and qualified name. That covers a class that has moved, or whose
-    module is ``__main__`` on one side.
+    Prefer the newest class that has the same module and qualified name as the sender's class. If there is none, the
+    class may have moved, or its module may be ``__main__`` on one side. In that case, choose a candidate only if the
+    choice is unambiguous: all candidates must have the same module and qualified name.
     """
     newest = {origin_of(kind): kind for kind in candidates}
     return newest.get(origin, candidates[-1] if len(newest) == 1 else None)
@@ -126,7 +128,7 @@ def best_match(candidates: list[type], origin: bytes) -> type | None:
 def _enum(kind: type | None, value: Any) -> Any:
     try:
         return value if kind is None else kind(value)
-    except ValueError:  # a member that this process does not know yet
+    except ValueError:  # an enum member that this process does not know yet
         return value
 
 
@@ -145,7 +147,8 @@ def _loaded_class(base: type, name: str, origin: bytes) -> type | None:
     kind = _found.get((name, origin))
     if kind is None:
         kind = best_match([kind for kind in _subclasses(base) if kind.__name__ == name], origin)
-        # The search takes milliseconds. A class inside a function is not cached, because it may be defined again.
+        # Cache the result, because the search takes milliseconds. A class that is defined inside a function is not
+        # cached, because it may be defined again.
         if kind is not None and origin_of(kind) == origin and "<locals>" not in kind.__qualname__:
             _found[name, origin] = kind
     return kind if kind is not None and issubclass(kind, base) else None

@@ -31,7 +31,7 @@ _BY_NAME: dict[str, list[type]] = {}  # the classes that other modules define, i
 _IS_REFUSED = "is_refused"
 _DETAILS = ".details"  # not an identifier, so no attribute has this name
 _SENT_TEXT = "_sent_text"
-_LONGEST_TEXT = 10_000  # the characters kept of the code and the message when an error is too large
+_LONGEST_TEXT = 10_000  # when an error is too large, its code and message are cut to this many characters
 
 
 class TauraftError(Exception):
@@ -44,7 +44,7 @@ class TauraftError(Exception):
     code: str = "tauraft-error"
     outcome: Outcome = "not-applied"
     retry_after: float | None = None
-    wire_attributes: ClassVar[tuple[str, ...]] = ()  # the attributes that every release sends and reads
+    wire_attributes: ClassVar[tuple[str, ...]] = ()  # the attributes that every tauraft version sends and reads
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -139,7 +139,7 @@ class _Coded(Refused):
 
 
 class InvalidCommand(_Coded):
-    """The command is unknown, cannot be decoded, or would have to wait inside a transaction."""
+    """The command is unknown or cannot be decoded, or it is part of a transaction and would have to wait."""
 
 
 class CompareFailed(_Coded):
@@ -157,7 +157,7 @@ class Compacted(_Coded):
 
 
 class NotHolder(_Coded):
-    """The caller does not hold the lock or the leadership that the command requires, or no longer does."""
+    """The command requires a lock or an election's leadership that the caller does not hold, or has lost."""
 
 
 class StaleToken(NotHolder):
@@ -191,15 +191,18 @@ class Deadlock(_Coded):
 
 
 class NoCandidate(_Coded):
-    """The session that should become the election's leader is not a candidate, so the leader is unchanged."""
+    """An election's leadership cannot be transferred, because the chosen session is not a candidate.
+
+    The election's leader is unchanged.
+    """
 
 
 class MemberExists(_Coded):
-    """Another member of the group has that id."""
+    """The group already has a member with the requested id."""
 
 
 class BrokenBarrier(_Coded):
-    """A party will not arrive at the barrier.
+    """The barrier is broken, because one of its parties will never arrive.
 
     ``who`` is the party that lost its session or gave up. It is None after ``abort()`` or ``reset()``.
     """
@@ -337,8 +340,9 @@ def to_wire(error: TauraftError) -> tuple[str, str, str, dict[str, Any]]:
     """Return the code, message, outcome and ``wire_attributes`` of an error."""
     attributes = {name: getattr(error, name) for name in error.wire_attributes}
     kind = _BY_CODE.get(error.code, Refused)
-    # A plugin may refuse with the code of one of our errors that is not a ``Refused``. Only this module's classes are
-    # considered, because all replicas must write the same bytes.
+    # A plugin may raise ``Refused`` with the same code as a built-in error of another class. Mark such an error, so
+    # that the receiver rebuilds it as a ``Refused``. Only this module's classes are considered, because all replicas
+    # must write the same bytes.
     if isinstance(error, Refused) and not issubclass(kind, Refused) and kind.__module__ == __name__:
         attributes[_IS_REFUSED] = True
     return error.code, str(error), error.outcome, attributes
@@ -394,7 +398,7 @@ def decode(data: bytes) -> TauraftError:
         code, message, outcome, attributes = msgpack.unpackb(data, strict_map_key=True, max_ext_len=0)
         return from_wire(code, message, outcome, attributes)
     except (AttributeError, TypeError, msgpack.UnpackException) as error:
-        raise ValueError(f"not an encoded error: {error}") from error
+        raise ValueError(f"these bytes are not an encoded tauraft error: {error}") from error
 
 
 def without_details(data: bytes) -> bytes:
@@ -421,7 +425,8 @@ def _plain(value: Any) -> Any:
     return None if fields is None else {name: _plain(getattr(value, name)) for name in fields}
 
 
-# Details: [[[class name, origin, definition number], ...], the nearest class of this module, {attribute: packed value}]
+# The details of an error are a list of three items: its classes outside this module, each as [name, origin, definition
+# number]; its nearest base class in this module; and a map from attribute names to packed values.
 
 
 def _add_details(packed: bytes, error: TauraftError) -> bytes:
@@ -445,7 +450,7 @@ def _add_details(packed: bytes, error: TauraftError) -> bytes:
             data = msgpack.packb(pack_value(value), unicode_errors="surrogatepass")
         except MemoryError:
             raise
-        except Exception:  # packing runs the value's own code
+        except Exception:  # packing may run the value's own code, which can raise anything
             data = b""
         overhead = 4 * len(name) + 12  # the name, and the headers of the name and the value
         if not data or len(data) + overhead > room:
@@ -551,7 +556,7 @@ def _set(error: TauraftError, name: str, value: Any) -> None:
 def _has_text(error: TauraftError, text: str) -> bool:
     try:
         return str(error) == text
-    except Exception:  # its ``__str__`` needs an attribute that did not arrive
+    except Exception:  # the error's ``__str__`` needs an attribute that was not sent
         return False
 
 

@@ -1,4 +1,4 @@
-"""Fencing tokens: protect a resource from a former lock holder by rejecting tokens lower than the greatest seen.
+"""Protects a resource from a former lock holder, by rejecting fencing tokens below the greatest one seen.
 
 A paused process may resume after its lock has passed to another, and write before it notices. Nothing in that process
 can prevent this (SAFETY 17), but the resource can. The new holder's token is greater, so once the resource has seen it,
@@ -111,13 +111,16 @@ def _admit(resource: str, token: str) -> str:
 
 
 POSTGRES: Final = FencingSQL(_CREATE, _admit("%(resource)s", "%(token)s"), "%({})s")
-"""For psycopg: parameters are named ``%(name)s``. The row's lock makes a second writer wait for the first one's commit."""
+"""The statements for psycopg, whose placeholders look like ``%(name)s``.
+
+``admit`` locks the resource's row, so a second writer waits until the first one commits.
+"""
 
 DUCKDB: Final = FencingSQL(_CREATE, _admit("$resource", "$token"), "${}")
-"""For duckdb: parameters are named ``$name``."""
+"""The statements for DuckDB, whose placeholders look like ``$name``."""
 
 SQLITE: Final = FencingSQL(_CREATE, _admit(":resource", ":token"), ":{}")
-"""For sqlite3, from SQLite 3.35 on: parameters are named ``:name``."""
+"""The statements for ``sqlite3`` with SQLite 3.35 or later, whose placeholders look like ``:name``."""
 
 # Neither MySQL nor MariaDB has ``ON CONFLICT ... WHERE``. ``FOR UPDATE`` reads the latest committed row. A plain SELECT
 # would read the transaction's snapshot and could accept a stale token.
@@ -130,12 +133,15 @@ MYSQL: Final = FencingSQL(
     "ON DUPLICATE KEY UPDATE greatest = GREATEST(greatest, %(token)s)",
     "",
 )
-"""For MySQL and MariaDB, with PyMySQL, mysqlclient and others whose parameters are named ``%(name)s``. Run ``remember`` before ``admit``."""
+"""The statements for MySQL and MariaDB. Run ``remember`` before ``admit``.
+
+They suit PyMySQL, mysqlclient and other drivers whose placeholders look like ``%(name)s``.
+"""
 
 
 def _number(token: int) -> int:
     if type(token) is not int:
-        raise TypeError(f"token must be int, not {type(token).__name__}")
+        raise TypeError(f"token must be an int, got {type(token).__name__}")
     if token < 0:
         raise InvalidArgument(f"a fencing token must not be negative, got {token}", option="token")
     return token

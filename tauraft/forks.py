@@ -2,8 +2,8 @@
 
 A child inherits copies of its parent's locks, sockets and engine, but not the engine thread. Each module that owns such
 a resource registers a callback here that discards the copy. Python runs the callbacks after ``os.fork`` and everything
-built on it. A C program that forks by itself, as uWSGI does, does not notify Python. In that case the callbacks run at
-the first use of tauraft, which notices that the process id has changed.
+built on it. A C program that forks by itself, as uWSGI does, does not notify Python. In that case, the callbacks run
+when the child first uses tauraft, which detects the fork by the changed process id.
 """
 
 from __future__ import annotations

@@ -4,9 +4,10 @@ A handle wraps a cluster or client object (an ``AsyncSubmitter``), through which
 runs background work. If it awaits only what this module and ``tauraft.holds`` offer, it works in any event loop, and
 ``tauraft twin`` can generate its sync version.
 
-A handle that acquires locks or similar *holds* takes an ``AsyncHolder`` instead, and builds on ``tauraft.holds``. Its
-``tenure`` method renews a hold in the background, and marks it as lost before the cluster expires it (SAFETY 2, 17).
-``AsyncBackgroundWork`` is for work that starts and stops with the cluster object.
+A handle that acquires locks or similar *holds* takes an ``AsyncHolder`` instead, and builds on ``tauraft.holds``.
+``AsyncHolder.tenure`` renews a hold in the background. If the renewals fail, it marks the hold as lost before the
+cluster expires the hold (SAFETY 2, 17). ``AsyncBackgroundWork`` is for work that starts and stops with the cluster
+object.
 
 ``submitter.watch(TABLE, low="a/", high="a0")`` follows the rows in a range of keys. It yields a ``Frame`` for each
 command, with the rows that it changed, or a ``State`` with all current rows if changes were missed. ``map`` converts
@@ -101,8 +102,9 @@ class AsyncSubmitter(Protocol):
     async def query(
         self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
     ) -> R:
-        """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
-        old, state.
+        """Run a read-only query.
+
+        With ``consistency="stale"``, the connected replica answers from its local state, which may be out of date.
         """
 
     @overload
@@ -132,7 +134,7 @@ class AsyncSubmitter(Protocol):
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
         """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``.
 
-        None means no bound.
+        If ``low`` or ``high`` is None, the range is open on that side.
 
         The watch yields the changes from the moment it is entered, or all changes after ``since_revision``. With
         ``with_state``, it first yields the current rows as a ``State``. No change is skipped or repeated, even after a
@@ -149,8 +151,9 @@ class Submitter(Protocol):
     def query(
         self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
     ) -> R:
-        """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
-        old, state.
+        """Run a read-only query.
+
+        With ``consistency="stale"``, the connected replica answers from its local state, which may be out of date.
         """
 
     @overload
@@ -178,7 +181,7 @@ class Submitter(Protocol):
     ) -> Watch[Frame[K, V] | State[K, V]]:
         """Watch the rows of ``table``: the row with one ``key``, or those with ``low`` <= key < ``high``.
 
-        None means no bound.
+        If ``low`` or ``high`` is None, the range is open on that side.
 
         The watch yields the changes from the moment it is entered, or all changes after ``since_revision``. With
         ``with_state``, it first yields the current rows as a ``State``. No change is skipped or repeated, even after a
@@ -194,7 +197,10 @@ class Tenure(Protocol):
 
     @property
     def deadline(self) -> float:
-        """When the hold is lost, in seconds of CLOCK_BOOTTIME. It is never later than the cluster's own deadline."""
+        """The time at which this process considers the hold lost, in seconds of CLOCK_BOOTTIME.
+
+        It is never later than the time at which the cluster expires the hold.
+        """
 
     def remaining(self) -> float:
         """Return the seconds until this process must consider the hold lost. Zero or less means that it is lost.
@@ -229,11 +235,11 @@ class Tenure(Protocol):
         """Record that the hold was released. It is no longer renewed, and can no longer be lost."""
 
     def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
-        """Call ``applied`` if the application submits ``command`` directly while this hold is active.
+        """Register a callback for the case that the application itself submits ``command`` while this hold is active.
 
-        This lets a handle learn that the application has ended the hold in a transaction. ``applied`` runs in the
-        submitting thread after the command succeeds, and must neither block nor raise. A later call replaces the
-        callback.
+        For example, the application may release a lock as part of a transaction, and the callback lets the lock's
+        handle notice. ``applied`` runs in the submitting thread after the command succeeds, and must neither block nor
+        raise. Calling this method again replaces the callback.
         """
 
     def lose(self) -> None:
@@ -242,8 +248,8 @@ class Tenure(Protocol):
     def lose_when(self, command: Command[Any]) -> None:
         """Mark the hold as lost as soon as the cluster answers or refuses ``command``.
 
-        ``command`` is submitted now, and should wait in the cluster until the hold is revoked. It is cancelled if the
-        hold is released first.
+        This method submits ``command``, which should be one that blocks in the cluster until the hold is revoked. The
+        command is cancelled if the hold is released first.
         """
 
     def return_by(self, command: Callable[[], Command[A]], returned: Callable[[A, float], object]) -> None:
@@ -254,9 +260,9 @@ class Tenure(Protocol):
         """
 
     def body_begins(self) -> None:
-        """Record that an async ``with`` block, which is cancelled if this hold is lost, has started.
+        """Record that an async ``with`` block has started that will be cancelled if this hold is lost.
 
-        Closing the cluster object waits briefly for the block to end before the hold is released.
+        Closing the cluster object waits briefly for the block to end before it releases the hold.
         """
 
     def body_ended(self) -> None:
@@ -291,12 +297,12 @@ class RaftStanding:
 class Recall:
     """Describes how a client learns that one of its holds is being revoked, and how it responds (SAFETY 46).
 
-    ``listen(known)`` builds a long-polling command. The command waits until this session has a revoked hold whose token
-    is not in ``known``, and returns the tokens of all revoked holds. The client then marks those holds as lost and
-    sends ``give_back``, after which the next waiter gets them.
+    ``listen(known)`` builds a long-polling command. The command waits until the cluster is revoking one of this
+    session's holds whose token is not in ``known``. It then returns the tokens of all holds that are being revoked. The
+    client marks those holds as lost and sends the command ``give_back``, which lets the next waiters acquire them.
 
-    All holds with the same ``listen`` function share one such command. It keeps waiting even after they are released,
-    so declare its class with ``only_listens=True``.
+    All holds with the same ``listen`` function share one long-polling command. That command keeps waiting even after
+    the holds are released, so declare its class with ``only_listens=True``.
     """
 
     token: int
@@ -318,9 +324,10 @@ class _TenureMaker(Protocol):
         """
 
     def place(self) -> tuple[str, bool]:
-        """Return the pair (peer id of the local node, whether this process runs that node).
+        """Return the peer id of the local node, and whether this process runs that node.
 
-        A standby or a local client uses a node that another process runs. The peer id is empty without a local node.
+        The second value is False in a standby or a local client, which use a node in another process. The peer id is
+        empty if there is no local node.
         """
 
     def raft_standing(self) -> RaftStanding:
@@ -343,7 +350,8 @@ class _TenureMaker(Protocol):
     def begin_work(self) -> Work:
         """Record that this process has begun work whose result it will submit.
 
-        A graceful close keeps the session open, up to its timeout, until ``ended()`` is called on the returned object.
+        Call ``ended()`` on the returned object when the work is done. Until then, a graceful close keeps the session
+        open, for at most the timeout of the close.
         """
 
     def submit_soon(self, command: Command[Any]) -> None:
@@ -359,10 +367,10 @@ class Reminder:
     """Describes the log message to write when a command has waited for more than ``after`` seconds.
 
     ``ask(session_id)`` builds a query, for example for the holder of a lock. ``tell`` turns the query's answer into the
-    message, or returns None to log nothing. It runs in a separate thread, and never after the wait has ended.
+    message, or returns None to log nothing. ``tell`` runs in a separate thread, and never after the wait has ended.
 
-    A process sends one such query at a time. Callers that wait for the same resource (``what``) share one message,
-    which includes their number.
+    A process sends one such query at a time. If several callers wait for the same resource (``what``), one message is
+    logged, and it says how many are waiting.
     """
 
     ask: Callable[[int], Query[Any]]
@@ -401,7 +409,8 @@ class _BackgroundWork:
     def on_closing(self) -> None:
         """Stop taking new work. This is called when ``close()`` begins, while commands can still be submitted.
 
-        It must not block, so use ``holder.submit_soon``. Work under ``holder.begin_work()`` then gets time to finish.
+        This method must not block, so submit commands with ``holder.submit_soon``. Afterwards, the close waits for work
+        that was registered with ``holder.begin_work()``.
         """
 
     def on_stop(self) -> None:
@@ -414,13 +423,13 @@ class _BackgroundWork:
 class AsyncBackgroundWork(_BackgroundWork):
     """The base class of work that starts and stops with a cluster object, as the functions of ``cluster.cron`` do.
 
-    ``cluster.background(MyWork)`` returns the one instance that the cluster object has of a subclass. Override
-    ``on_start`` and run long work with ``self.tasks.start(function)``. Closing the cluster object cancels those tasks and
-    waits for them. Threads cannot be cancelled, so in the sync version they must check ``tasks.is_closed``.
+    ``cluster.background(MyWork)`` returns the cluster object's single instance of the subclass ``MyWork``. Override
+    ``on_start`` and run long work with ``self.tasks.start(function)``. Closing the cluster object cancels those tasks
+    and waits for them. Threads cannot be cancelled, so in the sync version they must check ``tasks.is_closed``.
 
     Each hook is called at most once for each start of the cluster object, and each start has new ``tasks``.
-    ``on_closing`` and ``on_stop`` may be called although ``on_start`` has not completed. Their exceptions are logged, and
-    the close goes on. If the interpreter exits without a ``close()``, they are not called.
+    ``on_closing`` and ``on_stop`` may be called even if ``on_start`` has not completed. Their exceptions are logged,
+    and the close goes on. If the interpreter exits without a ``close()``, they are not called.
     """
 
     def __init__(self, holder: AsyncHolder) -> None:
@@ -611,7 +620,7 @@ class _Watch(Generic[R]):
         self._translate = translate
         self._subscription: Subscription | None = None
         self._is_entered = False
-        self._events: deque[R] = deque()  # of the last frame
+        self._events: deque[R] = deque()  # the undelivered events of the last frame
 
     @property
     def is_cut_off(self) -> bool:
@@ -661,7 +670,7 @@ class _Watch(Generic[R]):
 
 
 class AsyncWatch(AsyncWith, _Watch[R]):
-    """A stream of events, made by ``AsyncSubmitter.watch``. It begins when it is entered.
+    """A stream of events that ``AsyncSubmitter.watch`` returns. The stream starts when its ``async with`` is entered.
 
         async with cluster.kv.watch("k") as watch:
             async for event in watch:
@@ -780,13 +789,13 @@ _NOTHING: Final[Any] = object()
 _CUT_OFF: Final = "the watch is cut off from the cluster, so it may be missing changes"
 
 
-# What a caller's own function returns: something to await, or the result at once.
+# The return type of a user's function: an awaitable in async code, and the plain result in sync code.
 AsyncReturned: TypeAlias = Awaitable[T]
 Returned: TypeAlias = Annotated[T, "returned"]
 
 
 class AsyncLossGuard:
-    """Cancels the body of its ``with`` block, and sets ``was_cut``, when one of the holds in ``tenures`` is lost.
+    """Cancels the body of its ``with`` block when one of the holds in ``tenures`` is lost, and then sets ``was_cut``.
 
     A block that moves to another task, as can happen in an async generator, cannot be cancelled.
     """
@@ -827,8 +836,8 @@ class AsyncLossGuard:
 class LossGuard:
     """The sync version of ``AsyncLossGuard``.
 
-    A blocking body cannot be cancelled, so it must call ``hold.check()`` itself. If its session is lost, its calls to
-    the cluster are refused.
+    Sync code cannot be cancelled, so the body of the ``with`` block must call ``hold.check()`` itself. If the session
+    is lost, the cluster calls that the body makes are refused.
     """
 
     was_cut = False
@@ -869,7 +878,10 @@ class AsyncHere:
 
     @staticmethod
     async def raise_if_cancelled() -> None:
-        """Raise the cancellation if this task is already cancelled, so that it sends no command only to withdraw it."""
+        """Raise the cancellation exception if this task is already cancelled.
+
+        This avoids sending a command that would have to be withdrawn at once.
+        """
         await bridge.raise_if_cancelled()
 
 
@@ -899,7 +911,7 @@ def how_long_since(instant: datetime) -> str:
     return f"{seconds} s"
 
 
-# ---- checks at the call ----
+# ---- argument checks ----
 
 
 def as_bytes(value: object, option: str = "value") -> bytes:
@@ -926,7 +938,7 @@ def _seconds(value: object, option: str) -> float:
     except OverflowError:  # an int with hundreds of digits
         seconds = math.inf if value > 0 else -math.inf
     if math.isnan(seconds):
-        raise errors.InvalidTimeout(f"{option} is not a number; nothing was sent", option=option)
+        raise errors.InvalidTimeout(f"{option} must be a number, got NaN; nothing was sent", option=option)
     return seconds
 
 

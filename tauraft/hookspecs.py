@@ -104,7 +104,8 @@ def lazy_attributes(module: str, /, **sources: str) -> Callable[[str], Any]:
 class DiscoveryConfig:
     """The argument of ``tauraft_discoverers``.
 
-    ``wanted`` has the names in ``discovery=``. ``data_dir`` is the node's data directory, or None for a node in memory.
+    ``wanted`` lists the discovery methods that the user passed in ``discovery=``. ``data_dir`` is the node's data
+    directory, or None for a node in memory.
     """
 
     namespace: str
@@ -115,10 +116,10 @@ class DiscoveryConfig:
 
 @dataclass(frozen=True, slots=True)
 class LogStoreConfig:
-    """The argument of ``tauraft_log_store``. ``storage`` is the name in ``storage=``.
+    """The argument of the hook ``tauraft_log_store``. ``storage`` is the value of the ``storage=`` option.
 
-    ``must_exist`` means that ``directory`` had a log before. If it is empty nevertheless, the log was lost, and ``open``
-    must raise ``LogCorrupt`` instead of starting a new one.
+    ``must_exist`` is True if ``directory`` held a log before. If the directory is empty although ``must_exist`` is set,
+    the log was lost. The store's ``open`` must then raise ``LogCorrupt`` instead of starting a new log.
     """
 
     storage: str
@@ -146,7 +147,7 @@ class TransportConfig:
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """A node of this process. ``data_dir`` is None for a node in memory."""
+    """Describes a node of this process to the hooks. ``data_dir`` is None if the node stores its data in memory."""
 
     peer_id: str
     addresses: tuple[str, ...]
@@ -166,8 +167,9 @@ def tauraft_fsms() -> list[type[FSM]]:  # type: ignore[empty-body]
 
 @hookspec
 def tauraft_discoverers(config: DiscoveryConfig) -> list[Discoverer]:  # type: ignore[empty-body]
-    """Return discoverers, which find peers. Each has a ``name`` such as ``acme.dns``, and is used if ``discovery=``
-    names it.
+    """Return the plugin's discoverers, which find peers.
+
+    Each has a ``name`` such as ``acme.dns``, and is used if the ``discovery=`` option lists that name.
 
     Called when a namespace starts, in the engine, where the discoverers also run. The start fails with
     ``InvalidOption`` if no plugin provides a name in ``discovery=``.
@@ -176,11 +178,10 @@ def tauraft_discoverers(config: DiscoveryConfig) -> list[Discoverer]:  # type: i
 
 @hookspec(firstresult=True)
 def tauraft_log_store(config: LogStoreConfig) -> LogStore | None:
-    """Return a namespace's log store if ``config.storage`` is this plugin's name, such as ``acme.rocks``, and None
-    otherwise.
+    """Return the log store for a namespace, or None if ``config.storage`` does not name this plugin's store.
 
-    Called in the engine, and only for names with a dot. The store must pass ``tauraft.testing.check_log_store``. The
-    start fails with ``InvalidOption`` if no plugin provides the name.
+    Called in the engine, and only for names with a dot, such as ``acme.rocks``. The store must pass
+    ``tauraft.testing.check_log_store``. The start fails with ``InvalidOption`` if no plugin provides the name.
     """
 
 
@@ -196,8 +197,9 @@ def tauraft_transport(config: TransportConfig) -> Transport | None:
 
 @hookspec
 def tauraft_authorize(peer: str, namespace: str, action: str, rank: str) -> bool | None:
-    """Decide whether ``peer`` may perform ``action``. Return None for no opinion. A single False or an exception
-    refuses.
+    """Decide whether ``peer`` may perform ``action``. Return True, False, or None for no opinion.
+
+    The action is refused if any plugin returns False or raises an exception.
 
     ``peer`` is an authenticated peer id. For a process on the node's own host, it is the node's id. For a
     caller of the JSON API, it is ``http:`` followed by the name in its token.
@@ -289,6 +291,6 @@ def tauraft_cli(group: CommandGroup) -> None:
 def tauraft_doctor(client: Client) -> Iterable[Finding]:  # type: ignore[empty-body]
     """Check the plugin's state for `tauraft doctor`, and return or yield a ``Finding`` for each problem.
 
-    Called by the command line, for installed plugins only. ``client`` only reads, from one node's own state, so it also
-    works while the cluster has no leader. If this hook fails, the failure is reported as a finding.
+    Called by the command line, for installed plugins only. ``client`` is read-only and reads one node's local state, so
+    it also works while the cluster has no leader. If this hook fails, the failure is reported as a finding.
     """

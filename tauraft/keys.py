@@ -2,8 +2,8 @@
 
 Keys have three ranks. A member key is 32 random bytes. The operator key is derived from it with HKDF, and the client
 key from the operator key. The owner of a key can therefore derive the lower ranks, but never a higher one. Operator and
-client keys also contain the public key with which members authenticate, because a secret that every client knows could
-not prove that a peer is a member. See docs/internals/connections.md.
+client keys also contain the members' public key, with which their owners verify that a peer is a member. The client
+key's own secret could not prove that, because every client knows it. See docs/internals/connections.md.
 
 A *join token* is a key of rank ``GUEST``. It is derived from a member key and from the token's terms (``Invitation``),
 so members can verify a token without storing it, and nobody can alter its terms.
@@ -38,7 +38,10 @@ _FORM: Final = "a key must be 32 raw bytes, 64 hexadecimal digits, or a line tha
 
 
 class Rank(Enum):
-    """The privilege level of a key. A member may do all that an operator may, and an operator all that a client may."""
+    """The privileges that a key grants, from highest to lowest: member, operator, client and guest.
+
+    Each rank may do everything that the lower ranks may.
+    """
 
     MEMBER = 1
     OPERATOR = 2
@@ -60,7 +63,8 @@ _RANKS: Final = {"": Rank.MEMBER} | {rank.word: rank for rank in Rank}
 class Key:
     rank: Rank
     secret: bytes
-    members: bytes = b""  # the members' Ed25519 public key; empty in a member key, which derives the private key
+    # The members' Ed25519 public key. It is empty in a member key, from which the key pair is derived.
+    members: bytes = b""
     invitation: bytes = b""  # the encoded ``Invitation``, if this key is a join token
 
     @property
@@ -83,7 +87,7 @@ class Key:
         return Key(Rank.GUEST, hkdf(self.secret, b"tauraft join token 1" + invitation), members, invitation)
 
     def proof_for(self, peer_id: str) -> bytes:
-        """Compute the proof with which ``peer_id`` shows members that it has this join token."""
+        """Compute the proof that the node ``peer_id`` sends to the members, to show that it has this join token."""
         return hkdf(self.secret, b"tauraft join proof 1" + peer_id.encode())
 
     def _secret_of(self, rank: Rank) -> bytes:
@@ -110,10 +114,10 @@ class Key:
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """The terms of a join token.
+    """The terms of a join token: which cluster it is for, how many nodes may use it, and when it expires.
 
-    They state which cluster the token is for, how many nodes may use it, when it expires, which peers may use it (any
-    peer if ``peer_ids`` is empty), and whether those nodes may ever become voters.
+    If ``peer_ids`` is not empty, only those peers may use the token. The terms also say whether the joining nodes may
+    ever become voters.
     """
 
     number: str

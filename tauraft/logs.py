@@ -1,7 +1,8 @@
 """Provides loggers that keep the application's log handlers off the engine thread.
 
 A handler may take seconds (to send an email, say), raise an exception, or use the cluster itself. On the engine thread,
-the first would make the process lose all its locks, the second would stop its replica, and the third would deadlock.
+a slow handler would make the process lose all its locks, an exception would stop its replica, and a cluster call would
+deadlock.
 
 The engine thread therefore runs inside ``handled_apart``, which passes its records to a separate thread that calls the
 handlers. All other threads call the handlers themselves, as usual.
@@ -85,7 +86,7 @@ class _Records:
                     )
             except Exception:  # a handler failed; report it the way ``logging`` reports its own handler errors
                 if logging.raiseExceptions and sys.stderr is not None:
-                    with suppress(OSError, ValueError):  # A closed stderr must not end this thread.
+                    with suppress(OSError, ValueError):  # a closed stderr must not end this thread
                         traceback.print_exc()
 
 
@@ -93,9 +94,9 @@ _here = threading.local()
 
 
 def _pass_on(record: logging.LogRecord) -> bool:
-    """Queue the record and return False if this thread delegates its logging. Otherwise return True.
+    """Filter a log record: hand it to the background thread if the current thread is inside ``handled_apart``.
 
-    This function is installed as a logging filter.
+    Return False if the record was handed over, and True if the current thread should call the handlers itself.
     """
     records: _Records | None = getattr(_here, "records", None)
     if records is not None:

@@ -15,7 +15,7 @@ from tauraft.user_input import clean
 
 MAX_NAMESPACE_BYTES: Final = 255
 SYSTEM: Final = "tauraft.system"  # the owner of the tables, timers and commands that belong to no plugin
-SHORT_ID_LENGTH: Final = 6  # how many characters of the end of a peer id are shown to people
+SHORT_ID_LENGTH: Final = 6  # a peer id is shortened to this many final characters for display
 
 
 def check_namespace(namespace: object) -> str:
@@ -78,9 +78,9 @@ def is_plugin_name(name: str) -> bool:
 def peer_id_named(name: str, aliases: Mapping[str, Collection[str]], shortest: int = SHORT_ID_LENGTH) -> str | None:
     """Return the peer id of the member that a user calls ``name``, or None if there is no such member.
 
-    ``aliases`` maps each member's peer id to its label and host. A member can also be named by its peer id, or by at
-    least the last ``shortest`` characters of it, with or without the leading dots that `tauraft members` prints.
-    Raises ``Refused`` if several members match.
+    ``aliases`` maps each member's peer id to its label and host. A member can also be named by its peer id, or by a
+    suffix of it that has at least ``shortest`` characters. The suffix may begin with the dots that `tauraft members`
+    prints. Raises ``Refused`` if several members match.
     """
     if name in aliases:
         return name
@@ -97,6 +97,6 @@ def peer_id_named(name: str, aliases: Mapping[str, Collection[str]], shortest: i
     if len(found) > 1:
         ids = ", ".join(f"...{peer_id[-SHORT_ID_LENGTH:]}" for peer_id in found)
         raise Refused(
-            "no-such-member", f"{name!r:.100} names {len(found)} members; nothing was done: pass one of {ids}"
+            "no-such-member", f"{name!r:.100} matches {len(found)} members, so nothing was done; pass one of {ids}"
         )
     return found[0] if found else None

@@ -1,10 +1,11 @@
 """Finds the plugins of this process and checks their hooks.
 
 A plugin is bundled, installed with an entry point in the group ``tauraft``, or passed in as a module, an object with
-hooks or an FSM class. ``TAURAFT_PLUGIN_AUTOLOAD=0`` leaves out the first two kinds.
+hooks or an FSM class. ``TAURAFT_PLUGIN_AUTOLOAD=0`` leaves out the bundled and the installed plugins.
 
-A node needs all its plugins, so ``find_plugins`` fails if one of them cannot be loaded. The command line and the console
-can do without one, so they use ``call_each``, which keeps the failure of one plugin from affecting the others.
+A node needs all its plugins, so ``find_plugins`` fails if one of them cannot be loaded. The command line and the
+console can work with a plugin missing, so they use ``call_each``, which keeps the failure of one plugin from affecting
+the others.
 
 ``machine.registry`` checks that the state machines fit together, and ``hookspecs`` says when each hook is called.
 """
@@ -31,7 +32,7 @@ T = TypeVar("T")
 
 ENTRY_POINT_GROUP = "tauraft"
 # The bundled plugins. They are not looked up by entry point, because reading package metadata is slow, and because
-# frozen programs and copied folders have none.
+# frozen programs and copied folders have no such metadata.
 OWN_PLUGINS = {
     "barriers": "tauraft_plugins.barriers",
     "console": "tauraft_plugins.console",
@@ -50,7 +51,8 @@ OWN_PLUGINS = {
     "windows": "tauraft_integrations.windows",
     "znodes": "tauraft_integrations.znodes",
 }
-# Up to version 0.3 these were one plugin, so a program that passes the first in ``plugins=`` still gets all of them.
+# Up to version 0.3, the locks plugin included read-write locks and semaphores. A program that passes it in ``plugins=``
+# therefore still gets all three.
 _SPLIT_OFF = {OWN_PLUGINS["locks"]: (OWN_PLUGINS["rwlocks"], OWN_PLUGINS["semaphores"])}
 
 
@@ -58,12 +60,15 @@ _SPLIT_OFF = {OWN_PLUGINS["locks"]: (OWN_PLUGINS["rwlocks"], OWN_PLUGINS["semaph
 class Plugins:
     hooks: Any  # pluggy's callers of the functions in ``hookspecs``
     fsms: list[type[FSM]]
-    packages: dict[str, str]  # by top-level module: the distribution to install
+    packages: dict[str, str]  # maps each top-level module to the distribution that provides it
 
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """A plugin that may not be imported yet. ``target`` and ``package`` are empty for one that was passed in."""
+    """Describes where a plugin comes from. The plugin may not be imported yet.
+
+    ``target`` and ``package`` are empty for a plugin that was passed in ``plugins=``.
+    """
 
     name: str
     target: str  # the value of its entry point
@@ -133,7 +138,7 @@ def call_each(
     ``use`` calls the implementation with keyword arguments and checks what it returns. If a plugin cannot be loaded, or
     ``use`` raises, ``on_error`` gets an error that names the plugin, and the iteration continues with the next one.
 
-    Plugins are loaded one at a time, the bundled ones first, so a caller that stops early does not pay for the rest.
+    Plugins are loaded one at a time, the bundled ones first, so a caller that stops early does not load the rest.
     ``always_bundled`` includes the bundled plugins even with ``TAURAFT_PLUGIN_AUTOLOAD=0``.
     """
     autoload = _is_autoload_on()
@@ -161,14 +166,16 @@ def call_each(
 
 
 def each_plugin(hooks: Any, hook: str, **arguments: Any) -> list[tuple[str, Callable[[], list[Any]]]]:
-    """List the plugins that implement ``hook``, in pluggy's order, as (name, function that calls that plugin alone).
+    """Return a (name, function) pair for each plugin that implements ``hook``, in pluggy's order.
 
-    Each function returns a list of the results other than None. A hook wrapper needs the whole chain, so if a plugin
-    has one, a single function calls all plugins.
+    Each function calls only its own plugin, and returns a list of the results that are not None. If any plugin
+    implements the hook as a wrapper, the plugins cannot be called separately. There is then a single pair, whose
+    function calls all of them.
     """
     caller = getattr(hooks, hook)
     found = caller.get_hookimpls()[::-1]
-    names = [one.plugin_name.rpartition(" ")[0] or one.plugin_name for one in found]  # the finder appends an id
+    # Remove the id that ``_register`` appends to each name.
+    names = [one.plugin_name.rpartition(" ")[0] or one.plugin_name for one in found]
     if any(one.wrapper or one.hookwrapper for one in found):
         whole = partial(caller, **arguments)
         return [(" or ".join(names), partial(_as_list, whole) if caller.spec.opts["firstresult"] else whole)]
@@ -210,7 +217,7 @@ def list_of(kind: type[T], returned: object) -> list[T]:
 def _implementation(source: _Source, plugin: object, hook: str) -> Callable[..., Any] | None:
     """Return a function that calls this plugin's implementation of ``hook`` alone, or None if it has none."""
     if source.target in OWN_PLUGINS.values():
-        # These take every argument of their hooks and use no options of pluggy, so there is no need to import it.
+        # Bundled plugins take every argument of their hooks and use no pluggy options, so pluggy need not be imported.
         return getattr(plugin, hook, None)
     manager = _new_manager()
     _register(manager, plugin, source.name)
@@ -252,7 +259,7 @@ def _is_fsm(found: object) -> TypeGuard[type[FSM]]:
 def _new_manager() -> pluggy.PluginManager:
     import pluggy
 
-    # From now on the markers mark at once, because pluggy is imported.
+    # Now that pluggy is imported, mark the functions that were collected so far. Later ones are marked immediately.
     hookspecs.hookspec.flush()
     hookspecs.hookimpl.flush()
     manager = pluggy.PluginManager("tauraft")
@@ -286,7 +293,7 @@ def _register(manager: pluggy.PluginManager, plugin: object, name: str) -> None:
             f"{name} is a class with hooks; pass an instance of it: plugins=[{name}()]", option="plugins"
         )
     try:
-        # Two objects of one class may be given: pluggy's own names tell them apart.
+        # The id keeps the name unique, because the user may pass two objects of the same class.
         manager.register(plugin, f"{name} {id(plugin):x}")
         manager.check_pending()
     except (pluggy.PluginValidationError, ValueError) as error:

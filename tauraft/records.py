@@ -184,7 +184,10 @@ def _refuse_to_delete(self: Any, name: str) -> None:
 
 
 def _refuse(self: Any, name: str, what: str) -> None:
-    """Raise ``FrozenInstanceError``, unless ``name`` is an extra attribute of a subclass that is not a dataclass."""
+    """Raise ``FrozenInstanceError`` for an attempt to set or delete the attribute ``name``.
+
+    A subclass that is not a dataclass may still change attributes that are not fields.
+    """
     if name in self.__dataclass_fields__ or "__dataclass_fields__" in vars(type(self)):
         raise dataclasses.FrozenInstanceError(f"cannot {what} field {name!r}")
 

@@ -140,7 +140,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     chosen.add_argument(
         "--check", action="store_true", help="fail when a committed twin is out of date with its source"
     )
-    chosen.add_argument("--write", action="store_true", help="renew the committed twins")
+    chosen.add_argument("--write", action="store_true", help="regenerate the committed twins")
     writes = parser.parse_args(arguments).write
     stale = drift(write=writes)
     for line in stale:

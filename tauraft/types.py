@@ -1,4 +1,4 @@
-"""The immutable data classes that the cluster's own calls return, and those that all primitives share.
+"""The immutable result types of the cluster's own methods, and the types that all primitives share.
 
 Times are datetimes in UTC, and durations are seconds as floats. The result types of a bundled primitive, such as
 ``LockInfo``, are defined beside its messages in ``tauraft_primitives``. They can be imported from here too.
@@ -76,13 +76,14 @@ NOBODY: Final = Owner()
 class Member:
     """A member of the cluster.
 
-    ``host`` is its host name, and its ``addresses`` can be passed to ``peers=``. ``label`` is the name that the program
-    running it chose for itself.
+    ``host`` is its host name, and its ``addresses`` can be passed to ``peers=``. ``label`` is the name that the
+    member's program chose for itself.
 
-    ``health`` is the member's state as the answering node knows it (docs/monitoring.md), and ``health_reason`` explains
-    any state but "healthy". ``is_ready`` is true if the member is up to date and serves clients. ``lag_bytes`` is the
-    approximate size of what it has yet to store or apply, and ``lag_s`` is the age of the oldest such entry. These five
-    fields change from moment to moment, so they are ignored when members are compared or hashed.
+    ``health`` is the member's health as the answering node sees it (docs/monitoring.md). If it is not "healthy",
+    ``health_reason`` explains why. ``is_ready`` is true if the member is up to date and serves clients. ``lag_bytes``
+    is the approximate size of the log entries that the member has yet to store or apply, and ``lag_s`` is the age of
+    the oldest such entry. These five fields change from moment to moment, so they are ignored when members are compared
+    or hashed.
     """
 
     peer_id: str
@@ -117,9 +118,11 @@ class Status:
 
     ``hosts`` and ``disks`` count the distinct hosts and disks that the voters use. ``plugins`` maps each state machine
     to its active version. ``level`` is the cluster's feature level, which determines how log entries are applied. It
-    rises once all members run a release that supports a higher level. ``failures_tolerated`` is the number of voters
-    that can still fail while writes work, or None if the node runs version 0.3.0 or earlier. ``stop_reserved_s`` is how
-    much longer this node counts as stopped because of ``can_stop(reserve=True)``, or 0 if it has no reservation.
+    rises once all members run a tauraft version that supports a higher level.
+
+    ``failures_tolerated`` is how many more voters can fail without stopping writes, or None if the node runs version
+    0.3.0 or earlier. ``stop_reserved_s`` is how much longer this node counts as stopped because of
+    ``can_stop(reserve=True)``, or 0 if it has no reservation.
     """
 
     namespace: str
@@ -139,7 +142,7 @@ class Status:
     plugins: Mapping[str, int] = field(default_factory=dict)
     level: int = 1
     failures_tolerated: int | None = None
-    used_bytes: int | None = None  # the size of the state (see ``Quota``), or None if the node's release lacks it
+    used_bytes: int | None = None  # the size of the state (see ``Quota``), or None if an older node does not report it
     quota_bytes: int | None = None  # None if there is no quota
     stop_reserved_s: float = 0.0
 
@@ -191,10 +194,11 @@ class TableInfo:
 class StopVerdict:
     """The result of ``can_stop``: whether a member can be stopped without an outage. It is truthy if so.
 
-    Otherwise ``reason`` explains why not, and ``away`` has the peer ids of the members that would have to be available.
-    ``is_final`` means that waiting will not help, because the cluster has too few members. ``is_reserved`` says whether
-    later checks count this member as stopped. ``namespaces`` lists the namespaces that were checked, or the one that
-    cannot spare the member.
+    If the member cannot be stopped, ``reason`` explains why, and ``away`` has the peer ids of the members that must be
+    available first. ``is_final`` means that waiting will not help, because the cluster has too few members.
+
+    ``is_reserved`` says whether later checks count this member as stopped. ``namespaces`` lists the namespaces that
+    were checked. If one of them cannot spare the member, only that namespace is listed.
     """
 
     can_stop: bool
@@ -223,11 +227,14 @@ class TableUsage:
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """The size of the cluster's state, and its limit. Sizes estimate memory, and are the same on every member.
+    """The size of the cluster's state, and its limit.
 
-    ``quota_bytes`` is None if there is no quota. If ``is_automatic``, it follows the members' memory. Locks, claims and
-    the like may use ``reserve_bytes`` more. ``capacity_bytes`` is the size that the member with the least memory can
-    safely hold, or None if that is unknown. ``tables`` lists the tables that have rows, the largest first.
+    Each size is an estimate of memory use, and is the same on every member.
+
+    ``quota_bytes`` is None if there is no quota. If ``is_automatic``, the quota is derived from the members' memory.
+    Locks, claims and other holds may exceed the quota by ``reserve_bytes``. ``capacity_bytes`` is the size that the
+    member with the least memory can safely hold, or None if that is unknown. ``tables`` lists the tables that have
+    rows, the largest first.
     """
 
     used_bytes: int
@@ -246,8 +253,9 @@ class Finding:
     ``text`` already does.
 
     ``action`` is the advice in a form for programs: "start", "wait", "free-space", "transfer-leadership" or
-    "remove-member", which applies only if the member's host is gone for good. It is empty for any other advice, and
-    later releases may add values. ``peer_id`` is the member that the action concerns, if there is one.
+    "remove-member". Follow "remove-member" only if the member's machine is gone for good. ``action`` is empty for any
+    other advice, and later tauraft versions may add values. ``peer_id`` is the member that the action concerns, if
+    there is one.
     """
 
     is_urgent: bool
@@ -348,7 +356,7 @@ class Rows(Sequence[tuple[Any, ...]]):
         return iter(self.rows)
 
 
-# ---- result types that released programs and pickles look up here ----
+# ---- result types that existing programs and pickles still import from this module ----
 
 # Imported on first use, so that a program loads only the primitives that it uses. New types are not added to this table.
 _MOVED: Final = {

@@ -43,7 +43,7 @@ def decode(data: bytes) -> str:
     ):
         if data.startswith(mark):
             return data.decode(encoding)
-    if b"\0" in data:  # UTF-16 without a byte order mark, since no other text contains NUL bytes
+    if b"\0" in data:  # probably UTF-16 without a byte order mark, since other text has no NUL bytes
         return data.decode("utf-16-le" if data[1::2].count(0) >= data[::2].count(0) else "utf-16-be")
     return data.decode()
 

@@ -1,7 +1,7 @@
 """Handles one replica's administrative requests: members, leadership, plugins, snapshots and SQL.
 
-The command line and the facades name a request, and ``Administration.call`` carries it out. A request that needs the
-leader is forwarded to it. A request is answered when it has had its effect, not when it has started.
+The command line and the cluster objects send requests by name, and ``Administration.call`` carries them out. A request
+that needs the leader is forwarded to it. A request is answered when it has had its effect, not when it has started.
 
 Failures are raised as ``TauraftError``, whose message says whether anything was done.
 """
@@ -54,7 +54,7 @@ _TAKES: Final[dict[str, dict[str, Any]]] = {
     "sql": {"query": str, "timeout": int | float | None},
     "browse": {
         "table": str,
-        "under": list | tuple,  # a tuple if it comes from another process
+        "under": list | tuple,  # lists from another process arrive as tuples
         "prefix": str,
         "limit": int,
         "reverse": bool,
@@ -113,7 +113,7 @@ class Administration:
     async def call(self, method: str, arguments: dict[str, Any]) -> Any:
         found = self._calls.get(method)
         if found is None:
-            raise InvalidCommand(f"no such request: {method}")
+            raise InvalidCommand(f"this node does not know the administrative request {method}")
         for name, kinds in _TAKES.get(method, {}).items():
             if not isinstance(arguments.get(name), kinds):
                 raise InvalidCommand(
@@ -131,7 +131,7 @@ class Administration:
         """Forward a request to the leader, and return its answer once the effect is visible on this replica too."""
         replica = self._replica
         assert self._around.forward is not None
-        for name in ("peer_id", "to"):  # a leader of release 0.3.0 or earlier accepts only full peer ids
+        for name in ("peer_id", "to"):  # a leader with tauraft 0.3.0 or earlier accepts only full peer ids
             if isinstance(arguments.get(name), str) and (member := member_named(replica, arguments[name])):
                 arguments = {**arguments, name: member.peer_id}
         answer = await self._around.forward(leader, method, arguments)
@@ -152,8 +152,9 @@ class Administration:
         return [[one.name, one.kind, one.value, one.labels] for one in self._around.measurements()]
 
     async def _keys(self, arguments: dict[str, Any]) -> Any:
-        """Return the fields of ``tauraft.types.MemberKeys`` for all members, or only for this one if the request was
-        forwarded.
+        """Return the names of each member's keys, as the fields of ``tauraft.types.MemberKeys``.
+
+        If the request was forwarded by another member, return only this member's keys.
         """
         found: list[dict[str, Any]] = []
         forward = self._around.forward
@@ -181,8 +182,9 @@ class Administration:
         return sorted(found, key=lambda about: about["peer_id"])
 
     async def _sql(self, arguments: dict[str, Any]) -> Any:
-        """Run a SQL query. It sees every write acknowledged before the call, unless ``stale`` asks for this replica's
-        current state.
+        """Run a SQL query. It sees every write that was acknowledged before the call.
+
+        With ``stale``, the query reads this replica's current state instead, which may be behind.
         """
         from tauraft.sql.database import Question
 
@@ -280,7 +282,7 @@ class Administration:
         return quota.usage(self._replica)
 
     async def _resume_plugin(self, arguments: dict[str, Any]) -> Any:
-        """Resume a plugin, and return what it was before: "suspended", "retired" or "running"."""
+        """Resume a plugin, and return its previous status: "suspended", "retired" or "running"."""
         must_lead(self._replica)
         name, system = arguments["name"], self._replica.machine.system
         if name not in system.manifest and name not in system.retired:

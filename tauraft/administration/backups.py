@@ -1,10 +1,10 @@
 """Takes snapshots on request, and serves them to clients as backups (``storage.backup_file``) in chunks.
 
 A backup is the replica's newest snapshot. The client first calls ``begin`` to get a snapshot that includes every
-acknowledged write. Taking one can outlast a call, so the client polls until it exists. The client then calls ``read``
-for each chunk. If it has moved to another replica in between, as clients do when the leader changes, that replica
-forwards the reads to this one. The snapshot stays open for ``IDLE_NS`` after the last call, even if newer ones replace
-it.
+acknowledged write. Taking a snapshot can take longer than a call's timeout, so the client polls until the snapshot
+exists. The client then calls ``read`` for each chunk. If the client moves to another replica in between, as it does
+when the leader changes, that replica forwards the reads to the original one. The snapshot stays open for ``IDLE_NS``
+after the last call, even if newer ones replace it.
 """
 
 from __future__ import annotations

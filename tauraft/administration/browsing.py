@@ -21,7 +21,7 @@ from tauraft.limits import MAX_BROWSED_ROWS
 from tauraft.sql.columns import TableShape
 from tauraft.sql.values import from_wire, pack_rows
 
-ENOUGH_BYTES: Final = 1 << 20  # the last row may exceed it
+ENOUGH_BYTES: Final = 1 << 20  # the size of a page; its last row may exceed it
 _KEYS: Final = (str, int, bytes, UUID, date, time, timedelta)  # the types of keys that have a single part
 
 
@@ -47,8 +47,8 @@ def browse(
 ) -> tuple[list[bytes], bytes | None]:
     """Return a page of packed rows, and the cursor for the next page or None at the end.
 
-    The page has the rows whose keys begin with the parts in ``under``, and whose next part begins with ``prefix``. Text
-    and bytes are truncated to the length ``longest``. Raises ``InvalidArgument``.
+    A key may be a tuple of several parts. A row matches if the first parts of its key equal ``under``, and the next
+    part begins with ``prefix``. Text and bytes are truncated to the length ``longest``. Raises ``InvalidArgument``.
     """
     if not 1 <= limit <= MAX_BROWSED_ROWS:
         raise InvalidArgument(f"limit is {limit}: it must be from 1 to {MAX_BROWSED_ROWS}", option="limit")
@@ -69,7 +69,7 @@ def browse(
             low, high = (low, last) if reverse else (last, high)
         for key, row in table.range(low, high, reverse=reverse):
             if key == last:
-                continue  # the last one of the page before
+                continue  # skip the last row of the previous page
             if len(found) == limit or size > ENOUGH_BYTES:
                 return found, table.key_codec.encode(last)
             found.append(_packed(shape, key, row, longest))
@@ -85,7 +85,7 @@ def browse(
 
 
 def _the_one(table: Table[Any, Any], shape: TableShape, key: Sequence[Any], longest: int | None) -> list[bytes]:
-    """Look up a single row by its full key. In a table whose keys have only one part, that key is ``under``."""
+    """Look up a single row by its full key. If the table's keys have only one part, ``under`` holds that key."""
     row = table.get(key[0], ABSENT) if len(key) == 1 and isinstance(key[0], _KEYS) else ABSENT
     return [] if row is ABSENT else [_packed(shape, key[0], row, longest)]
 

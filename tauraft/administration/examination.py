@@ -23,7 +23,8 @@ from tauraft.replica import HealthState, LeaderInfo, Replica, name_of
 from tauraft.transport.transport import TransportError
 
 TIMEOUT_S: Final = 5.0
-BRIEF_S: Final = 1.0  # every member catches up for a moment after an election, which is not worth a finding
+# Every member is catching up for a moment after an election, so shorter episodes are not reported.
+BRIEF_S: Final = 1.0
 
 _log: Final = get_logger("tauraft.node")
 
@@ -41,7 +42,8 @@ class Examination:
         others = sorted(replica.raft.membership.all_members() - {replica.me})
         addresses = [address for member in others for address in replica.addresses_of(member.peer_id)]
         leader = replica.raft.leader
-        of_health = report.of_health(replica)  # doctor words these itself, from one view of all members
+        # Left out below, because `tauraft doctor` builds its own health findings from one view of all members.
+        of_health = report.of_health(replica)
         return {
             "cluster_id": replica.cluster_id.hex(),
             "leader": None if leader is None else leader.peer_id,
@@ -54,7 +56,8 @@ class Examination:
                 {"plugin": plugin, "handler": handler, "calls": calls.count, "longest_s": calls.longest_ns / 1e9}
                 for (plugin, handler), calls in sorted(replica.machine.monitor.recently_slow().items())
             ],
-            # A plugin is also suspended while it is missing, or when its timers hold the clock back.
+            # Check the reason for the suspension, because a plugin is also suspended while it is missing, or when its
+            # timers hold back the cluster's clock.
             "diverged": [name for name, row in replica.machine.system.manifest.items() if "differ" in row.suspended],
             **await self._around.facts_of_node(addresses),
         }
@@ -66,7 +69,7 @@ class Examination:
         async with trio.open_nursery() as tasks:
             for member, facts in told.items():
                 tasks.start_soon(self._ask_one, member, facts)
-        # The model is read last, because by now it has noticed a member that had just failed.
+        # Read the members' health last, so that it already reflects a member that has only just failed.
         healths = replica.health.members()
         leader = replica.raft.leader
         is_from_leader = leader in healths and healths[leader].state not in (
@@ -112,8 +115,8 @@ class Examination:
                     answer = await self._around.ask(LeaderInfo(member.peer_id, tuple(told["addresses"])), "examine", {})
                 if answer.get("cluster_id", self._replica.cluster_id.hex()) == self._replica.cluster_id.hex():
                     told |= answer
-                else:  # it was restored or recovered, so its facts are about another cluster
-                    told["error"] = f"it runs in another cluster of this name now, {answer['cluster_id']}"
+                else:  # the member was restored or recovered, so its facts describe another cluster
+                    told["error"] = f"it now belongs to another cluster with the same name, {answer['cluster_id']}"
                     told["is_elsewhere"] = True
         except (trio.TooSlowError, TimeoutError):
             told["error"] = f"no answer within {TIMEOUT_S:g} s"
@@ -129,10 +132,10 @@ class Examination:
         told["answered_ns"] = self._clock.wall_ns()
 
     async def _until_missed(self, member: Member) -> None:
-        """Give the health model time to notice that ``member`` has stopped answering.
+        """Give the health monitoring time to notice that ``member`` has stopped answering.
 
-        A request to a frozen member fails before the model reacts. Without this wait, the member would be reported as
-        running.
+        A request to a frozen member fails before the monitoring reacts. Without this wait, the member would be reported
+        as running.
         """
         health = self._replica.health
 

@@ -1,9 +1,9 @@
 """Sends an administrative request to another member, usually the leader, and returns the answer. There are no retries.
 
-The request uses the namespace's command stream, as a client's does. A forwarded request is marked, so that two replicas
-that each take the other for the leader do not pass it back and forth. It also carries the original caller and its rank,
-because the leader authorizes it again. If the stream breaks after the request was sent, the result is ``Unavailable``
-with the outcome unknown.
+The request uses the namespace's command stream, as a client's does. A forwarded request is marked as such. Otherwise
+two replicas could pass it back and forth, if each believes that the other is the leader. The request also carries the
+original caller and its rank, because the leader authorizes it again. If the stream breaks after the request was sent,
+the result is ``Unavailable`` with the outcome unknown.
 """
 
 from __future__ import annotations
@@ -96,8 +96,8 @@ async def _connect(transport: Transport, namespace: str, member: LeaderInfo) -> 
 
 
 async def _answer(stream: MessageStream) -> Any:
-    # A member without a leader first reports why it serves no sessions. It still answers the request, so that report
-    # is raised only if the stream closes.
+    # A member without a leader first sends an error that says why it serves no sessions. It still answers the request
+    # afterwards, so that error is raised only if the stream closes without an answer.
     refusal: errors.TauraftError | None = None
     while True:
         try:
@@ -115,4 +115,4 @@ async def _answer(stream: MessageStream) -> Any:
                 case Failed(_, _, _, error):
                     raise errors.decode(error)
                 case _:
-                    pass  # other messages that a client gets
+                    pass  # ignore the notifications that every client receives

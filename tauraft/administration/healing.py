@@ -7,7 +7,8 @@ one, which then drives these steps:
 2. The discarded cluster commits the same ``Keep``, and then ``Dissolve``. From then on it accepts no commands, and its
    members leave it (``node.namespace``).
 
-If a step fails, both clusters keep running. The request can be repeated, and its decision then gets a higher number.
+If a step fails, both clusters keep running. The request can be repeated, and the new decision then has a higher number
+than the earlier one.
 """
 
 from __future__ import annotations

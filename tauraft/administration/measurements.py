@@ -68,7 +68,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
 
 
 def _of_health(prefix: str, health: ObservedHealth, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:
-    # Every state has a sample, so that a series does not vanish when the state changes.
+    # Every health state gets a sample, so that a time series does not vanish when the member's health changes.
     for state in HealthState:
         yield Sample(f"{prefix}_health", "gauge", float(state is health.state), (*labels, ("state", state.value)))
     yield Sample(f"{prefix}_lag_bytes", "gauge", float(health.lag_bytes), labels)

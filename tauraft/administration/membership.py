@@ -1,8 +1,8 @@
 """Carries out the membership changes that operators and joining nodes request from the leader.
 
-A change of the voters is refused unless a roll call shows that it leaves a working quorum, or the request has ``force``.
-A change is complete when the leader has applied it. A removal also waits until a majority of the remaining voters know
-that it is committed. Automatic changes are decided in ``replica.upkeep``.
+A change of the voters is refused if it would not leave a working quorum (``roll_call`` checks which members work). A
+request with ``force`` skips that check. A change is complete when the leader has applied it. A removal also waits until
+a majority of the remaining voters know that it is committed. Automatic changes are decided in ``replica.upkeep``.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ class MembershipChanges:
 
     def __init__(self, replica: Replica, around: Surroundings, reservations: Reservations) -> None:
         self._replica, self._around, self._reservations = replica, around, reservations
-        # The members whose removal was requested. If they were made leader, they would only hand leadership back.
+        # The members whose removal was requested. They are avoided as successors, because they would only have to
+        # transfer leadership again.
         self._leaving: set[Member] = set()
 
     async def add(self, member: Member, *, is_voter: bool, timeout_s: float) -> None:
@@ -63,7 +64,7 @@ class MembershipChanges:
         Raises ``NotLeader`` on a follower, ``IdentityInUse`` if the older incarnation is alive, ``Refused`` while
         another change is in progress, and ``Unavailable`` after the timeout.
         """
-        await self._settle(timeout_s / 2)  # the change in progress may remove this very member
+        await self._settle(timeout_s / 2)  # the change in progress may remove the same member
         membership = self._replica.raft.membership
         if member in membership.all_members() and (not is_voter or member in membership.voters):
             return
@@ -78,8 +79,8 @@ class MembershipChanges:
     async def _refuse_if_alive(self, member: Member) -> None:
         """Raise ``IdentityInUse`` if ``member`` still answers heartbeats.
 
-        A new incarnation implies that the member's disk was lost. If the member still answers, its identity was copied
-        instead.
+        A node that joins with a member's peer id but a new incarnation has normally lost its disk. If the old member
+        still answers, the identity was copied to a second node instead.
         """
         leadership = self._replica.leadership
         assert leadership is not None  # this replica is the leader
@@ -96,7 +97,7 @@ class MembershipChanges:
     async def _settle(self, timeout_s: float) -> None:
         """Wait until no earlier change is in progress, or raise ``Refused``.
 
-        A new leader must first apply the entries of earlier terms, because any of them may be a change.
+        A new leader must first apply the entries of earlier terms, because any of them may be a membership change.
         """
         replica, raft = self._replica, self._replica.raft
 
@@ -129,7 +130,7 @@ class MembershipChanges:
             try:
                 after = apply_change(raft.membership, MembershipChange((step,)))
             except InvalidChange:
-                return None  # Raft refuses it with the reason, whether it is forced or not
+                return None  # Raft refuses an invalid change and gives the reason, even with force
             return objection_to_change(raft.membership, after, standings)
 
         objection = await RollCall(self._replica, self._around, self._reservations, [step.member]).objection(judge)
@@ -212,7 +213,7 @@ class MembershipChanges:
         self._leaving &= self._replica.raft.membership.all_members()
         if (named := member_named(self._replica, arguments["peer_id"])) is not None:
             self._leaving.add(named)
-        await self._settle(SETTLE_TIMEOUT_S)  # the change in progress may add or remove this very member
+        await self._settle(SETTLE_TIMEOUT_S)  # the change in progress may add or remove the same member
         me, member = self._replica.me, member_named(self._replica, arguments["peer_id"])
         if member is None:
             return None
@@ -239,12 +240,13 @@ class MembershipChanges:
         with trio.move_on_after(KNOWN_TIMEOUT_S):
             while not said_at:
                 try:
-                    # A member that has this entry on disk also knows that the change before it is committed.
+                    # Append an empty entry. A member that has stored it also knows that the removal before it is
+                    # committed.
                     said_at, _ = self._replica.raft.propose(b"", EntryKind.NOOP)
                     self._replica.wake()
                 except ProposalDropped:
-                    # Leadership is being transferred. The next leader's first entry serves as well; or the transfer
-                    # fails, and this one tries again.
+                    # Leadership is being transferred. If the transfer succeeds, the next leader's first entry has the
+                    # same effect. If it fails, this leader proposes the entry again.
                     if await wait_until(
                         self._replica,
                         lambda: self._replica.machine.applied_term > term,

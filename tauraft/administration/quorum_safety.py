@@ -150,7 +150,9 @@ def _commits(membership: Membership, standings: Standings) -> bool:
 
 
 def _are_lost(members: Collection[Member], standings: Standings) -> bool:
-    """Return whether all of ``members`` are dead or have stopped storing entries. A slow member does not count."""
+    """Return whether all of ``members`` are dead or have stopped storing entries. A member that is only slow is not
+    lost.
+    """
     return not any(
         standing.is_confirmed or standing.health.is_progressing or standing.health.state is HealthState.UNKNOWN
         for standing in (standings[member] for member in members)

@@ -54,8 +54,8 @@ def facts(replica: Replica) -> dict[str, Any]:
 def warnings(replica: Replica) -> dict[str, str]:
     """Return warnings about the size of the state, keyed by topic (see ``report.topics``).
 
-    There is a warning if the state is close to the quota. There is also one for each member whose memory is nearly used
-    up, unless the quota is low enough to protect that member.
+    There is a warning if the state is close to the quota. There is also a warning for each member whose memory is
+    nearly used up and is not protected by a low enough quota.
     """
     tables, limit_bytes = replica.machine.tables, quota_bytes(replica)
     used_bytes, said = tables.size_bytes(), {}

@@ -16,7 +16,7 @@ from tauraft.machine import Trial, TrialState, judge, levels
 from tauraft.names import SYSTEM
 from tauraft.replica import HealthState, ObservedHealth, Replica, name_of, unavailable_reason, voters_running
 
-WARN_AFTER_S: Final = 3.0  # every member catches up for a moment after a start or an election
+WARN_AFTER_S: Final = 3.0  # every member is catching up for a moment after a start or an election
 RESTART_SAFELY: Final = "restart one member at a time, each when `tauraft can-stop` agrees"
 
 
@@ -84,7 +84,7 @@ def warnings(replica: Replica) -> list[str]:
     if (progress := replica.applying.progress) is not None and progress.is_slow:
         said.append(f"this member is {progress.text}")
     said += [
-        f"this member cannot serve the clients on its host, and relays them through {name_of(replica, member)}"
+        f"this member cannot serve the clients on its host, so it forwards their requests to {name_of(replica, member)}"
         for member in replica.raft.membership.all_members()
         if member.peer_id == replica.relayed_through
     ]
@@ -104,7 +104,7 @@ def warnings(replica: Replica) -> list[str]:
     disks = [(row.machine_id, row.disk) for member in voters if (row := rows.get(member.peer_id)) is not None]
     most = max((disks.count(disk) for disk in disks), default=0)
     if most > len(voters) // 2:
-        # If that disk is lost, so is a majority, and with it what was acknowledged (SAFETY 8).
+        # Losing that disk would lose a majority of the voters, and therefore acknowledged writes (SAFETY 8).
         who = "the only voter stores its" if len(voters) == 1 else f"{most} of {len(voters)} voters store their"
         said.append(f"{who} data on one disk; if that disk fails, data is lost")
     if len(voters) == 2:
@@ -128,7 +128,7 @@ def warnings(replica: Replica) -> list[str]:
 
 
 def topics(replica: Replica) -> dict[str, str]:
-    """Map the text of each warning that overlaps with a finding of `tauraft doctor` to its topic.
+    """Return a dict from warning texts to topics, for the warnings that `tauraft doctor` also checks for itself.
 
     The doctor uses the topics to avoid reporting a problem twice. A topic is a word such as ``disk-full``, followed by
     a peer id if it concerns one member.
@@ -170,7 +170,7 @@ def _is_worth_a_warning(replica: Replica, member: Member, health: ObservedHealth
         case HealthState.MISSING_PLUGIN:
             return not _lacks(replica, member)
         case HealthState.UNKNOWN:
-            # The cause is the same for all members, so it is named once.
+            # If the members' health is unknown, the cause is the same for all of them, so it is reported only once.
             return is_me and is_lasting and replica.raft.leader is not None
         case HealthState.CATCHING_UP:
             return is_lasting
@@ -221,8 +221,9 @@ def held_back(replica: Replica) -> str:
     if not behind:
         return ""
     return (
-        f"the cluster stays at level {machine.level}, and not {newest}, because of {', '.join(behind)}: an earlier release runs there, or "
-        "max_level is set; until the level rises, any member can be rolled back to the previous release"
+        f"the cluster stays at level {machine.level}, and not {newest}, because of {', '.join(behind)}: each "
+        "runs an earlier tauraft version or has max_level set; until the level rises, any member can be rolled back "
+        "to the previous release"
     )
 
 
@@ -234,8 +235,8 @@ def _lacks(replica: Replica, member: Member) -> list[str]:
     has = {(name, version) for name, version, _ in row.supported} | {(SYSTEM, levels.OLDEST)}
     votes = "" if member in replica.raft.membership.learners else "votes, "
     return [
-        f"{name_of(replica, member)} lacks {name} version {active.version}: it {votes}applies nothing and cannot lead; install "
-        f"{active.package} there, and restart it when `tauraft can-stop` agrees"
+        f"{name_of(replica, member)} lacks {name} version {active.version}: it {votes}applies nothing and cannot "
+        f"lead; install {active.package} there, and restart it when `tauraft can-stop` agrees"
         for name, active in replica.machine.system.manifest.items()
         if (name, active.version) not in has
     ]
@@ -259,7 +260,7 @@ def _pending_upgrades(replica: Replica) -> list[str]:
             member: next((offer[2] for offer in supported if offer[:2] == (name, version)), None)
             for member, supported in offers.items()
         }
-        stays = f"{name} version {version} is not active, and version {active.version} goes on"
+        stays = f"{name} version {version} is not active, and version {active.version} stays in use"
         lacking = [name_of(replica, member) for member, digest in digests.items() if digest is None]
         if lacking:
             said.append(f"{stays}: it is missing on {', '.join(lacking)}; install it there, and {RESTART_SAFELY}")
@@ -278,14 +279,14 @@ def _of_trial(replica: Replica, name: str, trial: Trial) -> str:
     if not any(row is not None and (name, trial.version, trial.digest) in row.supported for row in rows):
         return ""
     active = replica.machine.system.manifest.get(name)
-    stays = "is not active" if active is None else f"is not active, and version {active.version} goes on"
+    stays = "is not active" if active is None else f"is not active, and version {active.version} stays in use"
     results = {Member(result.peer_id, result.incarnation): result for result in trial.results}
     failed = [voter for voter in voters if voter in results and results[voter].error]
     if failed:
         others = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
         why = f"its upgrade fails on {name_of(replica, failed[0])}{others} ({results[failed[0]].error})"
     elif trial.failure:
-        why = f"activating it failed on all members alike ({trial.failure})"
+        why = f"activating it failed in the same way on all members ({trial.failure})"
     elif judge(trial, voters) is TrialState.FAILED:
         why = f"its upgrade gives different states on {', '.join(name_of(replica, voter) for voter in voters)}"
     else:

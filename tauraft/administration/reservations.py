@@ -11,13 +11,14 @@ from typing import Final
 
 from tauraft.limits import SECOND_NS
 
-RESERVATION_NS: Final = 60 * SECOND_NS  # ends a reservation whose operator never stops the member
+RESERVATION_NS: Final = 60 * SECOND_NS  # a reservation expires if the operator never stops the member
 
 
 class Reservations:
-    """The stop reservations of this replica: permissions to stop it that operators were given and may still use.
+    """The stop reservations of this replica.
 
-    Each reservation has the id of the request that made it, so that only that request can release it.
+    A reservation means that an operator was told that this member can be stopped, and may still stop it. Each
+    reservation has the id of the request that made it, so that only that request can release it.
     """
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:

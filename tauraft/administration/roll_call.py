@@ -1,8 +1,8 @@
-"""Finds out which members work at this very moment, before a step that could cost the quorum.
+"""Checks which members are working right now, before a step that could cause the loss of the quorum.
 
-The health model takes seconds to notice a member that has just died, and an idle cluster does not notice a full disk at
-all. The leader therefore appends an empty entry and sees who stores it. It also asks each member whether an operator is
-about to stop it. ``quorum_safety`` draws the conclusions.
+The regular health monitoring takes seconds to notice a member that has just died, and an idle cluster does not notice a
+full disk at all. The leader therefore appends an empty entry and checks which members store it. The leader also asks
+each member whether an operator is about to stop that member. ``quorum_safety`` then decides whether the step is safe.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class RollCall:
             return is_hopeless and trio.current_time() >= hopeless_at_s
 
         deadline_s = trio.current_time() + max(TIMEOUT_S, 2 * replica.timing.election_s)
-        # Leaving the nursery lets other requests run, so the verdict is checked again afterwards.
+        # Other requests can run while the nursery exits, so the loop checks the verdict again afterwards.
         while not is_decided() and trio.current_time() < deadline_s:
             async with trio.open_nursery() as tasks:
                 tasks.start_soon(self._call_all)
@@ -149,10 +149,10 @@ class RollCall:
         """Ask ``member`` for its stop reservation and connectivity. Return an empty answer if it cannot report them."""
         health = self._replica.health.members().get(member)
         if self._around.ask is None or (health is not None and health.state is HealthState.MISSING_PLUGIN):
-            return {}  # a member without a plugin answers no requests, so nobody can have reserved it
+            return {}  # a member that lacks a plugin answers no requests, so nobody can have reserved its stop
         try:
             return dict(await self._ask(member, "stop_reservation"))
-        except Refused:  # it runs release 0.3.0 or earlier, which has no reservations
+        except Refused:  # the member runs tauraft 0.3.0 or earlier, which has no reservations
             return {}
 
     async def _ask(self, member: Member, method: str) -> Any:

@@ -6,7 +6,8 @@ with it. For each namespace, that node sends ``judge_stop`` to the leader, which
 
 Two operators must not both be told to go ahead if the cluster can tolerate the loss of only one voter. The leader
 therefore records the planned stop on the member first (``stop_reservation``) and reads the other members' reservations
-afterwards. Of two such requests, at least one sees the other, even if different leaders handle them.
+afterwards. If two such requests overlap, at least one sees the other's reservation, even if different leaders handle
+them.
 """
 
 from __future__ import annotations
@@ -96,7 +97,8 @@ class Stopping:
         refusal: Verdict | None = self._verdict(self._replica.me, Objection("a leader did not answer in time"))
         try:
             with trio.move_on_after(TIMEOUT_S):
-                # Competing nodes meet in the first namespace, so they do not each reserve a part of the rest.
+                # Check the first namespace before the others. If two nodes compete, one of them loses here, so they
+                # cannot each reserve some of the remaining namespaces.
                 verdicts[first] = await parts[first]._ask_leader(parts[first]._replica.me, arguments)
                 if verdicts[first]["can_stop"]:
                     async with trio.open_nursery() as tasks:
@@ -110,8 +112,8 @@ class Stopping:
         if refusal is None:
             is_reserved = arguments["request_id"] is not None
             if is_reserved:
-                # A learner may stop without the leader's consent, so the leader may not have reserved it. The
-                # reservation keeps it from being made a voter meanwhile.
+                # A learner may stop without the leader's consent, so the leader may not have recorded a reservation.
+                # Record it here, to keep the learner from being promoted to a voter in the meantime.
                 for part in parts.values():
                     part._reservations.add(arguments["request_id"])
             return verdicts[first] | {"namespaces": sorted(parts), "is_reserved": is_reserved}
@@ -129,7 +131,7 @@ class Stopping:
             return self._verdict(member, Objection(f"no leader is known ({replica.unavailable_reason or 'election'})"))
         try:
             if not replica.is_leader and self._around.forward is not None:
-                with suppress(InvalidCommand):  # the leader runs release 0.3.0 or earlier, so this replica judges
+                with suppress(InvalidCommand):  # the leader runs tauraft 0.3.0 or earlier, so this replica decides
                     verdict: Verdict = await self._around.forward(leader, "judge_stop", arguments)
                     return verdict
             return await self.judge(arguments)
@@ -142,7 +144,7 @@ class Stopping:
         If it does and ``request_id`` is set, reserve the stop, so that other checks count the member as stopped.
         """
         member, request_id = member_named(self._replica, arguments["member"]), arguments.get("request_id")
-        if member is None:  # it has been removed
+        if member is None:  # the member has been removed
             return self._verdict(Member(arguments["member"], 0), None)
         objection = await self._objection(member)
         if objection is not None or request_id is None:
@@ -191,7 +193,7 @@ class Stopping:
         with trio.move_on_after(ROLL_CALL_S), suppress(Unavailable, TransportError, MalformedFrame, TimeoutError):
             try:
                 await self._around.ask(self._where(member), "stop_reservation", arguments)
-            except InvalidCommand:  # it runs release 0.3.0 or earlier
+            except InvalidCommand:  # the member runs tauraft 0.3.0 or earlier
                 return False
             return True
         return None

@@ -15,14 +15,15 @@ from tauraft.replica import HealthState, LeaderInfo, Replica, name_of
 
 TIMEOUT_S: Final = 10.0  # allows for a leader that needs seconds for each write
 MAX_LAG_S: Final = 1.0  # a voter that is not ready yet may take over if it lags less than this
-MAX_ATTEMPTS: Final = 3  # each one holds back all writes for up to an election timeout
+MAX_ATTEMPTS: Final = 3  # each attempt blocks all writes for up to an election timeout
 
 
 async def transfer_leadership(replica: Replica, to: str | None, avoid: Collection[Member] = ()) -> LeaderInfo:
-    """Transfer leadership to the voter named ``to``, or to the fittest one, and return it once it leads.
+    """Transfer leadership to the voter named ``to``, or else to the most suitable voter. Return the new leader.
 
-    Other voters are preferred to those in ``avoid``. Raises ``Refused`` if this replica is still the leader, and
-    ``Unavailable`` if it has stepped down but the wanted member is not known to lead.
+    The voters in ``avoid`` are chosen only if there is no other. Raises ``Refused`` if the transfer failed and this
+    replica is still the leader. Raises ``Unavailable`` if this replica has stepped down, but cannot confirm that the
+    chosen member took over.
     """
     must_lead(replica)
     raft = replica.raft
@@ -45,7 +46,7 @@ async def transfer_leadership(replica: Replica, to: str | None, avoid: Collectio
 async def await_successor(replica: Replica, former: str, wanted: str | None) -> LeaderInfo:
     """Wait until this replica sees the result of a transfer that it forwarded to the leader ``former``.
 
-    A leader that runs version 0.3.0 or earlier answers as soon as the transfer has started. Raises like
+    A leader that runs version 0.3.0 or earlier answers as soon as the transfer has started. Raises the same errors as
     ``transfer_leadership``.
     """
 
@@ -96,7 +97,8 @@ def _target(replica: Replica, name: str | None, avoid: Collection[Member], faile
     if candidates == [replica.me]:
         return replica.me
     health = replica.health.members()
-    # Just after an election, a member is not assessed yet. The transfer itself then shows whether it can lead.
+    # Just after an election, a member's health is not known yet. Such a member is accepted, and the transfer itself
+    # shows whether it can lead.
     able = [
         member
         for member in candidates

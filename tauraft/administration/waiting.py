@@ -39,7 +39,7 @@ async def wait_until(replica: Replica, is_done: Callable[[], bool], timeout_s: f
 
 
 async def poll_until(replica: Replica, is_done: Callable[[], bool], timeout_s: float) -> bool:
-    """Wait like ``wait_until`` for a condition that can become true without a new entry."""
+    """Wait like ``wait_until``, but poll, because the condition can become true without a new log entry."""
     with trio.move_on_after(timeout_s):
         while not is_done():
             await trio.sleep(replica.timing.heartbeat_s / 4)

@@ -125,7 +125,7 @@ def _named(found: Sequence[Member], name: str, shortest: int = SHORT_ID_LENGTH) 
     """Return the member that the user calls ``name``. Raises ``Refused`` unless exactly one matches."""
     peer_id = peer_id_named(name, {member.peer_id: (member.label, member.host) for member in found}, shortest)
     if peer_id is None:
-        why = f"no members have {name!r} as their id, label or host; nothing was done: see `tauraft members`"
+        why = f"no member has {name!r} as its id, label or host; nothing was done: see `tauraft members`"
         raise Refused("no-such-member", why)
     return next(member for member in found if member.peer_id == peer_id)
 
@@ -203,7 +203,7 @@ def transfer_leadership(client: Client, member: str | None) -> Output:
     wanted = None if member is None else _named(before, member).peer_id
     client.transfer_leadership(wanted)
     acceptable = {wanted} if wanted else {one.peer_id for one in before if not one.is_leader}
-    # A node of release 0.3.0 or earlier answers as soon as the transfer has started.
+    # A node with tauraft 0.3.0 or earlier answers as soon as the transfer has started.
     for _ in range(TRANSFER_POLLS):
         leader = client.status().leader
         if leader is not None and leader.peer_id in acceptable:
@@ -247,7 +247,10 @@ def retire_plugin(client: Client, name: str, file: str | None, no_backup: bool) 
             out.writelines(client.backup())
     away = client.retire_plugin(name)
     lines = [f"{name} and its data are gone from the cluster; uninstall it when you like"]
-    lines += [f"{host} does not answer: start it once more with {name}, or `tauraft set-aside` there" for host in away]
+    lines += [
+        f"{host} does not answer: start it once more with {name} installed, or run `tauraft set-aside` there"
+        for host in away
+    ]
     return {"retired": name, "backup": file, "away": away}, "\n".join(lines)
 
 

@@ -26,7 +26,7 @@ from tauraft.errors import Refused
 if TYPE_CHECKING:
     from tauraft import Client
 
-TOLD_LABELS: Final = ("state", "le")  # metric labels that are kept, because their values are not chosen by the user
+TOLD_LABELS: Final = ("state", "le")  # these metric labels are not anonymized, because users do not choose their values
 _IP: Final = re.compile(r"\b(?!127\.)\d{1,3}(?:\.\d{1,3}){3}\b|(?<=/ip6/)[0-9a-f:.]+")
 PACKAGES: Final = ("tauraft", "noiseprotocol", "trio", "anyio", "msgpack", "cryptography", "duckdb", "pluggy")
 

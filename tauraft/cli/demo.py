@@ -185,7 +185,9 @@ class Demo:
             if len(voters) == NODES:
                 break
             if time.monotonic() > deadline:
-                raise click.ClickException(f"only {len(voters)} of {NODES} nodes vote after {START_TIMEOUT_S:g} s")
+                raise click.ClickException(
+                    f"only {len(voters)} of {NODES} nodes became voters within {START_TIMEOUT_S:g} s"
+                )
             time.sleep(0.05)
         self.say(f"one cluster of three voters; {self._leader(client).name} leads")
 
@@ -224,7 +226,7 @@ class Demo:
     def _guarded(self, work: Callable[..., None], *arguments: Any) -> None:
         try:
             work(*arguments)
-        except Exception as error:  # it becomes part of the verdict
+        except Exception as error:  # the error is reported in the verdict
             self.record.problems.append(f"{type(error).__name__}: {error}")
             self._stop.set()
 
@@ -238,7 +240,7 @@ class Demo:
             try:
                 client.kv.put(key, value)
             except tauraft.Unavailable:
-                continue  # not acknowledged: the write may be missing later
+                continue  # the write was not acknowledged, so it may be missing later
             now = time.monotonic()
             self.record.acknowledged[key] = value
             gap, last = now - last, now
@@ -255,7 +257,7 @@ class Demo:
                 with lock.acquire(timeout=20) as hold:
                     self.record.tokens.append(
                         hold.token
-                    )  # only the holder appends, so the list has the order of the holds
+                    )  # only the lock's holder appends, so the list is in the order of acquisition
                     self.record.tokens_by_worker[worker] = hold.token
                     entry = client.kv.get("count")
                     hold.check()
@@ -330,7 +332,7 @@ def demo(target: Target, seconds: float) -> int:
     """Run three nodes on this machine, kill the leader, and check that no write was lost."""
     directory = tempfile.mkdtemp(prefix="tauraft-demo-")
     before = os.environ.get("TAURAFT_STATE_DIR")
-    os.environ["TAURAFT_STATE_DIR"] = directory  # the nodes find each other here, and nobody else
+    os.environ["TAURAFT_STATE_DIR"] = directory  # so that the demo's nodes discover only each other
     show = Demo(directory, seconds, lambda text: click.echo(text, err=target.as_json))
     try:
         verdict = show.run()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tauraft import Client
 
 AGAIN_S: Final = 3.0
-PLUGIN_TIMEOUT_S: Final = 15.0  # longer than the default timeout of a call, whose error says more
+PLUGIN_TIMEOUT_S: Final = 15.0  # longer than a call's default timeout, whose error is more informative
 
 
 @click.command()

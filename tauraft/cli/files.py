@@ -23,7 +23,7 @@ def written(file: str) -> Iterator[BinaryIO]:
         sys.stdout.buffer.flush()
     elif "://" in file:
         files, path = _elsewhere(file)
-        with files.transaction, files.open(path, "wb") as out:  # after an error, the transaction leaves nothing there
+        with files.transaction, files.open(path, "wb") as out:  # after an error, the transaction leaves no partial file
             yield out
     else:
         partial = f"{file}.partial"

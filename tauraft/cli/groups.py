@@ -74,9 +74,10 @@ class _PluginCommand(NamedTuple):
 
 
 class LazyGroup(click.Group):
-    """A group with the commands ``built_in``, and those of plugins whose names start with ``prefix``.
+    """A click group with the commands in ``built_in``, plus the plugin commands whose names start with ``prefix``.
 
-    A built-in command loads no plugin. Any other name loads plugins one by one until one of them has it.
+    Running a built-in command loads no plugin. For any other name, plugins are loaded one by one until the command is
+    found.
     """
 
     def __init__(

@@ -20,7 +20,7 @@ PAGE = 500
 @keep_ids_option
 @pass_target
 def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool) -> None:
-    """Resolve a split brain: of two clusters with the same name that both have data, keep the one with this ID.
+    """Resolve a split brain, in which two clusters with the same name both have data. Keep the cluster with this ID.
 
     `tauraft status` shows both ids. The other cluster stops accepting writes, and its nodes join the one you kept. Its
     data is not merged. Each of its nodes keeps the old data in a folder of its data directory that ends in .old-1, with
@@ -76,7 +76,7 @@ def _import_missing_keys(target: Target, kept: str) -> int:
                         client.kv.put(entry.key, entry.value, ttl=entry.expires_in, if_absent=True)
                         imported += 1
                     except CompareFailed:
-                        pass  # the kept cluster has this key
+                        pass  # the kept cluster already has this key
             cursor = page.cursor
             if cursor is None:
                 return imported

@@ -47,8 +47,8 @@ def derive(source: str, file: str, rank: str) -> None:
     """Derive a key of a lower rank from the key in the file FROM, and write it to FILE, or to stdout (`-`).
 
     A client key lets programs use the cluster. An operator key can also change members, break locks and read backups.
-    Neither can be turned into a higher key. The same FROM always gives the same key. --rank member converts a key of 32
-    raw bytes to a line of text.
+    Neither can be turned into a higher key. Deriving from the same key always gives the same result. --rank member
+    converts a key of 32 raw bytes to a line of text.
     """
     try:
         made = [one.derive(Rank[rank.upper()]) for one in read_keys(source)]
@@ -128,7 +128,10 @@ def rotate(target: Target, file: str) -> None:
 @click.argument("file")
 @click.option("--uses", type=click.IntRange(1, 1_000), default=1, help="How many nodes may join with it; 1 by default.")
 @click.option(
-    "--hours", type=click.FloatRange(0, min_open=True), default=24.0, help="How long it is valid; 24 by default."
+    "--hours",
+    type=click.FloatRange(0, min_open=True),
+    default=24.0,
+    help="For how many hours it is valid; 24 by default.",
 )
 @click.option(
     "--peer", "peers", multiple=True, help="The peer id of a node that may use it; may be repeated. Any by default."
@@ -168,7 +171,8 @@ def http_token(target: Target, file: str | None, rank: str, name: str, hours: fl
     """Print a bearer token for the JSON API, made from the key in FILE.
 
     Without FILE, the configured key is used, or else this user's default key. The token does not reveal the key. It is
-    valid until the key is rotated out. Of several keys in FILE, the last is used, which is the new one during a rotation.
+    valid until the key is rotated out. If FILE has several keys, the last one is used. During a rotation, that is the
+    new key.
     """
     from tauraft.config import client_options
     from tauraft.http.tokens import NEVER, Bearer, make_token

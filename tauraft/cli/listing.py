@@ -1,6 +1,7 @@
 """Pagination for commands that list things: the options ``--limit`` and ``--cursor``.
 
-Without ``--limit``, a terminal gets the first ``ON_A_TERMINAL`` items. A pipe and ``--json`` get all of them.
+Without ``--limit``, only the first ``ON_A_TERMINAL`` items are printed on a terminal. All items are printed to a pipe
+or with ``--json``.
 """
 
 from __future__ import annotations

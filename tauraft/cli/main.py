@@ -94,8 +94,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     before_command = arguments[: arguments.index("--")] if "--" in arguments else arguments
     as_json = "--json" in before_command
     logging.getLogger("tauraft").addHandler(logging.NullHandler())  # commands print their own errors
-    # Otherwise Python scans all modules for garbage three times at exit, which is a tenth of the run time of `tauraft
-    # status`.
+    # Freeze the garbage collector at exit. Otherwise Python scans all modules for garbage three times, which is a tenth
+    # of the run time of `tauraft status`.
     atexit.register(gc.freeze)
     try:
         code = root.main(arguments, prog_name="tauraft", standalone_mode=False)
@@ -117,7 +117,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         from tauraft.errors import TauraftError
 
         if isinstance(error, BrokenPipeError):
-            # The reader of our output has ended, as `head` does.
+            # The process that reads our output has exited, as `head` does.
             discard_output(sys.stdout)
             sys.exit(1)
         if not isinstance(error, (TauraftError, TypeError, ValueError, OSError)):

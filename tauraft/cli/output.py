@@ -97,7 +97,10 @@ def print_notice(text: str) -> None:
 
 
 def discard_output(stream: TextIO) -> None:
-    """Drop what ``stream`` could not write. Otherwise the interpreter fails to flush it and changes the exit code."""
+    """Discard the buffered output that ``stream`` could not write.
+
+    Otherwise the interpreter would fail to flush it at exit, and would change the exit code.
+    """
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
@@ -114,7 +117,7 @@ _printer: Final = _LogPrinter(logging.WARNING)
 
 @contextmanager
 def warnings_shown() -> Iterator[None]:
-    """Print the library's warnings on stderr, so that a command never waits for a cluster or a lock in silence."""
+    """Print the library's warnings on stderr, so that users see why a command is waiting."""
     logger = logging.getLogger("tauraft")
     logger.addHandler(_printer)
     try:

@@ -29,8 +29,8 @@ def quota(client: Client) -> Output:
 def set_quota(target: Target, size: str) -> None:
     """Set the quota on the state.
 
-    SIZE is a size such as 512MiB, `auto` to follow the memory of the smallest member, or `none` for no quota. A quota
-    below the size of the state deletes nothing, but refuses all growth.
+    SIZE is a size such as 512MiB, `auto` to follow the memory of the smallest member, or `none` for no quota. If the
+    quota is below the current size, nothing is deleted, but commands that add data are refused.
     """
     wanted = _parsed(size)
     with target.client() as client:
@@ -43,7 +43,7 @@ def _parsed(size: str) -> int | Literal["auto"] | None:
     if word in ("auto", "none"):
         return "auto" if word == "auto" else None
     try:
-        # A bare number is refused, because "512" for 512 MiB would stop all writes.
+        # A number without a unit is refused. If "512" was meant as 512 MiB, a quota of 512 bytes would stop all writes.
         if word.endswith("ib") and (size_bytes := whole(size)):
             return size_bytes
     except ValueError:

@@ -77,8 +77,8 @@ def restore(
     """Begin a new cluster on this host from the backup FILE, which is a path or a URL.
 
     This node becomes the first member: start it as usual. Other nodes join when you start them without the old
-    cluster's data (see `tauraft set-aside`). All sessions have ended, so all locks are free. Fencing tokens and ids
-    continue above the old ones, at the current time in microseconds, so this host's clock must be right.
+    cluster's data (see `tauraft set-aside`). All sessions have ended, so all locks are free. New fencing tokens and ids
+    start at the current time in microseconds, above the old ones, so this host's clock must be right.
     """
     from tauraft.node import new_cluster
     from tauraft.storage.backup_file import BackupFile
@@ -156,11 +156,14 @@ def recover(
 ) -> None:
     """Begin a new cluster from this node's disk.
 
-    Use it when the majority of the voters or a plugin is lost for good, or when a log entry crashes the nodes at each
-    start. First run it with --dry-run on each surviving node. Then recover the node with the highest term, and among
-    those the highest entry: it has everything that any survivor has. Writes that only the lost nodes had are lost.
-    Fencing tokens and ids continue above the old ones, at the current time in microseconds, so this host's clock must
-    be right.
+    Use this command when a majority of the voters is lost for good, when a plugin is lost for good, or when a log entry
+    crashes the nodes at each start.
+
+    First run it with --dry-run on each surviving node. Then recover the node with the highest term. If several have
+    that term, choose the one with the highest entry. That node has all the data that any survivor has.
+
+    Writes that only the lost nodes had are lost. New fencing tokens and ids start at the current time in microseconds,
+    above the old ones, so this host's clock must be right.
     """
     from tauraft.node import new_cluster
 
@@ -187,8 +190,8 @@ def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], 
     """Convert the data of tauraft 0.1.0 to the current format.
 
     Stop all nodes first. If the cluster has several members, run this with --dry-run on each. Then run it for real on
-    only one: the member with the highest term, and among those the highest entry, which has all the data. The others
-    join when you start them without their old data (see `tauraft set-aside`).
+    only the member with the highest term. If several have that term, choose the one with the highest entry. That member
+    has all the data. The others join when you start them without their old data (see `tauraft set-aside`).
     """
     from tauraft.node import new_cluster
 

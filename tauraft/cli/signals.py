@@ -1,6 +1,7 @@
-"""Handles SIGTERM and Ctrl-C in long-running commands: the first signal shuts down gracefully, the second exits.
+"""Handles SIGTERM and Ctrl-C in long-running commands.
 
-A node may wait indefinitely for other nodes while it starts or closes, so a signal must work at any moment.
+The first signal starts a graceful shutdown, and a second one exits at once. A node may wait indefinitely for other
+nodes while it starts or closes, so a signal must work at any moment.
 
 Python runs signal handlers in the main thread, between two bytecode instructions. If a signal arrives just before that
 thread blocks, or is delivered to another thread, the handler does not run until the blocking call returns.
@@ -19,7 +20,8 @@ from typing import Final
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 NUDGE: Final = signal.SIGURG  # hardly any program uses it, and without a handler it does nothing
-NUDGES_AFTER_S: Final = (0.01, 0.1, 1.0)  # repeated, because on a busy machine the main thread may block late
+# Repeated, because on a busy machine the main thread may block after the first one.
+NUDGES_AFTER_S: Final = (0.01, 0.1, 1.0)
 
 
 class _ToldToEnd(BaseException):

@@ -24,7 +24,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
 
 DEFAULT_TIMEOUT_S: Final = 10.0
-NO_NODE_S: Final = 1.0  # enough for a standby to take over
+NO_NODE_S: Final = 1.0  # long enough for a standby to take over
 NO_NODE_POLLS: Final = 10
 
 # What a ``pass_client`` command returns: the object for --json, the text for people, and optionally an exit code.
@@ -79,10 +79,11 @@ class Target:
 
     @contextmanager
     def client(self, *, stale: bool = False, waits: bool = False, connect_s: float | timedelta = 0) -> Iterator[Client]:
-        """Connect to the cluster for the length of a ``with`` block. Raises ``NoLeader`` after ``timeout``.
+        """Connect to the cluster for the duration of a ``with`` block. Raises ``NoLeader`` after ``timeout``.
 
-        With ``stale``, the client only reads, from one node's own state, and needs no leader. Such a client fails after
-        a second if this host's node is not running, unless ``--timeout`` or ``connect_s`` is set.
+        With ``stale``, the client only reads, from one node's own state, and needs no leader. If this host's node is
+        not running, such a client fails after one second. With ``--timeout`` or ``connect_s``, it waits for the node
+        instead.
 
         Set ``waits`` for a command in which ``--timeout`` limits a wait, such as the wait for a lock. Connecting may then
         take at least the default timeout, even with ``--timeout 0``. ``connect_s`` is the minimum time to wait for a
@@ -103,14 +104,17 @@ class Target:
         )
         if stale and self.wait_timeout is None and not connect_s and not client.options.addresses:
             _must_have_node(client.options.data_dir, client.namespace)
-        with warnings_hidden():  # This wait has a timeout, and its error gives the same reason.
+        with warnings_hidden():  # If this wait times out, its error gives the same reason as the warnings.
             client.start(timeout=max(timeout, as_seconds(connect_s)))
-        # Programs parse stderr when they pass --json, so only reports of long waits are added to the error object.
+        # With --json, programs parse stderr for the error object. Print nothing else there, except reports of long
+        # waits for a lock.
         with warnings_hidden(except_of="tauraft.locks") if self.as_json else nullcontext(), closing(client):
             yield client
 
     def show(self, value: Mapping[str, Any], text: str | bytes) -> None:
-        """Print one result on stdout: ``value``, converted by ``to_json``, with ``--json``, and ``text`` without."""
+        """Print one result on stdout. With ``--json``, print ``value`` as JSON (see ``to_json``). Otherwise print
+        ``text``.
+        """
         click.echo(json.dumps(to_json(value)) if self.as_json else text)
 
 
@@ -177,7 +181,7 @@ def pass_client(function: Any = None, /, *, stale: bool = False) -> Any:
             case (Mapping() as value, str() | bytes() as text, *code) if len(code) <= 1:
                 target.show(value, text)
                 return int(code[0]) if code else 0
-        # Not a TypeError, which would be reported as the user's mistake and as "not applied".
+        # Do not raise a TypeError, which would be reported as the user's mistake and as "not applied".
         raise RuntimeError(
             f"the command {function.__name__} must return (dict, text) or (dict, text, exit code), got {output!r:.100}"
         )

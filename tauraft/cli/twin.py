@@ -18,10 +18,13 @@ from tauraft.cli import print_error
     "imports",
     multiple=True,
     metavar="MODULE=TWIN",
-    help="SOURCE imports MODULE, whose twin is TWIN; may be repeated. tauraft's own are known.",
+    help="Replace imports of MODULE with its sync version TWIN; may be repeated. tauraft's own modules need no entry.",
 )
 def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str, ...]) -> int:
-    """Generate the sync version of the async module SOURCE; by default into _blocking.py beside it."""
+    """Generate the sync version (the twin) of the async module SOURCE.
+
+    By default, it is written to _blocking.py in the same directory.
+    """
     from tauraft.twin import NoTwin, blocking
 
     destination = destination or source.with_name("_blocking.py")

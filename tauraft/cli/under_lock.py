@@ -23,9 +23,9 @@ from tauraft.cli.signals import heard_while_waiting
 from tauraft.storage.processes import states_of_group
 
 FORWARDED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-LOOK_AGAIN_S: Final = 0.02  # another process's child cannot be waited for, so it is polled
+LOOK_AGAIN_S: Final = 0.02  # processes that are not our children cannot be waited for, so they are polled
 
-# A process of its own, since a thread of this one would die with it.
+# The guard is a separate process, because a thread would die together with this process.
 _GUARD: Final = """
 import os, signal, sys
 if not sys.stdin.buffer.read():
@@ -57,7 +57,8 @@ class CommandUnderLock:
 
         Raises ``OSError`` if the command cannot be started.
         """
-        # Before the command starts: a signal that ended this process would leave the command running without its lock.
+        # Install the handlers before the command starts. A signal that ended this process would otherwise leave the
+        # command running without its lock.
         before = {number: signal.signal(number, self._forward) for number in FORWARDED}
         try:
             environment = {**os.environ, "TAURAFT_TOKEN": str(self._token)}
@@ -93,7 +94,7 @@ class CommandUnderLock:
     def _works(self) -> bool:
         """Return whether the group has any process that is not a zombie.
 
-        A container without an init never reaps those.
+        Zombies are ignored because a container without an init process never reaps them.
         """
         assert self._process is not None
         group = self._process.pid
@@ -138,5 +139,5 @@ class CommandUnderLock:
         try:
             os.killpg(self._process.pid, number)
         except ProcessLookupError:
-            return False  # it ended by itself
+            return False  # the process group has already exited
         return True

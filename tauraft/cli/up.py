@@ -27,10 +27,11 @@ if TYPE_CHECKING:
     from tauraft import Cluster
     from tauraft.http.server import Server
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h of glibc
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # constants from glibc's malloc.h
 
-# The garbage collector's first threshold. With Python's default, it would take a seventh of a busy replica's time. Only
-# this command may change it, because an application's own cyclic garbage would be freed that much later.
+# The garbage collector's first threshold. With Python's default, garbage collection would take a seventh of a busy
+# replica's time. Only this command changes it. Inside an application, a higher threshold would also delay freeing the
+# application's own cyclic garbage.
 COLLECT_AFTER = 10_000
 
 _HTTP_OPTIONS = {
@@ -86,7 +87,7 @@ def up(
     """
     http_options = {name: options.pop(flag) for flag, name in _HTTP_OPTIONS.items()}
     if http is None and any(http_options.values()):
-        raise click.UsageError("the --http-... options need --http HOST:PORT")
+        raise click.UsageError("options that begin with --http- also need --http HOST:PORT")
     say_what_is_logged(target.as_json)
     give_back_freed_memory()
     # Startup creates little garbage, and collecting at the usual rate would take a tenth of the startup time.
@@ -104,7 +105,8 @@ def up(
         made = tauraft.Cluster(namespace_argument or target.required_namespace(), **said)
         if made.options.libp2p:
             hide_libp2p_log()
-        # A node that lacks a plugin, perhaps after a downgrade, still votes: the others may need its vote.
+        # A node that lacks a plugin, perhaps after a downgrade, keeps running, because the other members may need its
+        # vote.
         with served(made, http, **http_options) as server, closing(made.start(waits_for_plugins=True)) as cluster:
             ready = {
                 "event": "ready",
@@ -120,9 +122,10 @@ def up(
                 where += f", {server.url}"
             try:
                 target.show(ready, f"{cluster.namespace} is up: {cluster.state}, {where}; Ctrl-C ends it")
-            except OSError:  # a full disk, or no reader: the node runs on
+            except OSError:  # the disk is full or nobody reads the output; the node keeps running
                 discard_output(sys.stdout)
-            # Modules stay loaded: the garbage collector need not look at them in each of its passes, which stop all threads.
+            # The loaded modules are never freed, so exclude them from garbage collection, whose passes stop all
+            # threads.
             gc.freeze()
             gc.set_threshold(COLLECT_AFTER)
             return_free_memory()
@@ -167,7 +170,8 @@ def say_what_is_logged(as_json: bool) -> None:
 
 def hide_libp2p_log() -> None:
     """Keep py-libp2p from printing an error for each peer that fails a handshake. Its ``LIBP2P_DEBUG`` still works."""
-    # It also calls ``logging.debug``, which would give the root logger a handler that repeats tauraft's warnings.
+    # py-libp2p also calls ``logging.debug``, which would give the root logger a handler that repeats tauraft's
+    # warnings.
     for name in ("libp2p", ""):
         logging.getLogger(name).addHandler(logging.NullHandler())
 

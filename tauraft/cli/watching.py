@@ -1,4 +1,4 @@
-"""What all `watch` commands share: their options, a line for each change in a table, and notices about outages.
+"""The code that all `watch` commands share: their options, their output lines, and their notices about outages.
 
 All lines of one revision are written at once, so a reader can resume after that revision with ``--since`` and miss
 nothing. Without ``--since`` the current state comes first, unless the command wants only changes. If the requested
@@ -71,9 +71,9 @@ def watch_table(
 
 
 def follow_watch(watch: Watch[R], *, require_leader: bool = False) -> Iterator[R]:
-    """Yield the events of an entered watch, and print a notice on stderr when it is cut off and when it is back.
+    """Yield the events of a started watch. Print a notice on stderr when it is cut off, and again when it reconnects.
 
-    With ``require_leader``, raise ``NoLeader`` when it is cut off.
+    With ``require_leader``, raise ``NoLeader`` when the watch is cut off.
     """
     was_cut_off = False
     while True:
@@ -111,7 +111,10 @@ def lines_by_revision(
 
 
 def state_line(name: str, revision: int, is_resync: bool, present: dict[str, Any], words: str) -> Line:
-    """Build the watch output for the state of ``name``, from its JSON fields ``present`` and its text ``words``."""
+    """Build the output line that shows the current state of the watched object ``name``.
+
+    ``present`` holds the JSON fields, and ``words`` is the text for people.
+    """
     line = {"event": "resync" if is_resync else "state", "name": name, "revision": revision}
     return line | present, f"{revision} {name}{RESYNC if is_resync else ''}: {words}"
 
@@ -121,7 +124,7 @@ def row_lines(
 ) -> Callable[[Frame[K, V] | State[K, V], bool], Iterator[Line]]:
     """Return a ``lines_of`` function for a watch of a single key.
 
-    ``line_of(revision, row)`` makes each line; ``row`` is None if the key does not exist. A change is left out if
+    ``line_of(revision, row)`` builds each line, and ``row`` is None if the key does not exist. A change is left out if
     ``is_news(old, new)`` is false.
     """
 

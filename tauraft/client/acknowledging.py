@@ -14,9 +14,10 @@ from tauraft.client.waiters import Submission
 from tauraft.limits import ACKNOWLEDGE_BYTES
 from tauraft.protocol.acknowledged import Acknowledged
 
-# With at most this many unfinished commands, every command lists those that wait.
+# If at most this many commands are unfinished, each new command carries the list of those that are blocked waiting.
 FEW_OUTSTANDING: Final = 8
-# One command in this many lists all unfinished ones. The cluster stores at most ``MAX_OUTSTANDING`` answers for a session.
+# After this many commands, the next one carries the list of all unfinished commands, so that the cluster can drop all
+# other answers. The cluster stores at most ``MAX_OUTSTANDING`` answers for a session.
 ACKNOWLEDGE_EVERY: Final = 1_024
 
 
@@ -49,9 +50,9 @@ class Acknowledging:
     ) -> tuple[int, tuple[int, ...]]:
         """Return the acknowledgement to send with command number ``sequence``, as the pair (``acked_below``, ``kept``).
 
-        It covers all commands below ``acked_below`` except those in ``kept``. Commands usually finish in order, so
-        ``kept`` is empty. One that waits, for example for a lock, is listed there so that later ones can still be
-        acknowledged.
+        It covers all commands below ``acked_below`` except those in ``kept``. Commands usually finish in order, and
+        ``kept`` is then empty. A command that waits, for example for a lock, is listed in ``kept`` so that later
+        commands can still be acknowledged.
         """
         floor = self.below(outstanding, end)
         if floor == sequence:
@@ -61,7 +62,8 @@ class Acknowledging:
             return self.all_before(sequence, outstanding)
         if len(outstanding) > FEW_OUTSTANDING or not outstanding[floor].waits:
             return floor, ()
-        # Skip only the waits. They rarely change, and replicas handle an unchanged list at no extra cost.
+        # List only the waiting commands as exceptions. They rarely change, and replicas handle an unchanged list at no
+        # extra cost.
         kept = []
         for below in sorted(outstanding):
             if below == sequence or not outstanding[below].waits:
@@ -84,7 +86,7 @@ class Acknowledging:
         self._listed_at = 0
 
     def begin_anew(self, sequence: int) -> None:
-        """Start over in a new session, at the number ``sequence``.
+        """Start over in a new session, whose first command has the number ``sequence``.
 
         Sequence numbers are never reused. If a caller still refers to a command of the old session, that command counts
         as acknowledged.

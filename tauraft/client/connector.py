@@ -5,9 +5,9 @@ exponential backoff, up to 2 s, and with jitter so that clients do not all retur
 moves to the leader when its replica names one. It dials the leader before it drops the old link, so the session is
 barely interrupted.
 
-If other replicas are available, the client also leaves a replica that cannot attach the session in time, or that has
-known no leader for a while when another one does. That replica may be cut off from a majority which the client can
-still reach.
+If other replicas are available, the client also switches in two more cases: its replica cannot attach the session in
+time, or its replica has had no leader for a while and another replica has one. Such a replica may be cut off from a
+majority which the client can still reach.
 
 Everything here runs in the engine's loop. The clock and the random numbers are parameters.
 """
@@ -59,14 +59,14 @@ BACKOFF_HERE_S: Final = 0.2
 TRIES_HERE: Final = 25
 WELCOME_TIMEOUT_S: Final = 5.0
 ATTACH_TIMEOUT_S: Final = 5.0
-# Most elections finish within this time. It is short enough to renew a session with a TTL of 10 s elsewhere, including
-# the time needed to notice that the leader is gone.
+# How long a client stays with a replica that knows no leader. Most elections finish within this time. It is also short
+# enough that a client can notice a dead leader, move, and still renew a session with a TTL of 10 s.
 LEADERLESS_TIMEOUT_S: Final = 2.0
 MOVE_JITTER_S: Final = 0.2
 
 
 class LinkFailed(Exception):
-    """This attempt reached no replica. The message is one sentence. ``fatal_error`` is set if retrying cannot help."""
+    """Raised when a connection attempt reaches no replica. ``fatal_error`` is set if retrying cannot help."""
 
     def __init__(self, why: str, fatal_error: TauraftError | None = None) -> None:
         super().__init__(why)
@@ -74,7 +74,10 @@ class LinkFailed(Exception):
 
 
 class Dialer(Protocol):
-    """Creates links. One ``Connector`` calls it, one call at a time."""
+    """Creates links, which are connections from a client to a replica.
+
+    Only one ``Connector`` uses a dialer, and it makes one call at a time.
+    """
 
     @property
     def has_choice(self) -> bool:
@@ -97,7 +100,10 @@ class LocalDialer:
 
 
 class StreamDialer:
-    """Dials over message streams. ``open_stream(leader)`` opens one to that leader, or else to any known replica."""
+    """Dials over message streams.
+
+    ``open_stream(leader)`` must open a stream to ``leader`` if possible, and otherwise to any known replica.
+    """
 
     def __init__(self, open_stream: Callable[[LeaderIs | None], Awaitable[MessageStream]], *, has_choice: bool) -> None:
         self.has_choice = has_choice
@@ -262,9 +268,9 @@ class _Attempt:
 class Connector:
     """Keeps ``session`` attached to a replica and runs the session's timers, for as long as ``run`` runs.
 
-    With ``waits_for_plugins``, a replica that lacks a plugin is not a fatal error, because it still votes.
-    ``start_error`` returns an error if a new client must not start. That error does not affect a client that has been
-    served before.
+    With ``waits_for_plugins``, the connector keeps waiting for a replica that lacks a plugin, instead of failing. Such
+    a replica still votes. The function ``start_error`` returns an error if a new client must not start. That error does
+    not affect a client that has been served before.
     """
 
     def __init__(
@@ -342,7 +348,7 @@ class Connector:
             fatal_error = error.fatal_error if isinstance(error, LinkFailed) else None
             is_waited_for = self._waits_for_plugins and isinstance(fatal_error, PluginMissing)
             if fatal_error is not None and not is_waited_for and self._is_new():
-                # A starting client gets the error at once. One that has been served before keeps trying, because
+                # A starting client gets the error at once. A client that has been served before keeps trying, because
                 # another process may take over the node.
                 raise fatal_error from None
             return None
@@ -365,7 +371,10 @@ class Connector:
             attempt.link.close()
 
     async def _until_next(self, attempt: _Attempt, nursery: trio.Nursery) -> _Attempt | None:
-        """Wait until a connection to a better replica is ready and return it, or return None if this one closes."""
+        """Wait until a link to a better replica is ready, and return it.
+
+        Return None if the current link closes first.
+        """
         while True:
             timeout_s = float("inf")
             if self.dialer.has_choice and not self._is_settled():

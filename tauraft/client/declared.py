@@ -27,7 +27,8 @@ class Declared:
 
     def note(self, submission: Submission) -> None:
         """Record an answered command if it is a declaration."""
-        if submission.declares and not submission.waits:  # No caller would take the answer of a repeated wait.
+        # A waiting command is never resent, because no caller would be there to take its answer.
+        if submission.declares and not submission.waits:
             self._payloads.pop(submission.payload, None)
             self._payloads[submission.payload] = None
             if len(self._payloads) > MAX_DECLARED:

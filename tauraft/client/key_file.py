@@ -35,11 +35,11 @@ async def follow_key_file(path: str, keys: Sequence[Key], use: Callable[[tuple[K
         except (OSError, ValueError) as error:
             if str(error) != complaint:
                 complaint = str(error)
-                log.warning("%s: %s; the keys that it had stay in use", path, complaint)
+                log.warning("%s: %s; the previous keys stay in use", path, complaint)
             continue
         complaint = ""
         if found == seen and found != used:
             used = found
-            log.info("%s: the keys are %s from now on", path, ", ".join(key.name for key in found))
+            log.info("%s: the keys were reloaded, and are now %s", path, ", ".join(key.name for key in found))
             use(found)
         seen = found

@@ -75,7 +75,8 @@ class LeaderContact:
         if not self._is_started:
             return
         if self._clock() - self._sent_ns >= CUT_OFF_AFTER_NS:
-            self._probe()  # The answer only shows that the replica has what was committed long ago.
+            # Probe again, because such a late answer only shows that the replica was up to date long ago.
+            self._probe()
         else:
             self._wake_in(PROBE_EVERY_NS)
             self._set_cut_off(False)

@@ -66,7 +66,7 @@ def _ask(sock: socket.socket, namespace: str, method: str, label: str, on_waitin
     while not splitter.control:
         if not (data := sock.recv(4096)):
             return None
-        early += splitter.feed(data)  # A node that waits says so right after its handshake.
+        early += splitter.feed(data)  # A node that is not serving yet says so right after its handshake.
     if msgpack.unpackb(splitter.control[0][1])[0] != SERVED:
         return None
     sock.sendall(packed(encode(Hello(PROTOCOLS[0], label, socket.gethostname(), os.getpid()))))
@@ -79,7 +79,7 @@ def _ask(sock: socket.socket, namespace: str, method: str, label: str, on_waitin
             case Response(1, _, data):
                 return msgpack.unpackb(data, use_list=False)
             case Failed(request=0) if is_welcomed:
-                pass  # The replica explains why it has no leader, and still answers the call.
+                pass  # The replica reports that it has no leader, but it still answers the call.
             case Failed(request=0, error=reason):
                 on_waiting(str(errors.decode(reason)))
                 return None

@@ -4,8 +4,8 @@
 user passed. It learns more from each replica, which names the members in its welcome and reports changes of leader. It
 tries the leader's addresses first, and then all known addresses in random order.
 
-An address whose peer has another key is skipped. The user's key is reported as wrong only if that is true of every
-address that the user passed.
+If the peer at an address has a different key, that address is skipped. ``WrongKey`` is raised only if the peers at all
+of the user's addresses have a different key.
 
 Clients that share a node's data directory use its Unix socket instead, through a ``StreamDialer`` over
 ``transport.local_socket``. They do not follow the leader.
@@ -55,7 +55,7 @@ class AddressHost:
 
     @property
     def unavailable_reason(self) -> str:
-        """A message that no node answers at the configured addresses, or an empty string once one has answered."""
+        """An error message saying that no node answers at the configured addresses, or "" once a node has answered."""
         if self._has_found:
             return ""
         if not self._addresses:

@@ -1,7 +1,7 @@
 """Computes when to renew a session, and its local deadline, which is earlier than the cluster's (SAFETY 2, 17, 18).
 
-Times are CLOCK_BOOTTIME in ns. A renewal counts from the moment it was sent, because the cluster may have timestamped
-it at that very moment.
+Times are CLOCK_BOOTTIME in ns. The client counts the TTL from the moment it sent a renewal, because that is the
+earliest time at which the cluster can have received it.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ class Renewals:
         self._serial = 0
 
     def begin(self, opened_ns: int, now_ns: int) -> bool:
-        """Set the first deadline of a new session, which the client first asked to open at ``opened_ns``.
+        """Set the first deadline of a new session. ``opened_ns`` is when the client first asked to open the session.
 
-        Return False if opening took more than half of the time until that deadline, because the first renewal might
-        then come too late.
+        Return False if opening has used up more than half of the time until that deadline. The first renewal might then
+        come too late.
         """
         deadline_ns = opened_ns + self.ttl_ns - margin_ns(self.ttl_ns)
         if now_ns - opened_ns > deadline_ns - now_ns:

@@ -63,11 +63,11 @@ class Requests:
         return self._unanswered.pop(number, None)
 
     def wait_for_command(self) -> int:
-        """Hold back later ``in_order`` requests until a command is answered, and return a mark for that command.
+        """Hold back later ``in_order`` requests until a command is answered.
 
-        Pass the mark to ``command_answered`` when the answer arrives. This lets a caller read the effect of a command
-        whose answer it did not wait for. Marks are increasing numbers. A request waits only for earlier commands, so a
-        steady stream of new commands cannot starve it.
+        Return a *mark*, which identifies that command. Pass the mark to ``command_answered`` when the answer arrives.
+        This lets a caller read the effect of a command whose answer it did not wait for. Marks are increasing numbers.
+        A request waits only for earlier commands, so a steady stream of new commands cannot starve it.
         """
         self._newest_mark += 1
         self._awaited[self._newest_mark] = None

@@ -15,11 +15,11 @@ A submitted command is in one of these states (``Step``):
 
 An answer is acknowledged only after its caller has taken it, so that a grant can still be undone if the caller was
 cancelled just as it arrived (SAFETY 4). The next command carries the acknowledgement (``acknowledging.py``). A session
-that is idle or closing sends a command just for that.
+that is idle or closing sends a separate acknowledgement instead.
 
-A withdrawal can enter the log after a command that was sent later. So if a caller continues before its withdrawal is
-confirmed, later commands and queries are held back until the confirmation arrives. Otherwise a barrier could count the
-same caller twice: once for its cancelled wait, and once for its next one.
+A withdrawal can enter the log after a command that was sent later. If a caller continues before its withdrawal is
+confirmed, all later commands and queries are held back until the confirmation arrives. Otherwise a barrier could count
+the same caller twice: once for its cancelled wait, and once for its next one.
 
 A read-only session is unknown to the cluster: nothing is opened, renewed or held. It works as soon as any replica
 answers, even without a majority. It accepts no commands, and its queries are stale reads.
@@ -96,15 +96,17 @@ from tauraft.protocol.probe import PROBE_ANSWER
 
 GRACE_NS: Final = SECOND_NS  # How long a caller whose wait has timed out waits for the withdrawal to be confirmed.
 RETRY_NS: Final = SECOND_NS // 4  # The delay before resending a command that an overloaded replica refused.
-# How long an answer waits for a command to carry its acknowledgement before one is sent just for that.
+# How long the client waits for another command that can carry an acknowledgement, before it sends the acknowledgement
+# separately.
 ACKNOWLEDGE_AFTER_NS: Final = SECOND_NS // 5
 # A separate acknowledgement covers only answers that were taken at least this long ago, because a caller that is
 # interrupted right after taking its answer must still be able to withdraw it.
 SETTLE_NS: Final = SECOND_NS // 20
-# How long ``close`` waits for callers to take or abandon the answers that have arrived, and how often it checks.
+# How long ``close`` waits for callers to take or abandon the answers that have arrived, and how often it checks on
+# them.
 TAKE_WITHIN_NS: Final = SECOND_NS // 2
 TAKE_POLL_NS: Final = SECOND_NS // 200
-# How long ``close`` waits for the answers to commands that no caller waits for. This allows for an election.
+# How long ``close`` waits for the answers to fire-and-forget commands. This leaves time for an election.
 DELIVER_WITHIN_NS: Final = 2 * SECOND_NS
 
 
@@ -166,7 +168,7 @@ class Session:
         self._acknowledgement: Submission | None = None  # The unanswered command that only acknowledges, if any.
         self._finished_count = 0  # The number of finished commands that the last such command covered.
         self._to_acknowledge: tuple[int, tuple[int, ...]] = (0, ())  # That command's ``acked_below`` and ``kept``.
-        # What the next such command will cover: the sequences below a number, except those in a set.
+        # What the next separate acknowledgement will cover: all sequence numbers below a limit, except those in a set.
         self._finished: tuple[int, frozenset[int]] | None = None
         self._closing_since_ns = NEVER
         self._is_close_due = False  # Everything is acknowledged, so ``Close`` may be sent.
@@ -174,10 +176,12 @@ class Session:
         self._outstanding: dict[int, Submission] = {}
         self._unsent: deque[Submission] = deque()
         self._unsent_count = 0
-        # The marks (see ``Requests``) of the withdrawals that later commands wait for, by sequence and oldest first.
+        # The unconfirmed withdrawals that later commands wait for, oldest first. Each sequence number maps to its mark
+        # (see ``Requests``).
         self._withdrawals: OrderedDict[int, int] = OrderedDict()
         self._sent_bytes = 0  # The total size of the payloads in ``_outstanding``.
-        # This returns whether callers have posted more calls, which can share a write with the current message.
+        # This returns whether callers have already posted more calls. If so, their messages can share one write with
+        # the current message.
         self._is_followed = is_followed
         self._requests = Requests(is_followed)
         self._watches = Subscriptions(clock, reschedule)
@@ -226,7 +230,7 @@ class Session:
         declarations, such as cron jobs.
         """
         self.seen_index, self._seen_now_ns, self._cluster = lost.seen_index, lost._seen_now_ns, lost._cluster
-        self._here, self.leader = lost._here, lost.leader  # The next link may have been welcomed already.
+        self._here, self.leader = lost._here, lost.leader  # The next link may already have received its ``Welcome``.
         self._why_leaderless = lost._why_leaderless  # A replica sends its reason only once on each link.
         self._declared = lost._declared
         self._requests.number_on_from(lost._requests)
@@ -253,8 +257,8 @@ class Session:
         called once if the command waits for that long.
 
         ``is_unwatched`` means that no caller waits for the answer, so later queries are held back until it arrives.
-        ``is_upkeep`` means that the command renews something the session holds, so it overtakes commands that are
-        waiting for capacity or for a withdrawal.
+        ``is_upkeep`` means that the command renews something the session holds, such as a lease. Such a command
+        overtakes the commands that are waiting for capacity or for a withdrawal.
 
         Raises ``Overloaded``, ``SessionLost`` or ``AlreadyClosed`` if the command is not accepted.
         """
@@ -271,12 +275,12 @@ class Session:
                 retry_after=0.1,
             )
         if timeout_ns == 0 and waits is not False:
-            # A timeout of zero still waits for the answer. If the command would have to wait in the cluster, the same
-            # log entry withdraws it.
+            # With a timeout of zero, the caller still waits for the cluster's answer. If the command would have to
+            # wait, for example for a lock, the cluster withdraws it within the same log entry.
             deadline, wait_ns = now + plain_timeout_ns, TRY_NS
         else:
             deadline = now + (timeout_ns if timeout_ns is not None else NEVER if waits else plain_timeout_ns)
-            # The cluster also withdraws the wait, a little later, in case this client cannot.
+            # Give the cluster a slightly longer timeout, so that it withdraws the wait itself if this client cannot.
             wait_ns = 0 if timeout_ns is None or waits is False else timeout_ns + GRACE_NS
         submission = Submission(payload, waits, wait_ns, deadline, done)
         submission.remind, submission.declares = remind, declares
@@ -439,7 +443,7 @@ class Session:
         if self.state in (State.CLOSED, State.LOST):
             return
         if not self.id and self._here != self._cluster:
-            # Any index and time seen so far belong to another cluster.
+            # The index and time that this client has seen belong to another cluster, so reset them.
             self._cluster, self.seen_index, self._seen_now_ns = self._here, 0, 0
             self._send_before_others(self._declared.again())
         self._tell_leader()
@@ -602,8 +606,9 @@ class Session:
             case Step.UNSENT if (
                 submission.after and submission.waits is None and not submission.is_overdue and self._has_leader
             ):
-                # Only the cluster knows whether this command waits, and so whether its caller gets ``WaitTimeout``.
-                # Send it when the earlier withdrawal is confirmed, and withdraw it at once.
+                # Only the cluster knows whether this is a waiting command, which decides whether the caller gets
+                # ``WaitTimeout``. So send the command once the earlier withdrawal is confirmed, and then withdraw it
+                # immediately.
                 submission.is_overdue, submission.deadline_ns = True, now + GRACE_NS
                 self._push_deadline(submission)
             case Step.UNSENT:
@@ -615,8 +620,8 @@ class Session:
             case Step.SENT:
                 self._withdraw(submission)
                 if submission.waits is None and not self._has_leader:
-                    # This is probably a command that does not wait, and no leader could confirm a withdrawal, so fail
-                    # its caller now.
+                    # This is probably not a waiting command, and without a leader the withdrawal cannot be confirmed.
+                    # Report the failure to the caller now.
                     self._order_after(submission)
                     submission.tell(None, self._unavailable("unknown"))
                     return
@@ -638,7 +643,7 @@ class Session:
         return f" ({reason})" if reason else ""
 
     def _unavailable(self, outcome: str) -> errors.TauraftError:
-        tail = "nothing was applied" if outcome == "not-applied" else "it may have taken effect, once"
+        tail = "nothing was applied" if outcome == "not-applied" else "it may have taken effect (at most once)"
         why = self._cause()
         if self._link is None or (self.leader is not None and not self.leader.peer_id):
             return errors.NoLeader(f"no leader could be reached in time{why}; {tail}", outcome=outcome)
@@ -690,7 +695,7 @@ class Session:
             self._push_deadline(Reminding(submission, self._clock() + submission.remind[0]))
         if submission is not None and submission.waits is None:
             submission.waits = True
-            # Until now, the command had the timeout of one that does not wait.
+            # The command turns out to be a waiting one, so the default timeout of other commands no longer applies.
             if submission.wait_ns == 0 and submission.step is Step.SENT:
                 submission.deadline_ns = NEVER
             elif submission.wait_ns == TRY_NS and submission.step is Step.SENT:
@@ -702,7 +707,7 @@ class Session:
             if isinstance(error, errors.NoLeader):
                 self._why_leaderless = str(error)
             else:
-                self.refusal = str(error)  # This concerns the session itself, which is requested again.
+                self.refusal = str(error)  # The session itself was refused, and will be requested again.
             return
         if failed.request:
             if self._watches.failed(failed.request, error):
@@ -717,19 +722,21 @@ class Session:
         is_of_this_copy = isinstance(error, errors.Overloaded | errors.Suspended)
         is_repeated = submission.times_sent > 1 or submission.step is Step.WITHDRAWING
         if is_of_this_copy and (is_repeated or (submission.is_unwatched and isinstance(error, errors.Overloaded))):
-            # Retry, because another copy may still take effect, or because no caller would resend it.
+            # Retry in two cases: an earlier copy of the command may still take effect, or the command is
+            # fire-and-forget and has no caller to resend it.
             self._retry_later(submission)
             if isinstance(error, errors.Suspended) and submission.sequence in self._withdrawals:
                 self._refuse_held_back(failed.error)
             return
         self._done_with(submission)
         if submission.times_sent > 1:
-            # This replica may have another policy or version. A replica that got an earlier copy may have accepted it.
+            # The outcome is unknown. A replica with another policy or version may have accepted an earlier copy of the
+            # command.
             error = errors.Unavailable(f"a retry was refused: {error}; it may still take effect", outcome="unknown")
         submission.finish(None, error)
 
     def _refuse_held_back(self, refusal: bytes) -> None:
-        """Fail the commands that are queued behind a withdrawal that a suspended replica has refused.
+        """Fail the commands that are queued behind a withdrawal, after a suspended replica has refused that withdrawal.
 
         The replica would refuse these commands too, so their callers need not wait for a timeout to learn the reason.
         """
@@ -752,8 +759,8 @@ class Session:
     def _acknowledge(self) -> None:
         """Acknowledge the answers that callers have taken.
 
-        If the session is closing and everything is acknowledged, send ``Close``. It is sent only after the cluster has
-        confirmed the acknowledgement, because otherwise ``Close`` could enter the log first.
+        If the session is closing and everything is acknowledged, send ``Close``. ``Close`` is sent only after the
+        cluster has confirmed the acknowledgement, because otherwise it could enter the log first.
         """
         if self.state not in (State.OPEN, State.CLOSING) or self._acknowledgement is not None or self._is_close_due:
             return
@@ -776,7 +783,7 @@ class Session:
             self._is_close_due = True
             for submission in self._outstanding.values():
                 if submission.step is Step.ANSWERED:
-                    submission.step = Step.DONE  # It is too late to withdraw it; the end of the session does that.
+                    submission.step = Step.DONE  # It is too late to withdraw it. Ending the session undoes any grant.
             if self._attached and self._link is not None:
                 self._link.send(Close(self.id))
 
@@ -861,7 +868,8 @@ class Session:
             self._link.send(Attach(self.id, self._secret, self.seen_index))
             return
         if self._open_sent_ns is None:
-            # The deadline counts from the first attempt, because the cluster may have stamped that copy.
+            # The deadline counts from the first attempt, because the cluster may have opened the session for that
+            # attempt.
             self._open_sent_ns = self._clock()
         self._link.send(Open(self._nonce, sha256(self._secret).digest(), self.ttl_ns))
 
@@ -987,7 +995,7 @@ class Session:
                 continue
             if submission.step is Step.SENT:
                 submission.step = Step.DONE
-            submission.tell(None, kind(f"{why}; it may have taken effect, once", outcome="unknown"))
+            submission.tell(None, kind(f"{why}; it may have taken effect (at most once)", outcome="unknown"))
         for submission in unsent:
             if submission.step is Step.UNSENT:
                 submission.finish(None, kind(f"{why}; it was not sent", outcome="not-applied"))

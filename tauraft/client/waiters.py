@@ -63,7 +63,8 @@ class Submission:
 
     def tell(self, data: bytes | None, error: BaseException | None) -> None:
         done, self.done = self.done, None
-        self.remind = None  # This object may stay in ``Deadlines`` for long, so drop what the function refers to.
+        # This object may stay in ``Deadlines`` for a long time, so release what the callback refers to.
+        self.remind = None
         if done is not None:
             done(data, error)
 
@@ -73,7 +74,7 @@ def error_of(data: bytes) -> TauraftError:
     try:
         return decode(data)
     except ValueError:
-        return Unavailable("the replica's error could not be read; the command may have taken effect, once")
+        return Unavailable("the replica's error could not be read; the command may have taken effect (at most once)")
 
 
 def timed_out() -> WaitTimeout:
@@ -83,7 +84,7 @@ def timed_out() -> WaitTimeout:
 class Request:
     """A query or an administrative call.
 
-    The cluster does not deduplicate requests, so one is resent after a reconnection only if it is ``repeatable``
+    The cluster does not deduplicate requests, so a request is resent after a reconnection only if it is ``repeatable``
     (idempotent).
 
     If ``in_order`` is true, the request must see the effects of earlier cancellations and fire-and-forget commands. It
@@ -162,8 +163,8 @@ class Deadlines:
     def push(self, waiter: Waiter) -> None:
         self._pushed += 1
         if len(self._heap) >= self._sweep_at:
-            # Otherwise finished waiters and their payloads would stay until their deadlines. At 10,000 commands a
-            # second, that would be 100,000 of them.
+            # Remove finished waiters, which would otherwise keep their payloads until their deadlines. At 10,000
+            # commands a second and a timeout of 10 s, the heap would hold 100,000 of them.
             self._heap[:] = [entry for entry in self._heap if entry[2].step is not Step.DONE]
             heapq.heapify(self._heap)
             self._sweep_at = max(SWEEP_DEADLINES, 2 * len(self._heap))

@@ -1,13 +1,13 @@
 """The client's side of watches, and the values that they yield (docs/internals/watches.md).
 
 A watch follows the rows of one table within a range of keys. It yields a ``Frame`` for each command that changes some
-of those rows. It yields a ``State`` at the start, if requested, and after a gap in the frames. The user then discards
-all earlier rows, and the frames after that revision follow.
+of those rows. It yields a ``State`` with all current rows at the start, if requested, and whenever frames were missed.
+A ``State`` replaces everything that the user has seen before, and is followed by the frames after its revision.
 
 ``Subscription`` is one watch in the engine's loop. It registers with the session's current replica, reassembles frames
 that arrive in parts, and keeps a *cursor*, the revision up to which everything has arrived. On a new link it resumes
-from the cursor. Its ``feed`` passes frames to the caller's loop or thread. The replica gets credit only for what the
-caller has taken, which bounds the buffered frames. ``Subscriptions`` holds all watches of a session, and tells
+from the cursor. Its ``feed`` passes frames to the caller's loop or thread. For flow control, the replica may send more
+only as the caller takes frames, so the buffer is bounded. ``Subscriptions`` holds all watches of a session, and tells
 them when they are cut off (``leader_contact.py``).
 
 ``handle.AsyncWatch`` is how a caller iterates, and ``service.watch_service`` is the replica's side.
@@ -61,7 +61,10 @@ class Frame(Generic[K, V]):
 
 @dataclass(frozen=True, slots=True)
 class State(Generic[K, V]):
-    """All watched rows at ``revision``. A watch yields this at the start, if requested, and after a gap."""
+    """All watched rows at ``revision``.
+
+    A watch yields a ``State`` when it starts, if that was requested, and whenever it has missed changes.
+    """
 
     revision: int
     now_ns: int
@@ -72,9 +75,9 @@ class State(Generic[K, V]):
 class WatchRequest:
     """Describes what to watch.
 
-    ``low`` and ``high`` are encoded keys. An empty one means no bound, and equal ones mean that single key. If
-    ``since`` is None, the watch starts at the current revision. With ``requires_leader``, the callers that wait for an
-    event are woken when the watch is cut off.
+    ``low`` and ``high`` are encoded keys. An empty key leaves that side of the range open. If the two are equal, only
+    that key is watched. If ``since`` is None, the watch starts at the current revision. With ``requires_leader``, the
+    callers that wait for an event are woken when the watch is cut off.
     """
 
     table: TableName[Any, Any]
@@ -171,7 +174,8 @@ class Subscription:
         self._parts: list[Any] = []
         self._parts_are: tuple[bool, int] | None = None  # (is_state, revision) of the buffered parts.
         self._buffered = 0  # The bytes that have arrived and that the caller has not taken.
-        # These count the credit granted and the bytes received on this link, and how much of each the replica knows.
+        # Flow control totals for this link: the credit granted and the bytes received, and how much of each has been
+        # reported to the replica.
         self._credit = self._credit_told = self._received = self._received_told = 0
 
     # ---- the link's side ----

@@ -40,7 +40,7 @@ VISIT_S: Final = 12 * 3_600
 LOOK_EVERY_S: Final = 1.0  # how often to poll for changes while a page is open
 SILENCE_S: Final = 15.0
 MOST_READERS: Final = 64
-# threads for signing in and out, which may wait for a leader and must not block other requests
+# How many threads handle signing in and out. These calls may wait for a leader, and must not block other requests.
 MOST_AT_THE_DOOR: Final = 4
 MOST_FORM_BYTES: Final = 1 << 20
 HEADERS: Final = {
@@ -62,13 +62,14 @@ class Console:
         self._reach, self._numbers, self._clock = Reach(cluster), numbers, clock
         self._door = Reach(cluster, MOST_AT_THE_DOOR)
         self._namespace: str = cluster.namespace
-        # browsers share cookies across ports
+        # The cookie's name includes the namespace, because browsers share cookies across ports.
         self._cookie = f"tauraft-{sha256(self._namespace.encode()).hexdigest()[:8]}"
-        # Plugins are loaded now, as the node does, because other packages may be installed while this process runs.
+        # Load the plugins now, as the node does. Otherwise the console could pick up packages that are installed later.
         plugins = getattr(getattr(cluster, "options", None), "plugins", ())
         self._pages = pages_of(plugins, self._log_plugin_error)
         numbers.keep(plotted_metrics_of(plugins, self._log_plugin_error))
-        self._readers = {False: 0, True: 0}  # open event streams; visitors who signed in (True) have their own limit
+        # The number of open event streams, counted separately for signed-in (True) and anonymous (False) visitors.
+        self._readers = {False: 0, True: 0}
         self.has_ended = False  # set at shutdown to end the event streams
         self.application = Starlette(
             routes=[
@@ -85,7 +86,12 @@ class Console:
         )
 
     def _log_plugin_error(self, error: TauraftError) -> None:
-        _log.error("%s: the console runs without a part of a plugin: %s", self._namespace, error, exc_info=error)
+        _log.error(
+            "%s: a plugin failed, and the console runs without its contribution: %s",
+            self._namespace,
+            error,
+            exc_info=error,
+        )
 
     # ---- pages ----
 
@@ -121,7 +127,10 @@ class Console:
         return HTMLResponse(body.encode(errors="replace"), code, HEADERS)
 
     def _error_note(self, error: BaseException, what: str, visitor: Visitor | None) -> Note:
-        """Log an error and return a note about it. The error's text may contain data, so it needs a sign-in to see."""
+        """Log an error, and return a note about it to show on the page.
+
+        The error's text may contain stored data, so only visitors who have signed in see it.
+        """
         _log.error("%s: %s of the console failed", self._namespace, what, exc_info=error)
         told = "" if visitor is None else f": {described(error)}"
         return Note(f"{what} failed{told}", "bad", "The node that serves the console has logged the traceback.")
@@ -139,7 +148,9 @@ class Console:
                 [(found,)] = await self._reach("sql", "SELECT min(at) FROM history", consistency="stale")
                 oldest = found or oldest
             except TauraftError as error:
-                _log.info("%s: how far history goes back is not known: %s", self._namespace, error)
+                _log.info(
+                    "%s: the console could not determine how far back the history goes: %s", self._namespace, error
+                )
         return framed(self._namespace, tuple(self._pages.values()), page, place, visitor, status, oldest, body, told)
 
     async def _file(self, request: Request) -> Response:
@@ -164,7 +175,7 @@ class Console:
         try:
             visitor: Visitor | None = await self._reach("query", WhoVisits(hash_of(secret)), consistency="stale")
         except TauraftError as error:
-            _log.info("%s: nobody can be signed in to the console: %s", self._namespace, error)
+            _log.info("%s: the console cannot check who is signed in: %s", self._namespace, error)
             return None
         return visitor
 
@@ -271,7 +282,7 @@ def _must_sign_in(namespace: str) -> Note:
 def _must_be_ours(request: Request) -> None:
     """Reject a form submitted from another site (cross-site request forgery), based on the browser's origin headers."""
     if request.headers.get("Sec-Fetch-Site") == "same-origin":
-        return  # a proxy may have changed the host
+        return  # skip the check of the Host header, which a proxy may have changed
     origin = request.headers.get("Origin")
     if origin is not None and origin.partition("://")[2] != request.headers.get("Host"):
         raise HTTPException(403, "This form was sent by another site; nothing was done.")

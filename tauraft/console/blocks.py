@@ -34,7 +34,7 @@ class Badge:
 
 @dataclass(frozen=True, slots=True)
 class Since:
-    """A timestamp, displayed as a running count of the time since then (or until then, if it is in the future)."""
+    """A timestamp that is displayed as a live counter of the time since it, or until it if it is in the future."""
 
     moment: datetime
 

@@ -14,7 +14,7 @@ OTHER_ROUTES: Final = ("enter", "files", "leave", "live")
 
 
 def pages_of(plugins: Sequence[object], on_error: Callable[[TauraftError], object]) -> dict[str, ConsolePage]:
-    """Return all pages by name, in the order of the menu. Of two pages with one name, the first is kept."""
+    """Return all pages by name, in the order of the menu. If two pages have the same name, the first is kept."""
     taken = {*OTHER_ROUTES, OVERVIEW.name, TABLES.name, SQL.name}
     added: list[ConsolePage] = []
     for plugin, pages in call_each("tauraft_console_pages", _checked_pages, on_error, plugins):
@@ -36,7 +36,7 @@ def plotted_metrics_of(plugins: Sequence[object], on_error: Callable[[TauraftErr
 
 
 def _checked_pages(tauraft_console_pages: Callable[[], Any]) -> list[ConsolePage]:
-    """Call the hook and check the fields that the console uses outside the page itself, such as in every page's menu."""
+    """Call a plugin's hook, and check the types of the page fields that the menu and other shared parts use."""
     pages = list_of(ConsolePage, tauraft_console_pages())
     for page in pages:
         for field, kind in (("name", str), ("title", str), ("actions", Mapping)):

@@ -68,7 +68,7 @@ def _version() -> str:
 
 
 def door(namespace: str, code: str) -> Markup:
-    """Render the sign-in page, which submits the one-time ``code`` when a browser opens it.
+    """Render the sign-in page, whose script submits the one-time ``code`` when a browser opens the page.
 
     A program that merely fetches the page, such as a chat application that previews links, does not use up the code.
     """
@@ -133,7 +133,10 @@ def _without_page(status: Status | None, pages: Sequence[ConsolePage]) -> list[s
 
 
 def moment_of(text: str | None) -> datetime | None:
-    """Parse the past moment to show: Unix seconds from the slider, or an ISO time (UTC if it has no zone)."""
+    """Parse the past moment that a page should show.
+
+    The text is either Unix seconds, from the time slider, or an ISO time. An ISO time without a zone is in UTC.
+    """
     if not text:
         return None
     try:

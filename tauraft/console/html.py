@@ -45,9 +45,9 @@ _UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 _DECODER: Final = getincrementaldecoder("utf-8")
 _SHORT: Final = Markup('<input type="search" name="{}" value="{}">')
 _LONG: Final = Markup('<textarea name="{}" rows="6" spellcheck="false" required>\n{}</textarea>')
-# ``console.js`` asks in a dialog instead.
+# The confirmation for browsers without JavaScript. ``console.js`` shows a dialog instead.
 _CONFIRMATION: Final = Markup('<noscript><label><input type="checkbox" required> I am sure</label></noscript>')
-_COLOURS: Final = 6  # classes c0 to c5 in the styles
+_COLOURS: Final = 6  # the CSS classes c0 to c5
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,7 +313,7 @@ def _plain_number(value: float) -> str:
 def _bytes(value: bytes) -> Markup:
     shown = value[:LONGEST_CELL]
     try:
-        text = _DECODER().decode(shown)  # the last character may be cut
+        text = _DECODER().decode(shown)  # truncation may have split the last character
         if text.isprintable() or "\n" in text:
             return Markup("<code>{}</code>").format(text)
     except UnicodeDecodeError:

@@ -12,7 +12,7 @@ from tauraft.types import Sample
 
 EVERY_S: Final = 10.0
 KEPT: Final = 360
-MOST_SERIES: Final = 500  # for each metric, so that one plugin's labels cannot crowd out the plots of another
+MOST_SERIES: Final = 500  # per metric, so that one plugin's labels cannot crowd out another plugin's plots
 
 _Labels: TypeAlias = tuple[tuple[str, str], ...]
 

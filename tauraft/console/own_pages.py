@@ -84,7 +84,10 @@ async def show_cluster(view: View) -> Sequence[Block]:
 
 
 def name_of(member: Member) -> str:
-    """Return a name such as "web-1 on host2". The host stays, because many members may have the same label."""
+    """Return a display name such as "web-1 on host2".
+
+    It includes the host, because many members may have the same label.
+    """
     return " on ".join(filter(None, (member.label, member.host))) or f"...{member.peer_id[-6:]}"
 
 
@@ -133,7 +136,10 @@ def _counted(count: int, what: str) -> str:
 
 
 async def show_tables(view: View) -> Sequence[Block]:
-    """Show the rows of the table ``view.name``, or else list the tables of that state machine, or all tables."""
+    """Show the rows of the table that ``view.name`` names.
+
+    If it names a state machine, list that state machine's tables instead. If it is empty, list all tables.
+    """
     tables = await view.tables()
     table = next((one for one in tables if one.name == view.name), None)
     if table is None:

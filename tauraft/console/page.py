@@ -43,7 +43,7 @@ class Reach:
     """Calls methods of a blocking or async cluster object from async code: ``await reach("status")``.
 
     Pass ``as_of`` in a call to read the state at a past moment. Blocking methods run in worker threads. ``threads``
-    sets a separate limit on those, and None uses anyio's shared limit.
+    limits the number of these threads. If it is None, anyio's shared limit applies.
     """
 
     def __init__(self, cluster: Any, threads: int | None = None) -> None:
@@ -74,7 +74,7 @@ class View:
     """The request that a console page is rendering, with methods to read the cluster's tables.
 
     ``at`` is the past moment to show, or None for the present. ``has_signed_in`` is true if stored values may be shown,
-    and ``may_change`` if forms will be displayed. ``numbers`` holds this node's metrics for the last hour. For
+    and ``may_change`` is true if forms will be displayed. ``numbers`` holds this node's metrics for the last hour. For
     ``part``, see ``Later``.
     """
 

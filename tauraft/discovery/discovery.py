@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    peer_id: str | None  # None stands for whichever peer answers at ``addresses``
+    peer_id: str | None  # None means whichever peer answers at ``addresses``
     addresses: tuple[str, ...]
     is_running: bool = False  # its process was just seen running, so if it does not answer, it is busy or paused
 
@@ -92,7 +92,7 @@ class Way(ABC):
         """Return whether this method finds nodes on other hosts, which must then be able to reach this node.
 
         If it does, a node that listens only on loopback is rejected. This is called during option validation and must
-        do no I/O. Return False if ``place`` alone does not answer the question.
+        do no I/O. Return False if the answer cannot be determined from ``place`` alone.
         """
 
     @abstractmethod

@@ -36,8 +36,8 @@ log = get_logger("tauraft.discovery")
 # A name server may return cached answers of this age (30 s in Kubernetes). A new node may therefore stay unknown for a
 # long time, so formation must wait for the whole bootstrap window.
 CACHED_S: Final = 30.0
-# Timeouts of an SRV query, for one name server and for all together. resolv.conf lists up to three servers, and the
-# first may be down.
+# The timeouts of an SRV query: for one name server, and for all of them together. resolv.conf lists up to three
+# servers, and the first may be down.
 SERVER_S: Final = 1.0
 ANSWER_S: Final = 4.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 2.0, 60.0
@@ -113,8 +113,8 @@ def service_of(full_name: str, domains: Sequence[str]) -> str:
     """Derive the name of a Kubernetes service from the fully qualified name of one of its pods.
 
     For example, ``app-0.app.default.svc.cluster.local`` gives ``app.default.svc.cluster.local``. ``domains`` are the
-    DNS search domains. A host directly inside one of them belongs to no service. Raises ``NoAnswer`` if the host
-    belongs to none.
+    DNS search domains. If the host's name is a single label followed by one of these domains, the host belongs to no
+    service. Raises ``NoAnswer`` if the host belongs to no service.
     """
     service = full_name.rstrip(".").partition(".")[2]
     if not any(service.endswith(f".{domain}") for domain in domains if domain):

@@ -1,9 +1,9 @@
 """Discovers nodes on the local network with multicast DNS. The nodes only need to have the same shared key.
 
 Each node publishes one record per namespace. The service name is a hash of the namespace and the key, and the record
-holds the node's peer id and addresses, encrypted with the key. Outsiders can see that a service exists, but not which
-one or where, and their own records are ignored. During a key rotation the first key is used to publish and all keys are
-used to read, as for connections.
+holds the node's peer id and addresses, encrypted with the key. Outsiders can see that a service exists, but not its
+namespace or addresses. Records that outsiders publish are ignored. During a key rotation the first key is used to
+publish and all keys are used to read, as for connections.
 
 All namespaces of a node share one ``Lan``, which has one set of sockets and one thread that runs zeroconf under
 asyncio. zeroconf is never imported or called on the engine thread. The engine publishes the desired state
@@ -89,7 +89,8 @@ class Topic:
         while len("\n".join(places)) > _MOST_ADDRESSES_BYTES:
             places.pop()
         plain = "\n".join([peer_id, *places]).encode()
-        nonce = self._digest(b"nonce", plain)[:_NONCE_BYTES]  # a nonce repeats only if the plaintext does
+        # Derived from the plaintext, so different records get different nonces.
+        nonce = self._digest(b"nonce", plain)[:_NONCE_BYTES]
         sealed = nonce + self._cipher.encrypt(nonce, plain, self.record_name(peer_id).encode())
         parts = [sealed[start : start + 255] for start in range(0, len(sealed), 255)]
         return b"".join(bytes([len(part)]) + part for part in parts)
@@ -128,7 +129,7 @@ class Lan:
         self._members: tuple[LanDiscoverer, ...] = ()
         self._moves = 0  # counts address changes, each of which may mean a new interface
         self._is_ending = False
-        # The thread sets this before it reads the attributes above.
+        # The mDNS thread sets this before it reads the attributes above.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._woken = asyncio.Event()
         self._has_complained = False
@@ -254,7 +255,7 @@ class LanDiscoverer:
 
     @property
     def minimum_s(self) -> float:
-        """How long formation must wait: infinite until a search on a working network has run for ``SEARCH_S``."""
+        """How long formation must wait. It is infinite until a search has run for ``SEARCH_S`` on a live network."""
         return SEARCH_S if self._has_searched else inf
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:

@@ -5,9 +5,9 @@ file is written under a temporary name and then renamed, so readers never see a 
 
 A file is ignored and removed once its process has exited, which means that the pid is unused or belongs to a process
 with another start time or boot id. A pid is meaningless in another container, so each process also holds a lock on its
-file for as long as it lives. A node in a container with its own network that listens only on loopback cannot be
-reached, which is logged. Symbolic links, files and directories of other users, and directories that others can write to
-are never trusted.
+file for as long as it lives. If a node runs in a container with its own network and listens only on loopback, it cannot
+be reached, and a warning is logged. Symbolic links, files and directories of other users, and directories that others
+can write to are never trusted.
 
 The directory is polled every 50 ms at first, backing off to ``SLOWEST_S``. The first poll finds every node that
 announced itself earlier, and nodes that announce themselves later find this one. ``minimum_s`` can therefore be 0,
@@ -112,13 +112,16 @@ class LocalHostDiscoverer:
         while True:
             before_ns, modified_ns = modified_ns, self._modified_ns()
             unchanged_polls = unchanged_polls + 1 if modified_ns is not None and modified_ns == before_ns else 0
-            # Nodes replace their files by renaming, so an unchanged directory has no news. It is still read once more,
-            # in case the first attempt failed or the timestamp was too coarse to show a second change.
+            # Nodes replace their files by renaming, so nothing is new if the directory's modification time is
+            # unchanged. The directory is still read once more, in case the first attempt failed or the timestamp was
+            # too coarse to show a second change.
             if pause_s == SLOWEST_S and unchanged_polls > 1:
                 await next_beat(SLOWEST_S)
                 continue
             if self._own is not None and not self._own.exists():
-                with suppress(OSError):  # a temp file cleaner, or an older release in another container, removed it
+                # Recreate the file. A temp file cleaner, or an older tauraft version in another container, has removed
+                # it.
+                with suppress(OSError):
                     self._write(self._own)
             for found in self.look():
                 if found.peer_id is not None and told.get(found.peer_id) != found.addresses:
@@ -183,7 +186,7 @@ class LocalHostDiscoverer:
             path.unlink(missing_ok=True)
             return None
         if boot != boot_id():
-            return None  # another host uses this directory, too
+            return None  # the file is from another machine that shares this directory
         if network and network != name_of_space("net") and all(map(_is_on_loopback, addresses)):
             if path.stem not in self._out_of_reach:
                 self._out_of_reach.add(path.stem)

@@ -1,4 +1,4 @@
-"""Discovers nodes through a known node, which remembers who asked about each namespace and introduces them.
+"""Discovers nodes through a known *rendezvous* node, which tells the nodes of a namespace about each other.
 
 ``Rendezvous`` is the server side. Every node runs one for all namespaces, including those that it does not run itself.
 It remembers a peer for ``LIFE_S`` after that peer's last request, and returns the addresses that the transport knows
@@ -89,7 +89,7 @@ class RendezvousWay(Way):
 
 
 class Rendezvous:
-    """The rendezvous server, which remembers the peers that asked about each namespace and introduces them."""
+    """The rendezvous server. It remembers which peers asked about each namespace, and tells them about each other."""
 
     def __init__(
         self, transport: Transport, *, may_join: Callable[[str, str], bool], is_here: Callable[[str], bool]

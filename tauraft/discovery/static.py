@@ -14,7 +14,7 @@ class StaticDiscoverer:
 
     def __init__(self, peers: Sequence[str]) -> None:
         self._peers = tuple(peers)
-        # A listed peer may be starting at the same moment. It is still found, because it is retried within this time.
+        # A listed peer may be starting at the same moment as this node. Waiting this long leaves time to retry it.
         self.minimum_s = CONNECT_TIMEOUT_S if self._peers else 0.0
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:

@@ -4,8 +4,8 @@
 runs coroutines as tasks of the asyncio or trio loop in which it was first used. ``Tasks``, the sync version, runs
 functions on threads.
 
-After ``wait`` returns, nothing is running any more, except a thread whose function ignores the stop request. A thread
-cannot be cancelled, so ``wait`` gives up after a timeout, and that thread ends with the process.
+After ``wait`` returns, all work has ended, except in a thread whose function ignores the stop request. A thread cannot
+be cancelled, so ``wait`` gives up after a timeout, and that thread ends with the process.
 
 No caller waits for this work, so its exceptions are logged with their tracebacks, and the other work continues.
 """
@@ -69,8 +69,9 @@ class AsyncTasks:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether no task is going to continue, because ``stop`` was called or all of them were cancelled."""
-        # Only ``stop`` and the end of the loop cancel trio's system tasks, so the calling one stands for them all.
+        """Whether all tasks are ending, because ``stop`` was called or every task was cancelled."""
+        # Under trio, only ``stop`` and the end of the loop cancel these tasks, and both cancel all of them. It is
+        # therefore enough to check the calling task.
         if self._scopes and not self.is_closed:
             import trio
 
@@ -253,8 +254,8 @@ class Tasks:
 class AsyncCalls:
     """Calls users' functions on behalf of an async cluster object.
 
-    An awaitable result is awaited, because that is the only way to recognize a coroutine function that is wrapped in a
-    plain decorator.
+    If a function returns an awaitable, it is awaited. Inspecting the function would not be enough, because a plain
+    decorator can hide a coroutine function.
     """
 
     @staticmethod
@@ -276,7 +277,7 @@ class AsyncCalls:
         """Call ``function`` and discard its result.
 
         A plain function runs on a worker thread, and keeps running there if this task is cancelled. If the function
-        raises something that is not an ``Exception``, such as ``SystemExit``, that becomes a ``RuntimeError``.
+        raises something that is not an ``Exception``, such as ``SystemExit``, it is converted to a ``RuntimeError``.
         """
         if _is(function, inspect.iscoroutinefunction):
             with AsException():
@@ -347,7 +348,7 @@ def _discard(result: object, function: Callable[..., object]) -> None:
 
 
 def _handed_back(result: Any, function: Callable[..., object]) -> Any:
-    """Return ``result`` unchanged, or raise ``TypeError`` if calling ``function`` did not run the function's body.
+    """Return the result of a user's function unchanged, or raise ``TypeError`` if the function's body has not run.
 
     The body has not run if, for example, the result is a coroutine or a generator. A function that did run may still
     return a lazy iterator or a context manager. That only causes a warning, because it may be deliberate, and consuming
@@ -363,7 +364,8 @@ def _handed_back(result: Any, function: Callable[..., object]) -> Any:
 @lru_cache(maxsize=1_024)
 def _warn_once(function_name: str, kind: str) -> None:
     _log.warning(
-        "%s returned a %s, whose code does not run during the call, so no lock or other hold of that call protects it",
+        "%s returned a %s, whose code runs only after the call has ended, and so is not protected by the call's lock "
+        "or other hold",
         function_name,
         kind,
     )

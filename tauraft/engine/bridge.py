@@ -5,10 +5,11 @@ lock. The engine completes the reply from its own thread. The expensive part is 
 system call and a GIL handover. Wakeups are therefore batched: all posts from one iteration of an asyncio loop wake the
 engine once, and all completions from one engine turn wake each caller's loop once.
 
-If cancellation or Ctrl-C ends a wait early, the caller posts ``abandon``. The engine then withdraws the wait, releases
-a lock that was granted in the meantime, or forgets a plain command. ``taken`` tells the engine that the caller has
-received the value. It does not wake the engine, because nothing depends on it. A cancellation posts ``abandon`` at once,
-without waiting for the cancelled task to run, so that it precedes the next call of whoever cancelled.
+If cancellation or Ctrl-C ends a wait early, the caller posts ``abandon``. The engine then withdraws the waiting
+command, or releases a lock that was granted in the meantime. For a command that does not wait, it just discards the
+answer. ``taken`` tells the engine that the caller has received the value. That post does not wake the engine, because
+it is not urgent. A cancellation posts ``abandon`` at once, without waiting for the cancelled task to run. The
+withdrawal is therefore ordered before the next call of the task that did the cancelling.
 
 ``SignalState`` is a flag that is set once. Any thread may read it, and any loop may wait for it. A ``Feed`` delivers
 items in order. Waiting for an item and taking it are separate calls, so a cancelled wait loses nothing.
@@ -64,7 +65,7 @@ class Mailbox(Protocol):
 
 
 class Waiter:
-    """One caller's wait for an event in the engine. The caller that creates it is the only one that awaits it."""
+    """One caller's wait for an event in the engine. Only the caller that created the waiter may await it."""
 
     __slots__ = ("handle", "is_done", "mailbox")
 
@@ -152,7 +153,7 @@ class AsyncioMailbox:
         try:
             await future
         finally:
-            future.on_cancel = None  # it refers to the waiter, which refers to the future
+            future.on_cancel = None  # break the reference cycle between the future and the waiter
 
     async def park_for(self, waiter: Waiter, timeout: float | None) -> None:
         # Avoid ``asyncio.wait``, which needs two more loop iterations. The caller's next request would then be too late
@@ -333,7 +334,7 @@ async def raise_if_cancelled() -> None:
 
 
 def thread_number() -> int:
-    """Return a unique number for the current thread. Unlike a thread's ident, the number is never reused."""
+    """Return a unique number for the current thread. Unlike ``threading.get_ident()``, it is never reused."""
     number: int | None = getattr(_here, "number", None)
     if number is None:
         number = _here.number = next(_numbers)
@@ -342,7 +343,7 @@ def thread_number() -> int:
 
 
 class _ThreadLife:
-    """An object that exists as long as its thread, because only a thread-local variable refers to it."""
+    """An object that lives exactly as long as its thread, because only a thread-local variable refers to it."""
 
 
 def has_ended(scope: int) -> bool:
@@ -444,8 +445,8 @@ class EnginePort(Protocol):
 class Reply(Waiter):
     """A result that the engine will provide later. Tasks wait on an ``AsyncPending``, and threads on a ``Pending``.
 
-    The engine calls ``ask(session, reply)`` to start the request, and stores the return value in ``held``. It later
-    uses ``held`` to abandon or acknowledge the reply in the same ``session``.
+    The engine calls ``ask(session, reply)`` to start the request, and stores the return value in ``held``. The engine
+    later passes ``held`` to the same session to abandon or acknowledge the reply.
     """
 
     __slots__ = ("_abandon", "_is_given_up", "_taken", "_way", "ask", "blocks", "data", "error", "held", "session")
@@ -571,9 +572,10 @@ class Awaited:
     garbage collector nothing while the dict is empty, as most are.
 
     This class and its subclasses use no locks. A signal handler or a finalizer may interrupt any line here and then use
-    or close the cluster, and it would deadlock on a lock that the interrupted code holds. Instead, each side first
-    writes its own part (it adds a waiter, or marks the condition as true) and then reads the other side's part. At
-    least one side therefore sees both, and whichever side removes an entry from the dict handles it.
+    or close the cluster, and it would deadlock on a lock that the interrupted code holds. Instead, the waiting side
+    first adds its waiter and then checks the condition, while the signalling side first sets the condition and then
+    checks for waiters. At least one side therefore sees the other. Whichever side removes a waiter from the dict is
+    responsible for it.
     """
 
     __slots__ = ("_waiters",)
@@ -615,7 +617,7 @@ class Awaited:
         return not self._has_come()
 
     def _unregister(self, waiter: Waiter) -> None:
-        self._waiters.pop(waiter, None)  # it is already gone if it was completed
+        self._waiters.pop(waiter, None)  # the waiter is already gone if it was completed
 
 
 class SignalState(OfThisProcess, Awaited):
@@ -636,7 +638,7 @@ class SignalState(OfThisProcess, Awaited):
         if self.is_set:
             return
         self.is_set = True
-        # A thread that adds a hook or a waiter from now on sees that the flag is set.
+        # A thread that adds a hook or a waiter after this point sees that the flag is set, and handles that itself.
         for hook in _taken_from(self._hooks):
             hook()
         for waiter in _taken_from(self._waiters):
@@ -693,7 +695,7 @@ def _taken_from(things: dict[T, None]) -> Iterator[T]:
 class CancellableBlocks:
     """Counts the running ``with`` blocks that must be cancelled if their lock, lease or leadership is lost.
 
-    Any thread may use the counter. It needs no mutex; the docstring of ``Awaited`` explains why it avoids one.
+    Any thread may use the counter. It uses no mutex, because a signal handler could deadlock on one.
     """
 
     def __init__(self, post: Post) -> None:
@@ -742,7 +744,7 @@ class Work:
 class InFlightWork:
     """Tracks the unfinished ``Work`` of one cluster object, so that closing the object can wait for that work.
 
-    Any thread may use it. It has no lock, for the reason given in ``Awaited``.
+    Any thread may use it. It uses no mutex, because a signal handler could deadlock on one.
     """
 
     def __init__(self, post: Post) -> None:
@@ -784,7 +786,7 @@ class Feed(Awaited):
     """An ordered queue of items that the engine produces and callers consume, until the engine ends it.
 
     The queue is unbounded, so the producer must limit how many items wait. ``put`` and ``end`` are called on the engine
-    thread. The callback ``taken(size)`` runs in the consumer's thread for each item that it takes.
+    thread. The callback ``taken(size)`` runs in the consumer's thread each time the consumer takes an item.
     """
 
     __slots__ = ("_completions", "_error", "_is_interrupted", "_taken", "_things")
@@ -809,7 +811,8 @@ class Feed(Awaited):
         self._wake_takers()
 
     def set_interrupted(self, is_interrupted: bool) -> None:
-        """Make waits for an item return at once even if the feed is empty, or restore normal waiting.
+        """Set whether the feed is interrupted. While it is, a wait for an item returns at once even if the feed is
+        empty.
 
         Call this on the engine thread.
         """
@@ -845,8 +848,8 @@ class Feed(Awaited):
 def run_callback_in_thread(call: Callable[[], object]) -> None:
     """Run a user's callback on a new thread.
 
-    On the engine thread it could block every session of the process, and on a shared thread it could block other
-    callbacks.
+    A slow callback would block every session of the process if it ran on the engine thread, and would block other
+    callbacks if it ran on a shared thread.
     """
 
     def run() -> None:

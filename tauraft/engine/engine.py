@@ -10,10 +10,11 @@ reports that.
 A forked child has no engine thread. The inherited engine rejects calls (``post`` raises ``ForkedProcess``), and a new
 cluster object starts a new engine. The modules that opened sockets and locks close them in the child.
 
-A caller that awaits one command after another posts the next within about 0.2 ms of an answer, and needs the GIL to do
-so. The engine therefore releases the GIL and waits briefly for that post before it does work that nobody is waiting for
-(``linger``). When several processes share one CPU, it yields the CPU to the process whose answer a caller awaits
-(``give_way``). docs/internals/loop.md lists the measured gains.
+Two optimizations reduce latency. First, a caller that runs commands in a loop posts its next command about 0.2 ms after
+an answer, and needs the GIL to do so. The engine therefore releases the GIL and waits briefly for that post before it
+starts less urgent work (``linger``). Second, if several processes share one CPU, the engine yields the CPU before less
+urgent work, so that another process can answer a waiting caller first (``give_way``). docs/internals/loop.md lists the
+measured gains.
 
 The engine is a daemon thread, so a forgotten ``close`` does not keep the process alive. An ``atexit`` handler closes
 whatever is still open.
@@ -49,9 +50,10 @@ FORKED: Final = "this object was started before a fork: call its start() in the 
 
 MAX_WAITING_POSTS: Final = 200_000
 LINGER_S: Final = 0.0003
-FOLLOWS_S: Final = 0.0005  # A caller that needs no answer posts again either within this time or much later.
-# The engine waits for a post only if at most this many turns ran since it last did. More turns mean that it has other
-# callers to serve.
+# If a caller does not wait for an answer, its next post comes either within this time or much later.
+FOLLOWS_S: Final = 0.0005
+# The engine waits for a caller's next post (``linger``) only if at most this many turns have run since the last
+# opportunity to do so. More turns mean that the engine has other callers to serve.
 LONE_TURNS: Final = 8
 LAG_PROBE_S: Final = 0.25
 IDLE_LAG_PROBE_S: Final = 1.0
@@ -118,7 +120,7 @@ class Engine:
         self._at_end: list[Callable[[], object]] = []
         self._turns_since = 0  # turns since the last opportunity to linger
         self._could_linger_ns = 0  # the time of that opportunity
-        self._is_answered_promptly = False  # the caller woken at that time posted again within ``LINGER_S``
+        self._is_answered_promptly = False  # the caller that was woken then posted again within ``LINGER_S``
         self._may_be_followed = False  # the last post called ``expect_successor``
         self._was_followed = False  # last time, the successor arrived within ``FOLLOWS_S``
         self._not_awaited_ns = 0  # when the engine last expected a successor but did not wait for it
@@ -152,8 +154,9 @@ class Engine:
     def _wake_once(self) -> None:
         """Wake the engine's loop. Later posts skip the wakeup until the loop has drained its inbox.
 
-        There is one exception. A signal handler may interrupt this thread here, post, and wait for the result. This
-        thread resumes only after the handler returns, so the handler must wake the loop itself.
+        Signal handlers are the exception. A handler may interrupt this method, make a post of its own, and wait for the
+        result. The interrupted wakeup cannot happen until the handler returns, so the handler's post must wake the loop
+        itself.
         """
         here = threading.get_ident()
         is_interrupted = here in self._wakers
@@ -297,8 +300,8 @@ class Engine:
     def linger(self) -> None:
         """Wait briefly (``LINGER_S``) for the next request from the caller that was just answered.
 
-        Call this when all requests are answered. The engine waits only if that caller's previous request also came
-        promptly after an answer, and no other caller has used the engine since.
+        Call this when all requests are answered. The engine waits only if the caller seems to be running requests in a
+        loop: its previous request came promptly after an answer, and no other caller has used the engine since.
         """
         if self._turns or self._loop_clock is not None or not self.completions.have_woken():
             return
@@ -443,8 +446,8 @@ class Engine:
         self._lane = lane.begin()
         if self._lane is not None:
             self._ringer = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-            # Close it only when the engine is garbage collected. Until then a thread may be about to write to it, and
-            # the descriptor number could by then belong to another file.
+            # Close the descriptor only when the engine is garbage collected. Until then a thread may be about to write
+            # to it, and the descriptor number could by then belong to another file.
             finalize(self, os.close, self._ringer).atexit = False
             self._lane.add(self._ringer, self._ring)
 
@@ -462,7 +465,8 @@ class Engine:
             self._was_asked = False
             expected = await next_beat(interval)
             late = trio.current_time() - expected
-            # Let a stall decay over a few seconds, so that an occasional status check still shows it.
+            # Let the measured lag decay over a few seconds, so that an occasional status check still shows a recent
+            # stall.
             self.lag_s = late if late > self.lag_s else self.lag_s * LAG_KEPT_PER_S**interval
 
 
@@ -475,7 +479,7 @@ def _only(error: BaseException) -> BaseException:
 
 _guard = threading.RLock()  # reentrant, because a signal handler may interrupt the holder at any line
 _engine: Engine | None = None
-_open: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # The engine's users, in the order in which they started.
+_open: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # the engine's users, in the order in which they started
 
 
 def acquire(user: Any) -> Engine:
@@ -490,7 +494,7 @@ def acquire(user: Any) -> Engine:
         engine = _engine
         if engine is not None and not engine.has_failed:
             engine.users.add(user)
-            if engine is _engine:  # otherwise a signal handler has just released its last other user
+            if engine is _engine:  # a signal handler may have stopped this engine in the meantime
                 return engine
         engine = Engine()
         engine.users.add(user)

@@ -5,10 +5,13 @@ progress, so a cron job could run twice although no process was killed. Each of 
 which this module uses.
 
 uWSGI shuts Python down from a C ``atexit`` handler, and such handlers run in reverse order of registration. If OpenSSL
-registered its handler later than uWSGI, it cleans up before Python's ``atexit`` runs, and signing or hashing anything
-after that causes a segmentation fault. This happens with uWSGI 2.0.21. With 2.0.31 it happens only if OpenSSL is first
-used after the application was loaded. This module therefore registers a handler after OpenSSL's, and cancels that
-handler if Python shuts down first, because calling into a finalized interpreter would crash too.
+registered its handler after uWSGI's, OpenSSL is cleaned up before Python's ``atexit`` runs. Signing or hashing anything
+after that causes a segmentation fault. This happens with uWSGI 2.0.21. With 2.0.31, it happens only if OpenSSL is first
+used after the application was loaded.
+
+This module therefore registers its own C handler after OpenSSL's, so that the cluster objects close first. If Python
+shuts down before that handler runs, the handler is cancelled, because calling into a finalized interpreter would crash
+too.
 """
 
 from __future__ import annotations
@@ -50,10 +53,10 @@ def close_at_worker_exit(close: Callable[[], object]) -> None:
 def _close_in_celery_child(close: Callable[[], object]) -> None:
     """Call ``close`` in a process of Celery's pool that is exiting, and keep Linux from killing the process meanwhile.
 
-    Celery asks Linux to send SIGKILL to such a process when its parent dies. Linux takes the parent to be the thread
-    that forked it. With some brokers, replacement processes are forked by a supervisor thread, which ends at the
-    beginning of a warm shutdown. Cancelling the request cannot leave an orphan behind, because this process is already
-    exiting and ``close`` has a timeout.
+    Celery asks Linux to send SIGKILL to a pool process when its parent dies, and Linux treats the forking thread as the
+    parent. With some brokers, a supervisor thread forks the replacement processes, and that thread ends as soon as a
+    warm shutdown begins. This function therefore cancels Celery's request. That cannot leave an orphan behind, because
+    this process is already exiting and ``close`` has a timeout.
     """
     if sys.platform == "linux":
         import ctypes
@@ -74,7 +77,8 @@ def _before_openssl_ends(close: Callable[[], object]) -> None:
         register, run_and_withdraw = libc.__cxa_atexit, libc.__cxa_finalize
     except AttributeError:
         return  # this C library has no such functions
-    owner = ctypes.cast(call, ctypes.c_void_p)  # any unique address identifies the handlers to withdraw
+    # Identifies the handlers when they are cancelled; any unique address works.
+    owner = ctypes.cast(call, ctypes.c_void_p)
     register(call, None, owner)
     _kept.append(call)
     atexit.register(run_and_withdraw, owner)

@@ -16,8 +16,8 @@ from types import TracebackType
 class AsException:
     """A context manager that re-raises a ``SystemExit`` or similar ``BaseException`` as a ``RuntimeError``.
 
-    Cancellations and interrupts from outside the block propagate unchanged. In a worker thread there are none, so pass
-    ``in_worker_thread`` there to convert those exception types too.
+    Cancellations and interrupts from outside the block propagate unchanged. A worker thread cannot be cancelled or
+    interrupted from outside, so pass ``in_worker_thread`` there to convert those exception types too.
     """
 
     def __init__(self, *, in_worker_thread: bool = False) -> None:
@@ -62,7 +62,7 @@ def _comes_from_outside(error: BaseException) -> bool:
     if trio is not None and isinstance(error, trio.Cancelled):
         return is_in_trio and trio.current_effective_deadline() == float("-inf")
     if isinstance(error, GeneratorExit):
-        # Closing a coroutine raises this at its ``await``, so the traceback has no further frame.
+        # Closing a coroutine raises ``GeneratorExit`` at its ``await``, so the traceback has no further frame.
         return error.__traceback__ is None or error.__traceback__.tb_next is None
     if isinstance(error, KeyboardInterrupt):
         # trio never delivers Ctrl-C to its system tasks, in which background work runs.
@@ -83,7 +83,7 @@ def _is_in_trio_task() -> bool:
 def _is_from_signal_handler(error: BaseException) -> bool:
     """Return whether ``error`` was raised inside a signal handler.
 
-    A handler is recognized in the traceback because it receives the frame that it interrupted as an argument.
+    A signal handler can be recognized in the traceback, because one of its arguments is the frame that it interrupted.
     """
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     return any(

@@ -173,5 +173,5 @@ class Lane(trio.abc.Instrument):
     def _run(self, call: Callable[[], object]) -> None:
         try:
             call()
-        except Exception:  # trio would disable the whole instrument
+        except Exception:  # if the exception escaped, trio would disable the whole lane
             _log.exception("a callback in the engine's loop failed")

@@ -40,7 +40,8 @@ def _of_host() -> Iterator[int]:
 
 
 def _of_process() -> Iterator[int]:
-    # Libraries and the allocator's arenas take much more address space than memory, so only half of that limit counts.
+    # Libraries and the allocator's arenas take much more address space than memory, so only half of the address space
+    # limit (RLIMIT_AS) counts.
     for kind, divisor in ((resource.RLIMIT_DATA, 1), (resource.RLIMIT_AS, 2)):
         soft, _ = resource.getrlimit(kind)
         if soft != resource.RLIM_INFINITY and soft > 0:
@@ -55,12 +56,13 @@ def _of_cgroups(root: Path) -> Iterator[int]:
         if not controllers or "memory" in controllers.split(","):
             groups["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
     for line in _read(root / "proc/self/mountinfo").splitlines():
-        # 36 32 0:33 /docker/1f /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory
+        # An example line: 36 32 0:33 /docker/1f /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory
         mount, _, file_system = (part.split(" ") for part in line.partition(" - "))
         group = groups.get(file_system[0])
         if group is None or len(mount) < 5:
             continue
-        # A container often has its own cgroup mounted as the top, under a name that /proc/self/cgroup does not show.
+        # In a container, the root of the mount is often the container's own cgroup, whose name /proc/self/cgroup does
+        # not show.
         below = group.relative_to(mount[3]) if group.is_relative_to(mount[3]) else PurePosixPath()
         for directory in (below, *below.parents):
             for name in _LIMIT_FILES[file_system[0]]:

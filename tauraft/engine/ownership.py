@@ -37,7 +37,11 @@ class Acquisitions(Generic[T]):
 
     @staticmethod
     def caller(scope: int) -> int:
-        """Return the task on whose behalf the helper task ``scope`` runs, or ``scope`` itself if it is no helper."""
+        """Return the task that made the current call.
+
+        If the task ``scope`` is a helper task that runs the call for another task, return that other task. Otherwise
+        return ``scope`` itself.
+        """
         return _callers.get(scope, scope)
 
     def add(self, acquired: T, *owners: int) -> None:
@@ -65,7 +69,8 @@ class RemembersCaller:
     """Wraps an async method to record which task called it, because another task may run the resulting coroutine.
 
     An ``async def`` wrapper would run too late, and a plain function would not be recognized as a coroutine function.
-    This object therefore passes for the wrapped function, which ``inspect`` and ``unittest.mock`` rely on.
+    This object therefore imitates the wrapped function, so that ``inspect`` and ``unittest.mock`` still see a coroutine
+    function.
     """
 
     __wrapped__: Callable[..., Any]

@@ -1,11 +1,11 @@
 """Lowers the interpreter's switch interval while cluster objects run, and restores the application's value afterwards.
 
 The switch interval is how long a thread waits for the GIL before a busy thread is made to release it. With Python's
-default of 5 ms, a busy thread makes a ``kv.put`` take 6 to 44 ms instead of 1 to 4, because the engine needs the GIL
+default of 5 ms, a busy thread makes a ``kv.put`` take 6 to 44 ms instead of 1 to 4 ms, because the engine needs the GIL
 several times for each call.
 
-The setting belongs to the application. It is never raised above the application's value, a value that the application
-sets meanwhile is left alone, and a forked child begins with the application's value.
+The setting belongs to the application, so this module never raises it above the application's value. If the application
+changes it while a cluster object runs, the new value is left alone. A forked child begins with the application's value.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import threading
 from tauraft import forks
 
 _guard = threading.RLock()  # reentrant, because a signal handler may close a cluster at any line
-_wanted: dict[int, float] = {}  # by the id of the cluster object's caller
+_wanted: dict[int, float] = {}  # the interval that each user of ``lower`` wants, by the user's id()
 _theirs = 0.0  # the application's value
 _ours: float | None = None  # the value that this module set last, or None while no user needs a lower interval
 
@@ -48,7 +48,8 @@ def _raise_again() -> None:
 
 def _set() -> None:
     global _ours
-    # Python rounds down to whole microseconds, so setting the value that it reported could lose one.
+    # Add a tenth of a microsecond, because Python rounds down to whole microseconds. Without it, restoring the value
+    # that Python reported could lose one microsecond.
     sys.setswitchinterval(min([_theirs, *_wanted.values()]) + 1e-7)
     _ours = sys.getswitchinterval()
 

@@ -21,12 +21,12 @@ from tauraft.transport.libp2p.negotiation import is_accepted, propose
 from tauraft.transport.transport import PeerUnreachable
 
 DIAL_TIMEOUT_S: Final = 5.0
-# A connection on which a new stream has not been answered for this long is not used until the answer arrives. It is not
-# closed, because it belongs to the application.
+# If the peer has not answered a new stream for this long, the connection is avoided until the answer arrives. The
+# connection is not closed, because it belongs to the application.
 UNRESPONSIVE_S: Final = 10.0
 
-# All nodes and clients on a host share these. Otherwise each would dial a peer that has restarted, and the host, which
-# keeps three connections to a peer, would close the surplus ones.
+# All nodes and clients on a libp2p host share these tables. Otherwise each of them would dial a peer that has
+# restarted. The host keeps only three connections to a peer, and would close the rest.
 _dials: WeakKeyDictionary[Any, dict[tuple[str, str], trio.Event]] = WeakKeyDictionary()
 _asked_s: WeakKeyDictionary[Any, WeakKeyDictionary[Any, float]] = WeakKeyDictionary()
 
@@ -41,7 +41,8 @@ class Dialer:
     def __init__(self, host: Any) -> None:
         self._host, self._network = host, host.get_network()
         self._dials = _dials.setdefault(host, {})  # the dials in progress, by peer id and address
-        self._asked_s = _asked_s.setdefault(host, WeakKeyDictionary())  # since when each connection owes an answer
+        # When each connection was asked for a stream that it has not answered yet.
+        self._asked_s = _asked_s.setdefault(host, WeakKeyDictionary())
 
     async def open(self, peer_id: str, place: str, protocol: str) -> Any:
         """Open a stream for ``protocol``, dialling ``place`` unless the host has a working connection to the peer.

@@ -31,10 +31,10 @@ log = get_logger("tauraft.mesh")
 
 TICK_S: Final = 0.25
 IDLE_TICK_S: Final = 1.0
-PROBES_PER_TICK: Final = 32  # each costs the host's loop about 3 ms
+PROBES_PER_TICK: Final = 32  # each probe takes about 3 ms of the host's loop
 FIRST_PAUSE_S: Final = 0.5
 LONGEST_PROBE_PAUSE_S: Final = 300.0
-# Members do not ask clients, so a client that has found nobody must keep asking.
+# Members never probe clients, so a client that has found no member must keep probing frequently.
 LONGEST_CLIENT_PAUSE_S: Final = 4.0
 LONGEST_LOOKUP_PAUSE_S: Final = 30.0
 ADVERTISE_INTERVAL_S: Final = 60.0  # half of the shortest lifetime of a rendezvous registration
@@ -165,7 +165,7 @@ class MeshSearch:
         self._publish()
 
     async def _repeat(self, step: Callable[[], Awaitable[bool]], longest_s: float) -> None:
-        """Call ``step`` with growing pauses, until it returns True or the search stops."""
+        """Call ``step`` with exponential backoff, until it returns True or the search stops."""
         pause_s, has_warned = FIRST_PAUSE_S, False
         while not self._has_stopped.is_set():
             try:
@@ -173,7 +173,7 @@ class MeshSearch:
                     return
             except Exception as error:  # the discovery is the application's, and may raise anything
                 if not has_warned:
-                    log.warning("%s: host_discovery failed, and is tried again: %r", self._namespace, error)
+                    log.warning("%s: host_discovery failed, and will be retried: %r", self._namespace, error)
                 has_warned = True
             await self._pause(pause_s)
             pause_s = min(pause_s * 1.5, longest_s)

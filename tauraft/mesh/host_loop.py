@@ -4,8 +4,8 @@ The host may run in any thread, including the caller's and the engine's own. Whi
 the host's loop, because the application may be blocking that loop, or may have stopped it.
 
 Two properties of py-libp2p shape this module. An exception in one of the host's tasks stops the whole host, so tasks
-that start here never raise. A read or write that is cancelled can break the connection for all its streams, including
-the application's, so the engine abandons work in the host's loop and does not cancel it.
+that start here never raise. Cancelling a read or write can break the connection for all its streams, including the
+application's. The engine therefore never cancels work in the host's loop, and only stops waiting for it.
 """
 
 from __future__ import annotations
@@ -75,7 +75,8 @@ def _loop_of_task(task: trio.lowlevel.Task) -> TrioToken | None:
 class HostLoop:
     """The engine's handle on a running ``host``. Create it in the engine's loop, and then call ``open``.
 
-    A tunnel calls ``on_authenticated`` in the engine's loop, with its remote address, when its peer has authenticated.
+    When the peer of a tunnel has authenticated, ``on_authenticated`` is called in the engine's loop with the peer's
+    address.
     """
 
     def __init__(self, host: Any, on_authenticated: Callable[[Any], object] | None = None) -> None:
@@ -165,7 +166,10 @@ class HostLoop:
         return _call_in(self._engine, function, *arguments)
 
     async def _watch(self) -> None:
-        """Keep ``places`` up to date, and notify the engine when the host stops, which cancels this task."""
+        """Keep ``places``, the host's advertised addresses, up to date.
+
+        When the host stops, it cancels this task, which then notifies the engine.
+        """
         try:
             with self._watching:
                 self._read_places()
@@ -195,7 +199,7 @@ def _call_in(token: TrioToken, function: Callable[..., object], *arguments: Any)
     def call() -> None:
         try:
             function(*arguments)
-        except Exception as error:  # it would end the whole loop
+        except Exception as error:  # an uncaught exception would end the whole loop
             log.debug("a call between the engine and the libp2p host failed: %r", error)
 
     try:

@@ -14,7 +14,7 @@ from tauraft.mesh.host_loop import nursery_of, remember_loop
 from tauraft.storage.data_dir import DataDirectory
 from tauraft.transport.libp2p.identity import peer_id_of
 
-OLDEST_LIBP2P: Final = (0, 8, 1)  # as in the extra
+OLDEST_LIBP2P: Final = (0, 8, 1)  # the same version that the extra tauraft[libp2p] requires
 
 
 def prepare(host: Any, discovery: Any) -> None:
@@ -35,7 +35,10 @@ def prepare(host: Any, discovery: Any) -> None:
 
 
 def _check_version(option: str) -> None:
-    """Refuse a py-libp2p that is too old. An application that installs it without our extra may have any version."""
+    """Refuse a py-libp2p version that is too old.
+
+    An application may have any version if it installed py-libp2p without the extra ``tauraft[libp2p]``.
+    """
     try:
         version = metadata.version("libp2p")
     except metadata.PackageNotFoundError:  # a frozen application may have no metadata

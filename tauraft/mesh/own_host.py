@@ -41,16 +41,20 @@ from tauraft.mesh.strangers import StrangerTraffic
 from tauraft.transport.libp2p.guarded_tcp import ConnectionBroken, GuardedStream, dial
 from tauraft.transport.sockets import Unauthenticated, origin_of
 
-MAX_STRANGERS: Final = 256  # connections of peers that have not proven a key
-STRANGERS_BYTES: Final = 64 * MIB  # what those connections may receive together
-# What a stream counts for. Strangers can thus open 4,096 of the 10,000 streams that py-libp2p allows.
+MAX_STRANGERS: Final = 256  # the most connections of peers that have not proven a key
+STRANGERS_BYTES: Final = 64 * MIB  # how much those connections may receive in total
+# Each stream of an unauthenticated peer is charged this much against ``STRANGERS_BYTES``. Such peers can therefore open
+# only 4,096 of the 10,000 streams that py-libp2p allows.
 STREAM_BYTES: Final = 16 * KIB
 MAX_HOST_CONNECTIONS: Final = 1_000  # the limit of py-libp2p's default resource manager
 STOP_TIMEOUT_S: Final = 2.0
 
 
 class OwnHost:
-    """A stock host with the identity ``private_key``. ``listening`` returns the addresses of the node's ports."""
+    """A standard py-libp2p host with the identity ``private_key``.
+
+    The function ``listening`` returns the addresses of the node's ports.
+    """
 
     def __init__(self, private_key: bytes, listening: Callable[[], Sequence[str]]) -> None:
         keys = ed25519.create_new_key_pair(private_key)
@@ -85,13 +89,14 @@ class OwnHost:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Run the host for the length of the block."""
+        """Run the host for the duration of the ``with`` block."""
         shielded, is_done = trio.CancelScope(shield=True), trio.Event()
 
         async def run(task_status: Any) -> None:
             with shielded:  # a host that is cancelled does not clean up
                 async with self.host.run([]):
-                    await self._network.auto_connector.stop()  # it would dial every peer that has ever connected
+                    # The connector would dial every peer that has ever connected.
+                    await self._network.auto_connector.stop()
                     task_status.started()
                     await is_done.wait()
 
@@ -114,7 +119,7 @@ class OwnHost:
         peer = (await self.host.upgrade_inbound_connection(raw, Multiaddr(place_at(*address)))).peer_id
 
         def evict() -> None:
-            if not self._network.is_protected(peer):  # an authenticated tunnel protects its peer
+            if not self._network.is_protected(peer):  # a peer is protected once one of its tunnels has authenticated
                 stream.close_now()
 
         stream.peer_is_known()  # from here on, the limits apply to each of the peer's streams

@@ -1,9 +1,10 @@
 """A ``PeerHost`` whose connections are tunnels through a py-libp2p host. It runs in the engine's loop.
 
-The namespaces on one host may belong to different nodes, with different keys, so each has its own protocol,
-``/tauraft/1<namespace>``. Clients on that host have the same peer id too. A peer id therefore does not identify the
-node at the other end of a tunnel. Before a node reuses a tunnel for a second namespace, it asks whether the other end
-runs that namespace too. Two nodes then share one tunnel for all the namespaces that they have in common.
+Several tauraft nodes with different keys may share one libp2p host, so each namespace has its own protocol,
+``/tauraft/1<namespace>``. All nodes and clients on the host have the host's peer id, so a peer id does not say which
+node is at the other end of a tunnel. Before a node reuses a tunnel for a second namespace, it therefore asks whether
+the other end runs that namespace too. In this way, two nodes share one tunnel for all the namespaces that they have in
+common.
 
 A tunnel is authenticated with the same steps as a TCP connection.
 """
@@ -40,8 +41,8 @@ from tauraft.transport.transport import CONNECT_TIMEOUT_S, OwnAddress, PeerUnrea
 
 PROTOCOL: Final = "/tauraft/1"  # followed by the namespace
 
-# All nodes of this process share this limit for each peer. If dozens of them dialled a restarted peer at once, no
-# handshake would finish in time.
+# The most concurrent dials to one peer, across all nodes of this process. If dozens of nodes dialled a restarted peer
+# at once, no handshake would finish in time.
 DIALS_AT_ONCE: Final = 4
 _dial_slots: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
 
@@ -49,7 +50,7 @@ _dial_slots: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
 class TunnelHost(PeerHost):
     """Dials and accepts tunnels on the application's ``host``.
 
-    If ``host`` is None, it runs its own host, which listens on ``listen``.
+    If ``host`` is None, this class runs a libp2p host of its own, which listens on ``listen``.
     """
 
     listen_option = "libp2p"
@@ -71,9 +72,10 @@ class TunnelHost(PeerHost):
         self._own_host = OwnHost(private_key, self.listen_addresses) if host is None else None
         self._host = host if self._own_host is None else self._own_host.host
         self._gate = Gate(lambda tunnel: has_key(tunnel, self._ring), self._serve)
-        self._served: set[str] = set()  # routes
-        self._routes: WeakKeyDictionary[Carrier, set[str]] = WeakKeyDictionary()  # those that the peer has confirmed
-        self._owners: dict[str, str] = {}  # the peer ids that were found at addresses which name none
+        self._served: set[str] = set()  # the routes for which this node accepts tunnels
+        # The routes that the peer of each connection has confirmed that it runs.
+        self._routes: WeakKeyDictionary[Carrier, set[str]] = WeakKeyDictionary()
+        self._owners: dict[str, str] = {}  # the peer id found at each address that has no /p2p/ suffix
         self._has_knocked: WeakSet[GuardedStream] = WeakSet()
         self._opened = AsyncExitStack()
 
@@ -124,8 +126,8 @@ class TunnelHost(PeerHost):
         assert self._nursery is not None
         self._nursery.start_soon(self._gate.keep, tunnel)
 
-    # The port of a host of its own. It also accepts tauraft's default connections, which begin with a knock, so that
-    # clients and the command line need no py-libp2p.
+    # The listening port of tauraft's own libp2p host. It also accepts tauraft's default connections (recognized by
+    # their first bytes, see ``knock``), so that clients and the command line need no py-libp2p.
 
     def _listener(self, sock: socket.socket) -> GuardedListener:
         return GuardedListener(sock, self._has_key, self._serve_port)
@@ -150,7 +152,7 @@ class TunnelHost(PeerHost):
         ]
 
     def forget_route(self, peer_id: str, route: str) -> None:
-        """Have the next dial find out anew which of the peer's nodes runs ``route``."""
+        """Forget which of the peer's nodes runs the namespace ``route``, so that the next dial asks again."""
         for carrier in self.muxer.to(peer_id):
             self._routes.get(carrier, set()).discard(route)
 
@@ -194,7 +196,10 @@ class TunnelHost(PeerHost):
 
 
 async def _confirm_route(stream: CarrierStream) -> None:
-    """Handle a probe from ``_runs``. Accepting the stream's protocol is the answer, so there is nothing to do."""
+    """Answer a peer's check (``_runs``) of whether this node runs a namespace.
+
+    Accepting the stream's protocol already means yes, so there is nothing left to do.
+    """
 
 
 async def _runs(carrier: Carrier, route: str) -> bool:

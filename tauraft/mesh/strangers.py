@@ -1,4 +1,4 @@
-"""Limits the memory that peers without a key can make a node's own py-libp2p host use. It does no I/O of its own.
+"""Limits how much memory unauthenticated peers can consume in a node's own py-libp2p host. This module does no I/O.
 
 py-libp2p buffers whatever a peer sends, even beyond the stream's window, and all peers share one limit on streams. The
 host does not report when it has freed a buffer or a stream. ``StrangerTraffic`` therefore counts everything that a
@@ -24,10 +24,10 @@ class _Account:
 
 
 class StrangerTraffic:
-    """Lets the unauthenticated TCP connections of a host receive ``limit_bytes`` together.
+    """Limits the total bytes that a libp2p host receives on unauthenticated TCP connections to ``limit_bytes``.
 
-    Beyond the limit, it closes the connection that has used the most, among those from the machine that has used the
-    most. A peer that authenticates promptly thus always gets in.
+    When the limit is exceeded, this class finds the machine that has sent the most, and closes that machine's busiest
+    connection. A peer that authenticates promptly therefore always gets in.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -52,7 +52,10 @@ class StrangerTraffic:
                 self._heaviest().close_now()
 
     def charge_address(self, address: Any, size_bytes: int) -> None:
-        """Charge the connection with this remote address, which is all that a libp2p stream reveals about it."""
+        """Call ``charge`` for the connection with this remote address.
+
+        A libp2p stream reveals only the remote address of its connection.
+        """
         for connection in self._at(address):
             self.charge(connection, size_bytes)
 

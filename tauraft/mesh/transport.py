@@ -49,10 +49,11 @@ class MeshTransport(Libp2pTransport):
         is_client: bool = False,
     ) -> None:
         self._libp2p_host, self._is_client = host, is_client
-        self._names: dict[str, set[str]] = {}  # by route, the names that have a handler or a channel
+        self._names: dict[str, set[str]] = {}  # for each route, the namespaces that have a handler or a channel
         super().__init__(private_key, random=random, listen=listen, encryption_keys=encryption_keys, admit=admit)
         if is_client:
-            # A client may connect to a member on its own host, so that member's peer id must not count as its own.
+            # A client shares its peer id with any member on the same libp2p host. Clear the client's id, so that
+            # connecting to that member is not mistaken for connecting to itself.
             self.peer_id = self._host.peer_id = ""
 
     def _make_host(self, private_key: bytes, listen: Sequence[str], ring: KeyRing | None) -> TunnelHost:
@@ -60,7 +61,7 @@ class MeshTransport(Libp2pTransport):
 
     @asynccontextmanager
     async def search(self, namespace: str, discovery: Any) -> AsyncIterator[MeshSearch]:
-        """Search for the members of ``namespace`` for the length of the block. ``discovery`` may be None."""
+        """Search for the members of ``namespace`` during the ``with`` block. ``discovery`` may be None."""
         search = MeshSearch(self._host.loop, self._host.dialer, namespace, discovery, is_client=self._is_client)
         search.start()
         try:
@@ -72,7 +73,7 @@ class MeshTransport(Libp2pTransport):
         """Serve ``protocol`` to any peer of the host, until this call is cancelled.
 
         ``serve`` runs for each stream, which is closed afterwards. The limits for unauthenticated connections apply
-        until it calls ``peer_is_known``. An exception ends only its stream.
+        until ``serve`` calls ``peer_is_known``. An exception ends only its stream.
         """
         gate = Gate(None, lambda tunnel: serve(cast(Tunnel, tunnel)))
         async with trio.open_nursery() as nursery:

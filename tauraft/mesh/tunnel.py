@@ -27,7 +27,8 @@ from tauraft.transport.transport import PeerUnreachable
 
 # With its header, a write of this size fits into one Noise message. Larger writes would delay the host's other streams.
 CHUNK_BYTES: Final = 65_000
-# How long a stream waits for the peer to close its side, and after a reset for a read that is still in progress.
+# How long to wait for the peer to close its side of a stream. After a reset, a read that is still in progress gets the
+# same time to finish.
 LINGER_S: Final = 5.0
 
 _reported: WeakSet[Any] = WeakSet()  # the connections that have been logged as unusable
@@ -35,7 +36,7 @@ _reported: WeakSet[Any] = WeakSet()  # the connections that have been logged as 
 
 @dataclass(frozen=True, slots=True)
 class TunnelEnd:
-    """The engine's end of a socket pair, and what the host knows about the peer behind it."""
+    """The engine's end of a tunnel's socket pair, together with what the libp2p host knows about the remote peer."""
 
     socket: socket.socket
     peer_id: str
@@ -49,9 +50,9 @@ class TunnelEnd:
 class Tunnel(GuardedStream):
     """A stream of the libp2p host for ``protocol``, as the engine uses it.
 
-    ``peer_id`` is the id that the host reports. Anyone can forge it if ``is_secured`` is false, which means that the
-    connection uses libp2p's plaintext protocol. Once the peer has authenticated, the host is asked not to close the
-    connection when it trims its connections.
+    ``peer_id`` is the id that the host reports. If ``is_secured`` is false, the connection uses libp2p's plaintext
+    protocol, and anyone can forge that id. Once the peer has authenticated, the connection is protected from the host's
+    pruning of surplus connections.
     """
 
     def __init__(self, loop: HostLoop, end: TunnelEnd, protocol: str) -> None:
@@ -130,7 +131,8 @@ async def pump(stream: Any, sock: socket.socket) -> None:
         nonlocal has_peer_closed
         try:
             while data := await stream.read(CHUNK_BYTES):
-                # Once the engine has closed its end, discard the rest. An early reset could destroy its last answer.
+                # Once the engine has closed its end, discard further data. Resetting the stream now could destroy the
+                # engine's last answer before the peer has read it.
                 with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                     await end.send_all(data)
             has_peer_closed = True
@@ -156,7 +158,8 @@ async def pump(stream: Any, sock: socket.socket) -> None:
                 has_peer_closed = False
             if not has_peer_closed:
                 await reset(stream)
-                # A reset does not wake the stream's reader. By the end of this wait, it is idle and safe to cancel.
+                # A reset does not wake the stream's reader. By the end of this wait, the reader is idle and safe to
+                # cancel.
                 with trio.move_on_after(LINGER_S):
                     await has_read_all.wait()
             nursery.cancel_scope.cancel()

@@ -1,12 +1,15 @@
 """Detects other clusters with the same namespace, and merges this one into another if it is empty.
 
-Every member repeatedly contacts the discovered nodes that are not in its cluster (docs/internals/forming.md). While it
-has no leader, it also contacts unknown peers that address it as a member, because all the members it knows may have
-been replaced during a partition.
+Every member repeatedly contacts the discovered nodes that are not in its cluster (docs/internals/forming.md). A member
+without a leader also contacts unknown peers that treat it as a fellow member. The reason is that all the members it
+knows may have been replaced during a partition.
 
-The detector acts in four ways. It proposes ``Dissolve`` if this cluster is empty and the other cluster takes
-precedence. It reports other clusters with data in the status and the log. It sets ``told`` if a former member says that
-this cluster was dissolved. While there is no leader, it adds the members that it meets to ``unknown_members``.
+The detector acts on what it learns in four ways:
+
+- If this cluster is empty and the other cluster takes precedence, it proposes ``Dissolve``.
+- If both clusters have data, it reports the split brain in the status and the log.
+- If another member says that this cluster was dissolved, it sets ``told``.
+- While there is no leader, it adds the members that it meets to ``unknown_members``.
 """
 
 from __future__ import annotations
@@ -46,18 +49,18 @@ class ClusterDetector:
     ) -> None:
         """Set up the detector.
 
-        It ignores the clusters in ``before``. This node used to belong to them, and their other nodes will join this
-        cluster too.
+        ``before`` lists the dissolved clusters that this node used to belong to. The detector ignores them, because
+        their remaining nodes will join this cluster too.
         """
         self.told: Dissolved | None = None
         self.was_told = trio.Event()
         self._replica, self._formation, self._discoverers = replica, formation, discoverers
         self._transport, self._random = transport, random
         self._before = frozenset(one.cluster_id for one in before)
-        self._others: dict[str, tuple[str, ...]] = {}  # members of other clusters, and where they are
-        self._owners: dict[str, str] = {}  # the peer last met at each bare address
+        self._others: dict[str, tuple[str, ...]] = {}  # the addresses of other clusters' members, by peer id
+        self._owners: dict[str, str] = {}  # the peer last met at each address that has no peer id
         self._news = trio.Event()
-        # Members of this cluster that were met while there was no leader, and where they are.
+        # The addresses of this cluster's members that were met while there was no leader, by peer id.
         self.unknown_members: dict[str, tuple[str, ...]] = {}
         self._unknown_members: set[str] = set()  # peers that acted as members since the leader was lost
         formation.met_another = self._was_greeted
@@ -82,7 +85,8 @@ class ClusterDetector:
             async with limit:
                 report = await self._formation.meet(peer_id, addresses)
             if report is None:
-                self._others.pop(peer_id or "", None)  # when it returns, it is rediscovered or greets this node
+                # Forget the peer. When it comes back, it is discovered again or contacts this node.
+                self._others.pop(peer_id or "", None)
             else:
                 if peer_id is None:
                     self._owners[addresses[0]] = report.peer_id
@@ -112,7 +116,7 @@ class ClusterDetector:
             ours |= self._members()
             self.unknown_members.clear()
             self._unknown_members.clear()
-        else:  # they may have left this cluster
+        else:  # contact the members too, because they may have left this cluster
             peers |= {peer_id: self._transport.known_addresses(peer_id) for peer_id in self._unknown_members}
             peers |= {peer_id: replica.addresses_of(peer_id) for peer_id in self._members()}
         places: list[str] = []
@@ -142,8 +146,8 @@ class ClusterDetector:
     def _introduce(self, report: PeerReport) -> None:
         """Trust a peer that says it is a member of this cluster, if this replica knows no leader.
 
-        A joining node trusts its peers in the same way. This is safe because a peer without a member key still cannot
-        send Raft messages to this replica (SAFETY 43).
+        A joining node trusts its peers in the same way. Trusting the claim is safe because a peer without a member key
+        still cannot send Raft messages to this replica (SAFETY 43).
         """
         replica = self._replica
         if replica.raft.leader is None and (report.cluster_id, report.state) == (replica.cluster_id, State.MEMBER):
@@ -154,7 +158,7 @@ class ClusterDetector:
 
     def _was_greeted(self, report: PeerReport) -> None:
         if report.peer_id not in self._others:
-            self._news.set()  # greet back, because the answer has more details than the greeting
+            self._news.set()  # contact the peer in return, because its answer has more details than its greeting
         self._heard(report)
 
     def _heard(self, report: PeerReport) -> None:
@@ -181,11 +185,11 @@ class ClusterDetector:
             case Outcome.DISSOLVE:
                 try:
                     replica.propose_system(Dissolve(other, tuple(contacts)))
-                except TauraftError as error:  # no leader at this moment: the next meeting proposes it again
-                    _log.debug("%s does not dissolve yet: %s", replica.namespace, error)
+                except TauraftError as error:  # there is no leader now; the next contact proposes it again
+                    _log.debug("%s could not propose to dissolve its cluster yet: %s", replica.namespace, error)
             case Outcome.SPLIT:
                 text = replica.rivals.note(other, tuple(contacts))
                 if text:
                     _log.warning("%s: %s", replica.namespace, text)
             case Outcome.STAY:
-                pass  # the other cluster was just greeted, and will dissolve itself
+                pass  # the other cluster has just heard of this one, and will dissolve itself

@@ -18,8 +18,10 @@ from tauraft.storage.file_system import FileSystem, remove_tree
 
 @contextmanager
 def making(files: FileSystem, path: str) -> Iterator[str]:
-    """Yield an empty directory to fill. Sync its contents and call ``put_in_place`` inside the block, or it is removed
-    on exit.
+    """Yield an empty temporary directory, for the caller to fill.
+
+    Inside the ``with`` block, sync the directory's contents and call ``put_in_place``. Otherwise the directory is
+    removed when the block exits.
     """
     finish(files, path)
     made = f"{path}.making"
@@ -32,7 +34,10 @@ def making(files: FileSystem, path: str) -> Iterator[str]:
 
 
 def put_in_place(files: FileSystem, path: str) -> str:
-    """Rename the directory from ``making`` to ``path``. Return the old directory's new path, or "" if there was none."""
+    """Replace the directory ``path`` with the temporary directory that ``making`` yielded.
+
+    Return the path to which the old directory was moved, or "" if there was no old directory.
+    """
     files.sync_directory(f"{path}.making")
     files.rename(f"{path}.making", f"{path}.ready")
     files.sync_directory(posixpath.dirname(path))
@@ -50,8 +55,9 @@ def set_aside(files: FileSystem, path: str) -> str:
 
 
 def finish(files: FileSystem, path: str) -> str:
-    """Complete a ``put_in_place`` that a crash interrupted, if any. Return the old directory's new path, or an empty
-    string.
+    """Complete a ``put_in_place`` that a crash interrupted, if there is one.
+
+    Return the path to which the old directory was moved, or "" if nothing was moved.
     """
     ready, aside = f"{path}.ready", ""
     if files.exists(ready):

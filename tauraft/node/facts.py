@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from tauraft.node.host import NodeHost
 
 MAX_WRITES: Final = 9
-ENOUGH_NS: Final = SECOND_NS // 2  # after this long, the disk is given no further test writes
+ENOUGH_NS: Final = SECOND_NS // 2  # no further test write starts after this long
 PROBE_S: Final = 2.0
-MAX_DISK_PROBES: Final = 4  # bounds the threads that a hanging disk can hold
+MAX_DISK_PROBES: Final = 4  # limits how many threads a hung disk can block
 
 
 class NodeFacts:
@@ -55,7 +55,7 @@ class NodeFacts:
             "out_of_reach": out_of_reach,
         }
         async with trio.open_nursery() as nursery:
-            for address in filter(is_address, others):  # only TCP can be probed, and a libp2p host may have more
+            for address in filter(is_address, others):  # only TCP can be probed; a libp2p host may also use others
                 nursery.start_soon(_try_out, address, out_of_reach)
             if not node.is_in_memory:
                 facts |= await probe_disk(node.data_dir, node.clock, self._disk_probes)

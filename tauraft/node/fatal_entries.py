@@ -1,13 +1,15 @@
 """Identifies a log entry whose handler ends the process, and lets `tauraft recover` skip that handler.
 
 A committed entry is applied again at each start, so a handler that exhausts the memory, crashes the interpreter or
-never returns would keep the node down permanently. A ``MemoryError`` can be caught, so its handler is known. If the
-process crashes, ``CrashMarker`` identifies the handler. While a starting node replays its log, it records in a small
-file which handler it is about to run, and the next start reads the file. The file is not synced, because it only has to
-survive the process. Once the node has replayed its log, nothing more is written.
+never returns would keep the node down permanently.
+
+A ``MemoryError`` can be caught, so the error can name the handler that raised it. If the process crashes instead,
+``CrashMarker`` identifies the handler. While a starting node replays its log, the marker records in a small file which
+handler is about to run, and the next start reads the file. The file is not synced, because it only has to survive the
+process. Once the node has replayed its log, nothing more is written.
 
 A running node never skips anything. Other members may have applied the entry, so skipping it would make the replicas
-diverge. Only ``recover`` does so, offline, and the result is a new cluster.
+diverge. Only `tauraft recover` skips a handler. It works offline, and its result is a new cluster.
 """
 
 from __future__ import annotations
@@ -25,14 +27,14 @@ from tauraft.machine import Handler, Machine, handler_that_raised
 from tauraft.records import dataclass
 
 MARKER_FILE: Final = "replaying"
-_RECORD_BYTES: Final = 1_024  # each write covers the whole previous record
+_RECORD_BYTES: Final = 1_024  # fixed, so that each write overwrites the whole previous record
 
 
 @dataclass(frozen=True, slots=True)
 class FatalEntry:
     """A plugin handler call during which the process died.
 
-    ``deaths`` counts the consecutive crashes in it, and is reset to 0 once they have been reported.
+    ``deaths`` counts the consecutive crashes in this call, and is reset to 0 once they have been reported.
     """
 
     index: int
@@ -41,7 +43,10 @@ class FatalEntry:
     deaths: int = 1
 
     def describe(self, what_happened: str, namespace: str, data_dir: str | None) -> str:
-        """Return a message that names the fatal log entry and says how to recover. ``data_dir`` is None in memory."""
+        """Return a message that names the fatal log entry and says how to recover.
+
+        ``data_dir`` is None if the node stores its data in memory.
+        """
         found = f"{what_happened} in the handler {self.plugin}/{self.handler} while applying log entry {self.index}."
         if data_dir is None:
             return found
@@ -87,18 +92,22 @@ class CrashMarker:
             self.last_death = FatalEntry(*json.load(file))
 
     def acknowledge(self) -> None:
-        """Record that ``last_death`` was reported as an error, so that the next attempt runs the entry again."""
+        """Record that the last crash (``last_death``) has been reported as an error.
+
+        The next start then runs the entry again, instead of reporting the same error.
+        """
         assert self.last_death is not None
         self._write(replace(self.last_death, deaths=0))
         self.close()
 
     def watch(self, machine: Machine) -> None:
-        """Record the handlers of ``machine`` until ``finish`` or ``close`` is called."""
+        """Record which handler of ``machine`` is running, until ``finish`` or ``close`` is called."""
         self._machine, machine.monitor.observer = machine, self
 
     def entering(self, handler: Handler) -> None:
         machine = self._machine
-        # Queries and measurements run outside any scope. They are not in the log, so no start repeats them.
+        # Queries and metrics run outside the tables' write scope. They are not in the log, so a restart never repeats
+        # them.
         if machine is None or handler[0].startswith("tauraft.") or not machine.tables.in_scope:
             return
         index, last = machine.applied_index + 1, self.last_death
@@ -138,14 +147,14 @@ class CrashMarker:
 
 
 class SkippedByRecovery(Exception):
-    """Raised in place of a skipped handler, so that its command fails like one with a bug."""
+    """Raised in place of a skipped handler, so that the command fails as if its handler had a bug."""
 
 
 class OfflineReplay:
-    """Monitors plugin handlers while ``tauraft recover`` replays the log, and makes those to be skipped fail.
+    """Monitors plugin handlers while ``tauraft recover`` replays the log, and skips the ones that the operator chose.
 
-    ``chosen`` lists the handlers to skip, as pairs of a log index and a plugin. The rest of such an entry is applied,
-    because it also holds other clients' commands.
+    ``chosen`` lists the handlers to skip, as pairs of a log index and a plugin. A skipped handler's command fails. The
+    other commands in the same log entry are still applied, because they may come from other clients.
     """
 
     def __init__(
@@ -171,7 +180,8 @@ class OfflineReplay:
     def check_all_matched(self) -> None:
         """Raise ``InvalidOption`` if a ``--skip-entry`` option has matched no handler in the entries applied so far."""
         for index, plugin in sorted(self._chosen - {skipped[:2] for skipped in self.skipped}):
-            # A later index may be that of an entry with which the recovery ends the old sessions.
+            # An index beyond the applied log may still match one of the entries that the recovery adds to end the old
+            # sessions.
             if index <= self._machine.applied_index or not len(self._machine.sessions):
                 raise InvalidOption(
                     f"--skip-entry {index}:{plugin} matches nothing: this node's log has no such entry after its "

@@ -21,7 +21,9 @@ async def check_flaws(replica: Replica) -> None:
     registry, machine = replica.registry, replica.machine
     if not registry.flaws:
         return
-    await replica.has_heard_leader.wait()  # so that the read is not delayed by a retry, and ends before the start does
+    # Wait for a leader first. Otherwise the read would need a retry, and could finish after the node's start has
+    # returned.
+    await replica.has_heard_leader.wait()
     await confirm_read(replica)
     for (name, version), flaws in registry.flaws.items():
         active = machine.system.manifest.get(name)

@@ -76,7 +76,7 @@ async def open_host(options: ClusterOptions, engine: Engine) -> AsyncIterator[Na
     ):
         yield opened
         node.is_closing = True
-        await node.hook_calls.node_stopping(node)  # while its only namespace is still there
+        await node.hook_calls.node_stopping(node)  # call the hook while the node's only namespace is still open
 
 
 @asynccontextmanager
@@ -116,7 +116,11 @@ async def open_namespace(node: NodeHost, options: ClusterOptions) -> AsyncIterat
 
 
 class NodeHost:
-    """One process's view of a node, as its holder or as a standby. The module's docstring explains the roles."""
+    """One process's view of a node.
+
+    The process is either the *holder*, which has locked the data directory and runs the replicas, or a *standby*, which
+    uses the holder's socket and waits to take over.
+    """
 
     def __init__(self, options: NodeOptions, registry: Registry, clock: Clock, random: Random, engine: Engine) -> None:
         self.options = options
@@ -126,31 +130,32 @@ class NodeHost:
         preset = PRESETS[options.preset]
         self.coalescer = Coalescer(clock, Timing(preset.heartbeat_s, preset.election_s))
         self.is_settled = trio.Event()  # set once this process is either the holder or a standby
-        self.is_closing = False  # no more namespaces are opened for standbys, because one will take over
-        # Plugins that the user lists must be active; those that are merely installed need not be, since an upgrade may
-        # be under way.
+        self.is_closing = False  # if set, open no more namespaces for standbys, because one of them will take over
+        # The cluster must run the plugins that the user listed in ``plugins=``. A plugin that is only installed need
+        # not be active, because a rolling upgrade may be under way.
         self.required_plugins = _names_of(options.plugins)
         self._directory: DataDirectory | None = None
         self.keys = options.encryption_key  # the member keys in use, or a join token
-        self._has_saved_keys = trio.Event()  # set once a join token has yielded the member keys
+        self._has_saved_keys = trio.Event()  # set once the node has joined and received the member keys
         self._presence: presence.Presence | None = None
         self._memory_files: MemoryFileSystem | None = None
         self._machine_id, self._device = "memory", 0
-        self.snapshot_secret = b""  # a snapshot with a seal by this secret was written by this node
+        self.snapshot_secret = b""  # signs snapshots, so that the node can recognize the ones that it wrote
         self._transport: Transport | None = None
         self.mesh: MeshTransport | None = None  # the transport, if it runs on a py-libp2p host
         self.taubyte: TaubyteServer | None = None  # serves Taubyte's commands on that host
-        self._listening = options.listen or options.libp2p  # or the addresses of the application's host
+        # Replaced by the addresses of the application's libp2p host, if it passes one.
+        self._listening = options.listen or options.libp2p
         self._nursery: trio.Nursery | None = None
         self._local: LocalSocketServer | None = None
-        self._ways: Ways | None = None  # None: in memory, or not running
+        self._ways: Ways | None = None  # the discovery methods; None if in memory or not running
         self._namespaces: dict[str, Namespace] = {}
-        self._last: dict[str, Namespace] = {}  # the newest of each name, even if it is shutting down
+        self._last: dict[str, Namespace] = {}  # the newest ``Namespace`` of each name, even if it is shutting down
         self._lock_wanted = trio.Event()
         self._stopped_since_ns: int | None = None
         self._has_told_lacking = False
         self._began_ns = clock.monotonic_ns()
-        self.memory_limit_bytes: int | None = None  # of this process, if it is known
+        self.memory_limit_bytes: int | None = None  # the memory limit of this process, if it is known
 
     # Used by the namespaces.
 
@@ -183,8 +188,8 @@ class NodeHost:
     def memory(self) -> MemoryRow | None:
         """Return this process's memory limit and the number of namespaces that share it.
 
-        Return None if the limit is unknown. The number of namespaces is rounded up to a power of two. Otherwise every
-        new namespace would change the quotas of all the others.
+        Return None if the limit is unknown. The number of namespaces is rounded up to a power of two, so that opening
+        one more rarely changes the automatic quotas of the others.
         """
         if self.memory_limit_bytes is None:
             return None
@@ -200,9 +205,9 @@ class NodeHost:
 
     @property
     def presence(self) -> str:
-        """The presence id of this process (``storage.presence``), or an empty string if it has none.
+        """The id of the file lock that shows that this process is alive (``storage.presence``), or "" if it has none.
 
-        Its sessions carry this id, so that they can be closed once the process has exited.
+        The process's sessions carry this id, so that they can be closed once the process has exited.
         """
         return "" if self._presence is None else self._presence.name
 
@@ -289,7 +294,7 @@ class NodeHost:
     def _open(self, options: ClusterOptions) -> Namespace:
         earlier = self._last.get(options.namespace)
         if earlier is not None:
-            earlier.stop()  # it has failed, or is ending
+            earlier.stop()  # the earlier one has failed or is already shutting down
         opened = Namespace(self, options, earlier)
         self._namespaces[options.namespace] = self._last[options.namespace] = opened
         if self._nursery is not None:
@@ -343,7 +348,7 @@ class NodeHost:
         peer_id: str = self._make_transport(()).peer_id
         return peer_id
 
-    # Start and end.
+    # Starting and stopping.
 
     def prepare(self, namespace: str) -> None:
         """Check the data directory and the application's libp2p host before anything is started."""
@@ -374,7 +379,10 @@ class NodeHost:
                 nursery.start_soon(self._end, namespace)
 
     def try_lock_now(self) -> None:
-        """Try to acquire the lock right away. Call this when the holder is unreachable, because it may have exited."""
+        """Try to acquire the data directory's lock now, instead of at the next regular attempt.
+
+        Call this when the process that holds the lock is unreachable, because that process may have exited.
+        """
         self._lock_wanted.set()
 
     async def run(self) -> None:
@@ -382,7 +390,8 @@ class NodeHost:
         try:
             self._refuse_to_hide()
             await self._stand_by()
-            self._refuse_to_hide()  # others may have run the node meanwhile, and given it another address
+            # Check again, because another process may have run the node with other addresses in the meantime.
+            self._refuse_to_hide()
             with self._watchdog(), self.hook_calls.naming_transport():
                 await self._run_node()
         except Exception as error:
@@ -421,8 +430,8 @@ class NodeHost:
     def _may_take_over(self, is_waiting: bool) -> bool:
         """Return whether this standby has the plugins that it needs to take over the node.
 
-        ``is_waiting`` means that another process has run the node since this process started. If it is False, nothing
-        is checked and the result is True.
+        ``is_waiting`` means that another process has run the node since this process started. If ``is_waiting`` is
+        False, the check is skipped and the result is True.
         """
         lacking = needed.lacking(self.data_dir, self.registry) if is_waiting else []
         if lacking and not self._has_told_lacking:
@@ -436,7 +445,10 @@ class NodeHost:
         return not lacking
 
     def _warn_of_stopped_holder(self, directory: DataDirectory) -> None:
-        """Warn if the holder is stopped by SIGSTOP or a debugger. It keeps the flock, so a standby cannot take over."""
+        """Warn if the process that runs the node is paused by SIGSTOP or a debugger.
+
+        A paused process keeps the data directory's lock, so no standby can take over.
+        """
         unavailable_reason, now = directory.unavailable_reason(), self.clock.monotonic_ns()
         if not unavailable_reason:
             self._stopped_since_ns = None
@@ -444,14 +456,15 @@ class NodeHost:
             self._stopped_since_ns = now
         elif now - self._stopped_since_ns >= SILENT_HOLDER_S * 1e9:
             _log.warning("%s", unavailable_reason)
-            self._stopped_since_ns = now + int(3600e9)  # once an hour is enough
+            self._stopped_since_ns = now + int(3600e9)  # warn at most once an hour
 
     def why_holder_is_away(self) -> str:
         return "" if self._directory is None else self._directory.unavailable_reason()
 
     async def _run_node(self) -> None:
         self.keys = self.keys or self._own_keys()
-        # Member keys are passed raw, because plugins' transports may predate ranks. Other keys are passed encoded.
+        # Pass member keys as raw bytes, because a plugin's transport may have been written before keys had ranks. Pass
+        # keys of other ranks in their encoded form.
         async with self._make_transport(
             tuple(key.secret if key.rank is Rank.MEMBER else key.encode() for key in self.keys)
         ) as transport:
@@ -520,7 +533,7 @@ class NodeHost:
             )
         found = self._namespaces.get(namespace)
         if found is not None and not found.may_relay:
-            return found.fatal_error  # it has failed, or lacks a plugin: then it only votes
+            return found.fatal_error  # the namespace has failed, or it lacks a plugin and can only vote
         return None
 
     async def _open_for_another(self, stream: LocalStream, namespace: str, wants: Mapping[str, Any]) -> None:
@@ -637,8 +650,8 @@ class NodeHost:
         """Return whether a peer may perform ``action``.
 
         A peer with a client or operator key may only send commands (SAFETY 43). A peer with a join token may only ask
-        to join. If there is an allow-list, a peer that is not on it may only send commands, and only if it has a shared
-        key.
+        to join. If there is an allow-list, a peer that is missing from it is refused, with one exception: a peer with a
+        shared key may still send commands.
         """
         forming, is_meeting = formation_namespace(namespace), namespace == RENDEZVOUS
         is_command = action == "commands" and not forming and not is_meeting
@@ -653,7 +666,7 @@ class NodeHost:
         ):
             return False
         if is_meeting:
-            return True  # the rendezvous asks the plugins itself, once it knows the namespace
+            return True  # the rendezvous calls the authorization hook itself, once it knows the namespace
         return self.hook_calls.may(peer_id, rank, forming or namespace, "join" if forming else action)
 
 

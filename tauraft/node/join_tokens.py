@@ -1,8 +1,8 @@
 """Validates join tokens, and stores the keys that a node receives by joining (SAFETY 35,
 docs/internals/connections.md).
 
-The leader checks the token's own claims here: its cluster, its expiry and the peers that it is for. How often it was
-used and whether it was revoked are in the replicated state (``protocol.system.UseToken``).
+The leader uses this module to check the terms inside a token: its cluster, its expiry and the peers that may use it.
+The token's use count and any revocation are stored in the replicated state (``protocol.system.UseToken``).
 """
 
 from __future__ import annotations

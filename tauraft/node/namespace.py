@@ -3,10 +3,10 @@
 If the cluster is dissolved into another one, the namespace starts again with an empty folder and joins that one
 (docs/internals/forming.md).
 
-A ``Namespace`` lives as long as this process uses it. One that was opened for a standby lives as long as the node. Its
-replica runs only in the process that holds the data directory (``run``). In other processes, it connects to the
-holder's socket and asks the holder to open the namespace if necessary. ``dialer`` connects to the replica wherever it
-currently runs.
+A ``Namespace`` lives as long as this process uses it, or as long as the node if it was opened for a standby. The
+replica runs only in the process that holds the data directory (``run``). In other processes, the ``Namespace`` connects
+to the holder's socket and asks the holder to open the namespace if necessary. ``dialer`` connects to the replica
+wherever it currently runs.
 
 ``unavailable_reason`` says why nothing is served at the moment. ``fatal_error`` says why the namespace has stopped
 serving permanently: it has failed, or its replica lacks a plugin and only votes.
@@ -98,11 +98,11 @@ State: TypeAlias = Literal["stopped", "starting", "leader", "follower", "candida
 R = TypeVar("R")
 
 JOIN_TIMEOUT_S = 5.0
-CONFIRM_S = 1.0  # below the timeout of a greeting
+CONFIRM_S = 1.0  # shorter than the timeout of a greeting
 FAREWELL_HEARTBEATS = 3
-DIAL_TIMEOUT_S = 4.0  # less than the time within which a link must get its Welcome
+DIAL_TIMEOUT_S = 4.0  # shorter than a client's timeout for the replica's ``Welcome``
 LOOK_AGAIN_S = 0.1
-# The standby's options that apply if the holder opens the namespace on its behalf.
+# If the holder opens a namespace on behalf of a standby, it uses the standby's values of these options.
 ASKED_OPTIONS = ("expect", "max_voters", "bootstrap_timeout", "bootstrap_threshold", "force_bootstrap")
 _log = get_logger("tauraft.node")
 
@@ -125,17 +125,17 @@ class Namespace:
         self.administration: Administration | None = None
         self.service: CommandService | None = None
         self._formation: Formation | None = None
-        self._replay_check: ReplayCheck | None = None  # None in memory
+        self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
         self.has_failed = trio.Event()
         self.has_ended = trio.Event()
         self.has_ended.set()
         self.changed = trio.Event()  # set and replaced whenever the route to the replica changes
         self.seen = Seen()
         self._waiting_for = ""
-        self._loading: SnapshotMover | None = None  # set while the newest snapshot is loaded at the start
+        self._loading: SnapshotMover | None = None  # set while the newest snapshot is being loaded at startup
         self._scope = trio.CancelScope()
 
-    # State, for a started cluster.
+    # The state of a started cluster.
 
     @property
     def peer_id(self) -> str:
@@ -193,7 +193,7 @@ class Namespace:
     def measurements(self) -> Sequence[Sample] | None:
         return samples(self.node, self.options.namespace) if self.node.is_holder else None
 
-    # Start and end.
+    # Starting and stopping.
 
     def fail(self, error: BaseException) -> None:
         """Mark the namespace as permanently failed, and pass the error to its users."""
@@ -223,7 +223,9 @@ class Namespace:
         """
         try:
             if self._earlier is not None:
-                await self._earlier.has_ended.wait()  # even if this one is stopping: its successor waits only for it
+                # Wait even if this namespace is stopping, because its successor waits only for this one and not for
+                # earlier ones.
+                await self._earlier.has_ended.wait()
                 self._earlier = None
             with self._scope, self.node.hook_calls.naming_transport():
                 while True:
@@ -238,7 +240,8 @@ class Namespace:
 
     async def end(self) -> None:
         replica, check = self.replica, self._replay_check
-        # A snapshot would make rows permanent that the next start could still put right.
+        # Skip the final snapshot if the rows may be wrong. A snapshot would make them permanent, whereas the next start
+        # could still correct them by replaying the log.
         if replica is not None and check is not None and not (check.has_differed or replica.applying.is_in_doubt):
             await replica.compaction.take_last()
         self.stop()
@@ -258,8 +261,8 @@ class Namespace:
     def note_problem(self, peer_id: str, error: Exception) -> None:
         """Record a transport error, such as a wrong key, so that the status can show it.
 
-        Such an error never stops the node, because anyone can connect with a wrong key. While the node is still forming
-        its cluster, only the errors of its outgoing calls count (``formation.driver``).
+        Such an error never stops the node, because anyone can connect with a wrong key. A node that is still forming
+        its cluster can fail on a wrong key, but only in a connection that it opened itself (``formation.driver``).
         """
         replica = self.replica
         if isinstance(error, WrongKey | AnotherRelease) and replica is not None:
@@ -272,7 +275,7 @@ class Namespace:
             await self._join_and_serve(transport, discoverers)
 
     async def _join_and_serve(self, transport: Transport, discoverers: Sequence[Discoverer]) -> None:
-        self.fatal_error = None  # the last cluster may have run a plugin that this process lacks
+        self.fatal_error = None  # the previous cluster may have run a plugin that this process lacks
         options, node = self.options, self.node
         files, paths = node.disk(options.namespace)
         if options.snapshot_dir is not None and not node.is_in_memory:
@@ -297,7 +300,7 @@ class Namespace:
                 ),
                 bootstrap_threshold=options.bootstrap_threshold,
                 expect=options.expect,
-                # A cluster in memory has nobody to wait for, unless a plugin finds others.
+                # An in-memory node has no peers to wait for, unless a plugin's discoverer can find some.
                 force_bootstrap=options.force_bootstrap or (node.is_in_memory and not discoverers),
                 max_voters=options.max_voters,
                 must_join=bool(token),
@@ -316,8 +319,8 @@ class Namespace:
             for member in formed.members:
                 transport.learn(member.peer_id, member.addresses)
             if record is None:
-                # The log is made before the member record: so if there is a record but no log, the log was lost, and
-                # its votes with it.
+                # Create the log before the member record. A record without a log then proves that the log was lost,
+                # together with the votes in it.
                 store = open_log(node.hook_calls, options, files, paths, must_exist=False)
                 is_new = store.open().last_index == 0
                 store.close()
@@ -393,7 +396,8 @@ class Namespace:
             await self._report_last_death(marker)
         self._loading = mover
         try:
-            await mover.read_ahead(Machine(node.registry), is_logged=False)  # a start logs why it is waiting
+            # The starting caller already logs why it is waiting.
+            await mover.read_ahead(Machine(node.registry), is_logged=False)
         finally:
             self._loading = None
         log = open_log(node.hook_calls, options, files, paths, must_exist=True)
@@ -494,7 +498,8 @@ class Namespace:
         if death.deaths >= 2:
             marker.acknowledge()
             raise Shutdown(text)
-        # The engine's thread only queues its log records, and this process may die before they are written.
+        # Log from a worker thread. The engine's thread only queues its log records, and this process may die before
+        # they are written.
         await self.node.run_in_thread(lambda: _log.error("%s: %s", self.options.namespace, text))
 
     async def _serve_clients(
@@ -515,8 +520,9 @@ class Namespace:
         self.notify_changed()
 
     async def serve_local(self, stream: LocalStream) -> None:
-        """Serve one client on this host. Until the replica runs, the client is told why it waits, and its own timeout
-        applies.
+        """Serve one client on this host.
+
+        If the replica is not running yet, the client is told why, and waits until its own timeout expires.
         """
         with trio.move_on_after(WELCOME_TIMEOUT_S):
             while self.service is None:
@@ -533,9 +539,9 @@ class Namespace:
     ) -> None:
         """Ask to rejoin the cluster, in case this member was removed while it was down.
 
-        A removed member returns as a learner. The requests stop once this process has confirmed that it is a member, so
-        a member that is removed while it runs does not rejoin. A message from a leader is not enough confirmation,
-        because the leader may be about to commit a removal that was proposed before the restart.
+        A removed member returns as a learner. The requests stop once this process has confirmed that it is a member. A
+        member that is removed later, while it is running, therefore stays removed. A message from a leader is not
+        enough confirmation, because the leader may be about to commit a removal that was proposed before the restart.
         """
         pause_s = 2 * self.options.timing.election_s
         while True:
@@ -573,7 +579,7 @@ class HostDialer:
 
     def __init__(self, namespace: Namespace) -> None:
         self._namespace = namespace
-        self._refusal: PluginMissing | None = None  # from the process that holds the directory
+        self._refusal: PluginMissing | None = None  # the error that the data directory's holder sent
 
     async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
         namespace, node = self._namespace, self._namespace.node
@@ -638,7 +644,10 @@ async def _until_dissolved(replica: Replica, detector: ClusterDetector) -> Disso
 
 
 async def _run_on_a_copy(work: Callable[[], Any]) -> Any:
-    """Run a trial upgrade in a worker thread, which is abandoned on cancellation so that the node can always close."""
+    """Run a trial upgrade of a plugin in a worker thread.
+
+    If this call is cancelled, it does not wait for the thread, so that the node can always close.
+    """
     return await run_in_thread(work, abandon_on_cancel=True)
 
 
@@ -682,7 +691,7 @@ class _Joins:
         except IdentityInUse as error:
             return JoinRefused(error.code, str(error))
         except TauraftError as error:
-            _log.info("%s has to ask again to join: %s", request.peer_id, error)
+            _log.info("%s could not be added to the cluster yet, and will retry: %s", request.peer_id, error)
             return NotLeader(None)
         membership = replica.machine.membership
         members = tuple(
@@ -742,7 +751,7 @@ def _shown_error(error: BaseException) -> TauraftError:
     refused = error if isinstance(error, PermissionError) else error.__cause__
     if isinstance(refused, PermissionError):
         told: TauraftError = DataDirectoryError(
-            f"{refused.filename} may not be used by this node's user ({os.geteuid()}): it belongs to another user. "
+            f"{refused.filename} belongs to another user, so this node's user ({os.geteuid()}) cannot access it. "
             "Nothing is lost: make this user the owner of the whole data directory (chown -R) and start again",
             path=str(refused.filename or ""),
         )

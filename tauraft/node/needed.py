@@ -1,8 +1,8 @@
 """Records which third-party plugins a node needs, so that a standby without them does not take the node over.
 
-A node that lacks one of its cluster's plugins serves no clients. While it holds the data directory, a process that has
-the plugin cannot run the node either. So when `tauraft up` runs beside an application with its own plugin, it waits for
-that application to return.
+A node that lacks one of its cluster's plugins serves no clients. While its process holds the data directory, no process
+that has the plugin can run the node. For example, `tauraft up` may share a data directory with an application that has
+its own plugin. If the application exits, `tauraft up` does not take over, but waits for the application to return.
 
 Each line of the file in the data directory has a plugin's name and version.
 """

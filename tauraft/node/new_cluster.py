@@ -52,7 +52,7 @@ from tauraft.storage.member_record import MEMBER_FILE, MemberRecord, read_record
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 
 SESSIONS_AT_ONCE: Final = 100
-MAX_READ_BYTES: Final = 4 << 20  # of the log at a time
+MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
 WRONG_CLOCK: Final = (
     "this host's clock is behind the old cluster's data, so one of the clocks is or was wrong. Fencing tokens and ids "
     "may repeat if the cluster was restored, recovered or healed after this data was written. In that case, run "
@@ -73,7 +73,7 @@ class OldState:
     cluster_id: str
     members: tuple[Member, ...] = ()
     is_tail_suspect: bool = False  # the last records of the log may be lost
-    not_run: int = 0  # commands since the last snapshot that needed a plugin which was left out
+    not_run: int = 0  # commands since the last snapshot that were skipped because their plugin was left out
     replay: OfflineReplay | None = None  # set if the state came from a member's log
 
 
@@ -82,15 +82,16 @@ class NewCluster:
     """The result of ``begin_cluster``."""
 
     cluster_id: str
-    old_folder: str  # where the namespace's earlier folder is now; empty if there was none
+    old_folder: str  # the path to which the namespace's old folder was moved, or empty if there was none
     floor: int  # fencing tokens continue above this
-    warnings: tuple[str, ...]  # about tokens or ids that may repeat
+    warnings: tuple[str, ...]  # warnings about tokens or ids that may repeat
 
 
 @contextmanager
 def stopped_node(options: ClusterOptions) -> Iterator[NodeHost]:
-    """Lock a data directory and yield its node without starting it. Raises ``DataDirectoryError`` if another process
-    has the lock.
+    """Lock a data directory and yield its node without starting it.
+
+    Raises ``DataDirectoryError`` if another process has the lock.
     """
     if options.snapshot_dir is not None:
         raise InvalidOption(
@@ -150,7 +151,7 @@ async def read_disk(
                 "earlier entries; nothing was done. Use another member's disk or a backup",
                 path=paths.path,
             )
-        # If the log differs from the snapshot, it is older: the snapshot came from the leader.
+        # If the log disagrees with the snapshot, the snapshot came from the leader and is newer, so the log is ignored.
         if index <= recovered.last_index and log.term(index) == term:
             progress, first = Progress(node.clock.monotonic_ns, options.namespace, "applying the log", "entries"), index
             with replay.watching():
@@ -199,7 +200,7 @@ def _apply(machine: Machine, entry: Entry) -> int:
         try:
             machine.membership = apply_change(machine.membership, decode_change(entry.data))
         except InvalidChange:
-            pass  # it had no effect on any replica
+            pass  # the entry had no effect on any replica
     return 0
 
 
@@ -216,8 +217,8 @@ def read_first_release(
 ) -> OldState | None:
     """Load the state from a data directory in the first release's format.
 
-    Return None if the directory has another format or has already been migrated. ``snapshot_dir`` is the old cluster's
-    option of that name. ``plugins`` is passed to ``first_release.read_state``.
+    Return None if the directory has another format or has already been migrated. ``snapshot_dir`` is the value that the
+    old cluster used for that option. ``plugins`` is passed to ``first_release.read_state``.
     """
     from tauraft.node.first_release import read_state
 
@@ -244,7 +245,7 @@ async def read_backup(
     directory_swap.finish(_files, path)
     if _files.exists(path):
         raise DataDirectoryError(
-            f"{node.data_dir} has a member of {options.namespace} already; nothing was touched. Use another data "
+            f"{node.data_dir} already has a member of {options.namespace}; nothing was touched. Use another data "
             f"directory, or move the old data away with `tauraft -n {options.namespace} set-aside`",
             path=path,
         )
@@ -281,8 +282,8 @@ async def begin_cluster(
 ) -> NewCluster:
     """Write the new cluster to disk.
 
-    Its revisions start above ``tokens_above``, and above the revisions of earlier clusters (``machine.floors``). Its
-    generated ids start above the same number, unless ``keep_ids`` is set.
+    Its revisions start above ``tokens_above``, and above the revisions of earlier clusters (``machine.floors``). The
+    ids that ``cluster.ids`` generates start above the same number, unless ``keep_ids`` is set.
     """
     path, machine, peer_id = _path(node, options), old.machine, node.identify()
     cluster_id = os.urandom(CLUSTER_ID_BYTES)

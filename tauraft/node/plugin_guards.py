@@ -1,4 +1,4 @@
-"""Keeps an exception in a plugin's hook, or in an object that a hook returns, from affecting anything else.
+"""Isolates the exceptions that a plugin raises, whether in a hook or in an object that a hook has returned.
 
 Each plugin is called on its own, so one that fails does not keep the others from being called. ``SystemExit`` is caught
 like any other exception, because it would end the engine with every node of the process.
@@ -24,7 +24,7 @@ from tauraft.logs import get_logger
 from tauraft.plugin_finder import described
 from tauraft.storage.log_store import StorageError, StorageFailed
 
-LOG_EVERY_NS: Final = 60 * SECOND_NS  # per plugin and hook
+LOG_EVERY_NS: Final = 60 * SECOND_NS  # the minimum time between two log lines for one plugin and hook
 FIRST_RETRY_S: Final = 0.5
 LONGEST_RETRY_S: Final = 30.0
 _log = get_logger("tauraft.plugins")
@@ -52,7 +52,8 @@ class PluginFailures:
             yield
         except (trio.Cancelled, GeneratorExit):
             raise
-        except BaseException as error:  # a cancellation inside an exception group recurs at the next checkpoint
+        except BaseException as error:
+            # A cancellation inside an exception group is raised again at the next checkpoint.
             self.note(plugin, what, error)
 
 

@@ -30,7 +30,7 @@ _log = get_logger("tauraft.node")
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """The ``listen`` option as it was passed, whether the node had a shared key, and whether it ran on a libp2p host."""
+    """How a node can be reached: its ``listen`` option, and whether it uses a shared key and a libp2p host."""
 
     listen: tuple[str, ...] = ()
     has_key: bool = False
@@ -54,7 +54,7 @@ def remember(data_dir: str, options: NodeOptions) -> None:
 
 
 def refuse_to_hide(data_dir: str, options: NodeOptions) -> None:
-    """Raise ``DataDirectoryError`` if these ``options`` would cut off other hosts that could reach the node before."""
+    """Raise ``DataDirectoryError`` if other hosts could reach the node before, but could not with these ``options``."""
     before, now = _remembered(data_dir), Reach.by(options)
     was_open = not all(map(is_loopback, before.listen))
     lost_its_key = before.has_key and not now.has_key and not options.insecure

@@ -1,6 +1,6 @@
 """Reads and writes a namespace's formation records and incarnation, and creates its log store.
 
-``storage.member_record`` has the record that says which member this disk is.
+The record that identifies the member on this disk is in ``storage.member_record``.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Records:
             return None
         try:
             return decode(read_checked(self._files, path))
-        except ValueError as error:  # damaged, or of another version
+        except ValueError as error:  # the file is damaged, or another tauraft version wrote it
             raise DataDirectoryError(
                 f"{path} cannot be read ({error}); nothing was touched. Restore the file from a copy, or use the "
                 "version of tauraft that wrote it",

@@ -1,12 +1,13 @@
-"""Notices that a plugin's handlers were edited without a new version.
+"""Detects that a plugin's handlers were edited although the plugin's version stayed the same.
 
 A node rebuilds its state at each start by running the log after its last snapshot. With edited handlers, the replay can
 give different results from those that callers received. So the node keeps a digest of each plugin's rows in a small
 file, together with the log index at which it was taken, and compares the digests when the next start reaches that
 index.
 
-A difference is reported but does not stop the node, because a handler that is not deterministic would then keep it from
-ever starting again. The file is only a diagnostic: it is not synced, and one that is missing or damaged is ignored.
+A difference is reported but does not stop the node, because a non-deterministic handler would otherwise keep the node
+from ever starting again. The file is only a diagnostic: it is not synced, and one that is missing or damaged is
+ignored.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from tauraft.replica import Replica
 from tauraft.storage.file_system import FileSystem, read_checked, with_checksum
 
 FILE: Final = "plugin-digests"
-SAVE_EVERY_S: Final = 1.0  # at most, and only while rows change
+SAVE_EVERY_S: Final = 1.0  # the minimum time between two saves; nothing is saved while no row changes
 _log = get_logger("tauraft.plugins")
 
 
@@ -75,7 +76,8 @@ class ReplayCheck:
     def _compare(self) -> None:
         now = dict(self._digests())
         differing = [name for name, digest in self._saved.digests if now.get(name, digest) != digest]
-        # A plugin that takes more or fewer revisions also shifts the tokens in the rows of the bundled ones.
+        # Report the bundled plugins only if no other plugin differs. A third-party plugin that uses more or fewer
+        # revisions also shifts the tokens in the bundled plugins' rows.
         for name in [name for name in differing if not name.startswith("tauraft.")] or differing:
             warning = (
                 f"replaying the log gave {name} different rows than it had when this node last ran (at log entry "
@@ -89,7 +91,8 @@ class ReplayCheck:
 
     def _save(self, *, only_if_changed: bool) -> None:
         machine = self._machine
-        # An entry that failed in the middle, for lack of memory, leaves a scope open and the rows half changed.
+        # Do not save after an entry has run out of memory halfway, which leaves its scope open and its rows half
+        # changed.
         if machine.applied_index <= self._saved.index or machine.tables.in_scope or self._replica.applying.is_in_doubt:
             return
         digests = self._digests()

@@ -1,7 +1,8 @@
-"""Logs a plugin's handler that does not return.
+"""Logs an error when a plugin's handler hangs.
 
 Such a handler blocks the engine's thread, so the node can no longer report anything itself. A separate thread therefore
-checks once a second which handler is running. It cannot run while a handler holds the GIL inside one long C call.
+checks once a second which handler is running. That thread cannot run while a handler holds the GIL inside one long C
+call.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ _log = get_logger("tauraft.plugins")
 
 
 class Watchdog:
-    """Watches the handlers that run in the thread which creates it. ``monitors`` is called from another thread."""
+    """Watches for plugin handlers that hang in the thread which created this object.
+
+    The function ``monitors`` is called from the watchdog's own thread.
+    """
 
     def __init__(self, monitors: Callable[[], Iterable[HandlerMonitor]]) -> None:
         self._monitors = monitors
@@ -41,7 +45,7 @@ class Watchdog:
             while not stop.wait(CHECK_EVERY_S):
                 self.check()
 
-        with suppress(RuntimeError):  # the process has no thread to spare, and the node works without this one
+        with suppress(RuntimeError):  # no thread can be started; the node also works without a watchdog
             threading.Thread(target=watch, name="tauraft-watchdog", daemon=True).start()
         try:
             yield

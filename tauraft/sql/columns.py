@@ -4,9 +4,10 @@ History and state hold keys and rows as JSON, with objects keyed by field name. 
 therefore be read with a newer one, in which a new field is NULL. ``describe_table`` returns the SELECT that turns the JSON
 into typed columns. docs/plugin-reference.md lists the SQL type of each Python type.
 
-Bytes are written as DuckDB writes a BLOB as text: printable ASCII as it is, and every other byte as ``\\xNN``. Casting that
-text to BLOB restores them, however deeply they are nested. A row's own field of more than ``LARGE_BYTES`` is written in
-base64 after ``\\b64:`` instead, which takes a quarter of the space and the time. Infinite floats and NaN are strings.
+Bytes are written as DuckDB writes a BLOB as text: printable ASCII as it is, and every other byte as ``\\xNN``. Casting
+that text to BLOB restores them, however deeply they are nested. A top-level field with more than ``LARGE_BYTES`` is
+written in base64 after ``\\b64:`` instead, which takes a quarter of the space and the time. Infinite floats and NaN are
+strings.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class SqlType:
     raw: str
     name: str
     to_json: ToJSON
-    fields: tuple[tuple[str, SqlType], ...] = ()  # of a dataclass or a fixed tuple
+    fields: tuple[tuple[str, SqlType], ...] = ()  # the fields of a dataclass or a fixed-length tuple
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +81,7 @@ def describe_table(table: str, key_schema: Schema, row_schema: Schema) -> TableS
     is_spread = isinstance(row_schema, Record) and len({name.lower() for name, _ in row.fields}) == len(row.fields)
     if is_spread:
         for name, field in row.fields:
-            # Names in SQL ignore case, and the key's columns are in the same table.
+            # Rename a field whose name clashes with another column, such as one of the key's. SQL names ignore case.
             shown = name
             while shown.lower() in taken:
                 shown = f"value_{shown}"
@@ -173,7 +174,7 @@ def _float_to_json(value: float) -> str:
     return repr(value) if math.isfinite(value) else f'"{value}"'
 
 
-# For each byte value, its two hexadecimal digits, and the bytes that are written as they are.
+# Lookup tables: the two hexadecimal digits of each byte value, and the bytes that need no escaping.
 _HIGH = bytes(ord(f"{byte:02x}"[0]) for byte in range(256))
 _LOW = bytes(ord(f"{byte:02x}"[1]) for byte in range(256))
 _PRINTABLE = bytes(byte for byte in range(0x20, 0x7F) if byte != ord("\\"))
@@ -324,7 +325,10 @@ def _map(inner: SqlType) -> SqlType:
 
 
 def _pairs(schema: Map) -> SqlType:
-    """Return the type of a mapping whose keys are not str: a MAP if the keys are simple, and otherwise a list of pairs."""
+    """Return the SQL type of a mapping whose keys are not strings.
+
+    The type is a MAP if the keys are simple values, and otherwise a list of pairs.
+    """
     key, item = sql_type(schema.key), sql_type(schema.value)
     # A MAP needs keys that are distinct in SQL, and never NULL.
     if isinstance(schema.key, Scalar) and schema.key.name in ("int", "date", "time", "UUID"):

@@ -148,7 +148,10 @@ class Database:
             self._writer.execute(f"INSERT INTO internal.recent {_CHANGES}", {"lines": piece})
 
     def stage_changes(self, lines: bytes) -> None:
-        """Store the first lines of a large revision. Queries see them only after the next ``add_changes``."""
+        """Store the first change lines of a revision that is too large for one call.
+
+        Queries see these lines only after the next ``add_changes``.
+        """
         for piece in _pieces(lines):
             self._writer.execute(f"INSERT INTO incoming {_CHANGES}", {"lines": piece})
 
@@ -168,7 +171,7 @@ class Database:
     def set_oldest(self, revision: int, at_us: int | None) -> None:
         """Record that the history is complete from ``revision`` on, which is the oldest state that ``as_of`` can read.
 
-        ``at_us`` is the time of that revision, or None if only the times of later changes are known.
+        ``at_us`` is the time of that revision in microseconds, or None if it is unknown.
         """
         self._writer.execute("UPDATE internal.stand SET oldest = ?, oldest_at = ?", [revision, at_us])
 
@@ -326,7 +329,7 @@ def only_reads(query: str) -> None:
     try:
         statements = duckdb.extract_statements(query)
         if len(statements) == 1 and statements[0].type == duckdb.StatementType.EXPLAIN:
-            # EXPLAIN ANALYZE runs what it explains.
+            # Check the statement inside an EXPLAIN, because EXPLAIN ANALYZE runs it.
             statements = duckdb.extract_statements(_explained(query))
     except duckdb.Error as error:
         raise Refused("sql", _in_a_line(error)) from error
@@ -409,7 +412,8 @@ def _fetch(cursor: duckdb.DuckDBPyConnection, question: Question) -> Result:
 def _with_zoneless_times(cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]) -> str:
     """Rewrite the query so that it returns TIMESTAMP instead of TIMESTAMPTZ columns.
 
-    DuckDB needs pytz to return the latter to Python. No information is lost, because the session's time zone is UTC.
+    DuckDB would need pytz to return a TIMESTAMPTZ to Python. No information is lost, because the session's time zone is
+    UTC.
     """
     import duckdb
 

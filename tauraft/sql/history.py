@@ -5,12 +5,15 @@ The current file is ``history-<number>-<start>-<c|g>.tsv``. A full file is *seal
 changes begin. ``c`` means that the file continues the previous one, and ``g`` that changes are missing in between (a
 *gap*). The oldest files are deleted when the total size exceeds ``max_bytes``.
 
-The current file consists of one block for each ``append``. A block starts with a header line (``revision, at, #, bytes,
-crc32c, index``), followed by one line for each change (``revision, at (us), view, key, old, new``). Fields are
-separated by tabs. The last three fields of a change are JSON, or empty if there is no row. The header says up to which
-revision the history is complete. Its CRC covers the block, so ``open`` discards a torn write, and everything after a
-damaged block. A large revision takes several blocks, of which all but the last repeat the position of the block before
-them. ``open`` discards such *unfinished* blocks at the end of the file. All lines of a revision are in the same file.
+The current file consists of one block for each ``append``. A block starts with a header line
+(``revision, at, #, bytes, crc32c, index``), followed by one line for each change
+(``revision, at (us), view, key, old, new``). Fields are separated by tabs. The last three fields of a change are JSON,
+or empty if there is no row. The header says up to which revision the history is complete. Its CRC covers the block, so
+``open`` discards a torn write, and everything after a damaged block.
+
+A large revision takes several blocks, and only the header of the last one advances the position. The earlier blocks are
+called *unfinished*, and ``open`` discards them if the file ends with them. All lines of a revision are in the same
+file.
 
 Nothing else depends on these files (SAFETY 24). Appends are not synced, because replaying the log after a crash records
 the lost changes again. ``sync`` only has to be called before the log is compacted. Files of another cluster or format
@@ -35,7 +38,8 @@ from tauraft.storage.parquet import Column, Kind, ParquetWriter
 
 FORMAT = 1
 HEAD = "#"
-# The view of a line which says that a plugin was upgraded or retired at its revision. Its key is the plugin's name.
+# A history line with this view name records that a plugin was upgraded or retired at that revision. The line's key is
+# the plugin's name.
 RESHAPED = "#reshaped"
 _FORMAT_FILE = "format"
 _NAME = re.compile(r"history-(\d{8})-(\d{20})-([cg])\.(tsv|parquet)")
@@ -137,7 +141,7 @@ class HistoryFiles:
         return None
 
     def remove_all(self) -> None:
-        """Remove every file in the directory, whoever wrote it."""
+        """Remove every file in the directory, including files that tauraft did not write."""
         self.close()
         for name in self._files.list_directory(self._directory):
             path = self._path(name)
@@ -187,7 +191,7 @@ class HistoryFiles:
         May raise ``OSError``.
         """
         before, last = self._live, self.parts()
-        self.sync()  # the new file implies that the previous one is complete
+        self.sync()  # sync first, because a new file implies that the previous one is complete
         self.close()
         number = 1 + max((part.number for part in last), default=0)
         kept = continues and bool(last)
@@ -211,7 +215,7 @@ class HistoryFiles:
         ``open`` and ``begin`` before appending again.
         """
         assert self._file is not None
-        for part in (_head(lines, stand), lines):  # not joined, because lines of large values take megabytes
+        for part in (_head(lines, stand), lines):  # written separately, because joining them could copy megabytes
             self._file.write(self._size, part)
             self._size += len(part)
         self.stand = stand
@@ -299,7 +303,8 @@ def _finished_blocks(file: File) -> Iterator[tuple[HistoryEnd, int]]:
 def _read(file: File, start: int, end: int) -> Iterator[bytes]:
     """Yield a byte range of a file in pieces of 1 MiB, because the range may be too large for memory.
 
-    One revision can make a file arbitrarily large. Older tauraft versions did not limit the size of a block either.
+    A file can be arbitrarily large, because it holds all lines of a revision. In files from older tauraft versions, a
+    single block can be arbitrarily large too.
     """
     for offset in range(start, end, MIB):
         yield file.read(offset, min(MIB, end - offset))
@@ -342,5 +347,5 @@ def _next_changes(lines: BinaryIO) -> list[list[bytes]] | None:
 
 def _columns_of(changes: list[list[bytes]]) -> list[Sequence[Any]]:
     revisions, moments, *texts = zip(*changes, strict=True)
-    changes.clear()  # the caller keeps this list until it has the next one
+    changes.clear()  # free the memory now, because the caller still refers to this list
     return [list(map(int, revisions)), list(map(int, moments)), *texts]

@@ -20,7 +20,8 @@ from tauraft.names import SYSTEM
 from tauraft.sql.columns import TableShape, any_to_json
 from tauraft.sql.history import RESHAPED
 
-# A block ends with the first revision that brings it to this size, or within a revision at twice this size.
+# A block normally ends with the first revision that brings it to this size. If a block reaches twice this size, it ends
+# in the middle of a revision.
 BLOCK_BYTES: Final = MIB
 _MANIFEST: Final = f"{SYSTEM}/manifest"
 _SYSTEM_TABLES: Final = f"{SYSTEM}/"
@@ -38,7 +39,8 @@ class Block(NamedTuple):
 
 def change_blocks(frames: Iterable[RevisionChanges], shapes: Mapping[str, TableShape]) -> Iterator[Block]:
     """Yield the history lines of ``frames`` in blocks, with one line for each plugin row that changed in a revision."""
-    fields: list[bytes] = []  # They are joined only once, because each copy of a large value's text takes megabytes.
+    # The fields are joined only once, because each copy of a large value's text takes megabytes.
+    fields: list[bytes] = []
     size = 0
     last: RevisionChanges | None = None
     # Each key's latest row is remembered with its JSON, because that is the old row of the key's next change.
@@ -116,4 +118,4 @@ def _json(to_json: Callable[[Any], str], value: Any) -> str:
     try:
         return to_json(value)
     except (AttributeError, TypeError, IndexError):
-        return any_to_json(value)  # a row of an older version of the plugin
+        return any_to_json(value)  # the row was written by an older version of the plugin

@@ -162,7 +162,7 @@ class DatabaseProcess:
         self._control, theirs = socket.socketpair()
         place = [str(theirs.fileno()), directory or "", str(memory_bytes)]
         try:
-            # In a session of its own, so that Ctrl-C in a terminal reaches only the application.
+            # Start the child in its own session, so that Ctrl-C in a terminal reaches only the application.
             self._process = subprocess.Popen(
                 [python, "-c", _START, *place, *sys.path],
                 pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, start_new_session=True,
@@ -305,7 +305,7 @@ def serve(control: str, directory: str, memory: str) -> None:
     try:
         server.run()
     except (MemoryError, duckdb.Error):
-        os._exit(1)  # there is no memory left for the next query: the node starts another process
+        os._exit(1)  # no memory is left for the next query, so exit; the node starts another process
 
 
 def _untouched_bytes() -> int:
@@ -366,7 +366,8 @@ class _Server:
                     query.cursor.close()
                     query.wire.end.close()
                 else:
-                    query.cursor.interrupt()  # repeatedly, because it has no effect between two statements of a query
+                    # Interrupt repeatedly, because an interrupt between two statements of a query has no effect.
+                    query.cursor.interrupt()
 
     def _take_wire(self) -> None:
         told, descriptors, *_ = socket.recv_fds(self._control, 1, 1)

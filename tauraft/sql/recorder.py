@@ -14,8 +14,8 @@ may be. Installing a snapshot from the leader leaves a gap too. Older changes re
 reaches back to the gap, and the next query reloads DuckDB.
 
 When a plugin is upgraded or retired, its older rows no longer fit its tables. A ``RESHAPED`` line records that, and
-limits ``as_of`` for that plugin alone. Earlier releases cannot read such a line, so below level 3 this is a gap for all
-plugins.
+limits ``as_of`` for that plugin alone. Earlier tauraft versions cannot read such a line. Below cluster level 3, the
+upgrade therefore leaves a gap for all plugins.
 
 No failure here may stop the replica (SAFETY 24), because the entry that caused it would be replayed at each start. If
 writing the history fails for any reason, the node logs a warning and resumes after a gap, at most once in ``RESUME_NS``.
@@ -56,14 +56,15 @@ if TYPE_CHECKING:
 FLUSH_CHANGES: Final = 512  # flushing thousands would pause all replicas for tens of milliseconds at once
 FLUSH_BYTES: Final = 4 << 20
 MAX_CHANGES: Final = 100_000
-# The size of the pending new rows. Old rows were in memory anyway, and a large deletion is what people most want to look
-# up afterwards, so they are limited only by the size of the history.
+# The limit on the size of the new rows that wait to be written. Replaced rows do not count, because they were in memory
+# anyway, and because a large deletion is what people most want to look up afterwards. They are limited only by the size
+# of the history.
 MAX_BYTES: Final = 64 << 20
-MIN_BUDGET_BYTES: Final = 32 << 20  # unwritten rows of this size are kept however little memory the node has
-RESUME_NS: Final = 60 * SECOND_NS  # a lasting failure causes one warning and one new file in this time
-ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
+MIN_BUDGET_BYTES: Final = 32 << 20  # this many bytes of unwritten rows are kept, however little memory the node has
+RESUME_NS: Final = 60 * SECOND_NS  # a lasting failure causes at most one warning and one new file per interval
+ROWS_A_SLICE: Final = 500  # iterating over this many rows takes about 0.5 ms
 ROWS_A_LOAD: Final = 4_000
-MAX_MEMORY_BYTES: Final = 64 << 20  # for a history in memory
+MAX_MEMORY_BYTES: Final = 64 << 20  # the size limit of a history that is kept in memory
 
 RunInWorker = Callable[[Callable[[], Any]], Awaitable[Any]]
 _log = get_logger("tauraft.sql")
@@ -83,12 +84,15 @@ class _Segment:
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
-    """The changes that a worker thread writes in one call. Afterwards the history is complete up to ``stand``."""
+    """The changes that a worker thread writes in one call.
+
+    Afterwards the history is complete up to the position ``stand``.
+    """
 
     segments: list[_Segment]  # the worker removes each one that it writes
     stand: HistoryEnd
     shapes: dict[str, TableShape]
-    short_names: tuple[tuple[str, str], ...]  # (name, SELECT) pairs; of two with the same name, the first wins
+    short_names: tuple[tuple[str, str], ...]  # (name, SELECT) pairs; if two have the same name, the first wins
     now_ns: int
 
 
@@ -111,7 +115,8 @@ class Recorder:
         self._machine = machine
         self._run = run_in_worker
         self._files = files
-        self._failed_files: HistoryFiles | None = None  # takes the place of ``_files`` from a failure until the retry
+        # After a failure, the files are moved here from ``_files`` until they are tried again.
+        self._failed_files: HistoryFiles | None = None
         self._resume_ns = 0  # the cluster time before which the failed files are not tried again
         self._max_history_bytes = max(MAX_BYTES, 0 if files is None else files.max_bytes)
         self._directory = directory
@@ -123,18 +128,19 @@ class Recorder:
         ] = ()  # the table views and short names that the database currently has
         self._lock = trio.Lock()
         self._segments = [_Segment()]
-        self._changes = self._new_bytes = self._old_bytes = 0  # of the pending entries
-        self._writing_bytes = 0  # of the rows that the worker is writing
+        self._changes = self._new_bytes = self._old_bytes = 0  # the totals of the pending entries
+        self._writing_bytes = 0  # the size of the rows that the worker is writing
         # Returns how much memory the pending rows and those being written may take together, or None if it is unknown.
         self.budget_bytes: Callable[[], int | None] = lambda: None
         log = machine.change_log
-        self._counted = machine.applied_bytes, log.total_bytes, log.replaced_bytes  # as of the previous entry
+        # The byte totals after the previous entry.
+        self._counted = machine.applied_bytes, log.total_bytes, log.replaced_bytes
         self._known = 0  # up to this revision, history on disk is complete
         self._generation = machine.generation
         self._wake = trio.Event()
         self._shapes: dict[str, tuple[Any, TableShape]] = {}
         self._lines_kept: list[tuple[int, int]] = []  # for a history in memory: (revision, bytes)
-        self._unfinished_bytes = 0  # of the lines that DuckDB has staged
+        self._unfinished_bytes = 0  # the size of the lines that DuckDB has staged
         self.gaps = 0
         self.is_recording = files is not None
         machine.on_changes.append(self.record)
@@ -172,7 +178,8 @@ class Recorder:
         self._counted = machine.applied_bytes, log.total_bytes, log.replaced_bytes
         if not self.is_recording or frames[-1].revision <= self._known:
             return
-        # The change log weighs the plugins' rows. The entry's own size stands in for the system's rows, such as timers.
+        # The change log measures only the plugins' rows. For the system's rows, such as timers, the size of the entry
+        # itself serves as an estimate.
         old_bytes = log.replaced_bytes - replaced_bytes
         self._new_bytes += max(machine.applied_bytes - applied_bytes, log.total_bytes - total_bytes - old_bytes)
         self._old_bytes += old_bytes

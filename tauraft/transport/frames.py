@@ -1,8 +1,8 @@
 """The framing on the local socket: a four-byte header followed by the payload.
 
 The first byte of the header is the frame's kind, and the other three are its length, which is checked before anything
-is allocated. Data frames belong to the transport's user. Greeting frames belong to the transport, and are sent in band
-so that they keep their order relative to data frames.
+is allocated. Data frames carry the messages of the transport's user. Greeting frames carry the transport's own
+handshake, and share the same byte stream so that all frames stay in order.
 
 Reads and writes may split a frame anywhere, and ``FrameSplitter`` reassembles it. ``gather`` joins queued frames into
 writes of at most ``WRITE_BYTES``, and splits a larger frame over several writes.

@@ -6,9 +6,9 @@ set. With trio's ``MockClock`` and deterministic scheduling, the same seed there
 
 A link delays each frame by a random time from ``delay_s`` and preserves order, as TCP does. ``loss`` and
 ``duplication`` apply only to the one-way frames of channels, where a late duplicate models a reconnection. A cut link
-drops one-way frames and holds back stream frames. A cut that lasts ``SILENCE_S`` ends the streams across it and
-notifies the channels, as unanswered pings would. A node that stops (through ``network.stop`` or by leaving its ``async
-with``) ends its streams immediately, like a killed process.
+drops one-way frames and holds back stream frames. If a link stays cut for ``SILENCE_S``, the network ends the streams
+across it and notifies the channels, as unanswered pings would. A node that stops (through ``network.stop`` or by
+leaving its ``async with``) ends its streams immediately, like a killed process.
 
 Each node has one task, which delivers due frames from a heap. A frame needs no task of its own, and no timer unless it
 is delayed.
@@ -232,7 +232,7 @@ class MemoryNetwork:
                 stream.release()
 
     def hold_output(self, source: str, until_s: float) -> None:
-        """Make whatever ``source`` sends from now on leave no earlier than ``until_s``, as if its process were busy."""
+        """Delay everything that ``source`` sends from now on until ``until_s``, as if its process were busy."""
         for (sender, _), link in self._links.items():
             if sender == source:
                 link.held_until_s = until_s
@@ -302,7 +302,7 @@ class MemoryNetwork:
             for stream in list(self._streams):
                 if (stream.own_id, stream.peer_id) in ((sender, receiver), (receiver, sender)):
                     self.end_stream(stream, f"nothing was received from {stream.peer_id} for {SILENCE_S:g} s")
-            # A ping needs both directions, so both sides notice when one direction is cut.
+            # A ping and its reply use both directions, so both sides notice when one direction is cut.
             for own, other in ((receiver, sender), (sender, receiver)):
                 node = self._running.get(own)
                 if node is not None:
@@ -681,7 +681,7 @@ class MemoryStream:
         self._schedule(lambda: other.arrive(reason))
 
     def arrive(self, what: bytes | str) -> None:
-        """Receive a frame (bytes) from the peer, or the reason (str) why the peer ended the stream."""
+        """Accept an item from the peer: either a frame (bytes), or the reason why the peer ended the stream (str)."""
         network = self._node.network
         if self._held or network.is_cut(self.peer_id, self.own_id):
             self._held.append(what)

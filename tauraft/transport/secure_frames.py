@@ -14,7 +14,8 @@ no peer obtains a rank without its key. All clients share one key, so a proof se
 carries a signature that only members can create.
 
 If several keys are common to both sides, the initiator's first one is used, which allows a rolling key rotation. A side
-that has a key never talks to one that has none, so there is no downgrade, and it reports the mismatch.
+that has a key refuses a side that has none and reports the mismatch, so an attacker cannot force an unencrypted
+connection.
 
 Each direction then has its own AES-256-GCM key, derived with HKDF-SHA256 from the shared key, both nonces, the
 direction, both peer ids, the protocol and the namespace. A record's sequence number is both its nonce and its
@@ -46,11 +47,12 @@ SIGNATURE_BYTES: Final = 64
 REKEY_AFTER: Final = 1 << 31
 RECORD_HEADER_BYTES: Final = 4
 MAX_RECORD_BYTES: Final = WRITE_BYTES + 4096
-# Records decrypted per call, after which the caller can yield to other work. A record may be as small as 20 bytes, yet
-# takes microseconds.
+# How many records one call decrypts before the caller can yield to other work. The limit counts records, because even a
+# record of 20 bytes takes microseconds.
 OPENED_AT_ONCE: Final = 500
 _SEAL_BYTES: Final = 16
-# The first byte of both greetings. With a key, the initiator sends its rank (1 for a member) and the responder sends 1.
+# The first byte of each greeting is 0 if its sender has no key. With a key, the initiator sends its rank (1 for a
+# member) and the responder sends 1.
 _PLAIN: Final = 0
 _SEALED: Final = Rank.MEMBER.value
 _SIGNED: Final = b"tauraft member 1"
@@ -306,7 +308,10 @@ class RecordOpener:
 
 
 def mix(given: bytes, shared: bytes) -> bytes:
-    """Derive one direction's key from the sender's secret, sent inside the Noise session, and the shared key if any."""
+    """Derive the encryption key for one direction of a connection.
+
+    It combines the secret that the sender transmitted inside the Noise session with the shared key, if there is one.
+    """
     return hkdf(given + shared, b"tauraft carrier key 1")
 
 
@@ -355,6 +360,6 @@ def _one_side_only(peer: str, *, peer_has_key: bool) -> WrongKey:
     with_key, without = (peer, "this node") if peer_has_key else ("this node", peer)
     return WrongKey(
         f"{with_key} has an encryption key and {without} has none; nothing was exchanged: give both the same "
-        "encryption_key (a loopback-only node without that option uses its user's default key, and with "
-        "insecure=True it has none)"
+        "encryption_key (without that option, a loopback-only node uses its user's default key, or no key if "
+        "insecure=True)"
     )

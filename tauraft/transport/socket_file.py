@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-SERVED: Final = 0  # the first field of the answer to a client's greeting, if the node serves the client
+SERVED: Final = 0  # the first field of the node's reply to a greeting, if the node accepts the client
 _MAX_PATH_BYTES: Final = 107 if sys.platform == "linux" else 103
 
 
@@ -24,7 +24,7 @@ def peer_credentials(sock: socket.socket) -> tuple[int, int]:
     if sys.platform == "linux":
         pid, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
         return uid, pid
-    # macOS: SOL_LOCAL is 0, LOCAL_PEERCRED 1 (version, uid, ...), LOCAL_PEERPID 2.
+    # On macOS, SOL_LOCAL is 0, LOCAL_PEERCRED is 1 and returns (version, uid, ...), and LOCAL_PEERPID is 2.
     _, uid = struct.unpack("Ii", sock.getsockopt(0, 1, 76)[:8])
     (pid,) = struct.unpack("i", sock.getsockopt(0, 2, 4))
     return uid, pid

@@ -2,8 +2,8 @@
 
 A connection is *unauthenticated* until its peer has proven that it has a key or is on the allow-list. Such connections
 must cost almost nothing (SAFETY 42), so ``Unauthenticated`` gives them only a few slots for a short time. When the
-slots are full, the oldest connection from the host that has the most is evicted. A peer that authenticates promptly
-therefore always gets in.
+slots are full, the oldest connection from the host with the most connections is closed. A peer that authenticates
+promptly therefore always gets in.
 
 Connections never get the last file descriptors of the process, because the log needs them for its next segment. The
 kernel assigns the lowest free number, so a new socket's number shows how many descriptors are in use.
@@ -135,8 +135,9 @@ def is_among_the_last(sock: socket.socket, spare: int = 0) -> bool:
 
 async def until_ready(wait: Callable[[int], Awaitable[None]], sock: socket.socket | trio.socket.SocketType) -> bool:
     """Wait until ``sock`` is ready and return True, or return False if this process has closed it."""
-    # trio would record this task as waiting for descriptor -1, and then reject the next task that does the same. The
-    # wait functions are trio's own, without a wrapper, because every frame passes through here.
+    # A closed socket has the descriptor -1. trio would record this task as waiting for -1, and then reject the next
+    # task that does the same. ``wait`` is one of trio's own functions, without a wrapper, because every frame passes
+    # through here.
     descriptor = sock.fileno()
     if descriptor == -1:
         return False

@@ -28,7 +28,7 @@ from tauraft.limits import MAX_BULK_FRAME_BYTES, MAX_FRAME_BYTES
 from tauraft.protocol import PROTOCOLS
 
 CONNECT_TIMEOUT_S: Final = 2.0
-# A peer that has sent nothing for this long counts as gone. An idle connection is pinged every ``PING_INTERVAL_S``.
+# A peer that has sent nothing for this long is considered dead. An idle connection is pinged every ``PING_INTERVAL_S``.
 SILENCE_S: Final = 3.0
 PING_INTERVAL_S: Final = 1.0
 
@@ -46,7 +46,7 @@ class NotAdmitted(PeerUnreachable):
 
 
 class AnotherRelease(PeerUnreachable):
-    """Raised when the peer is reachable, but runs a release that has no protocol version in common with this node."""
+    """Raised when the peer is reachable, but its tauraft version has no protocol version in common with this node."""
 
 
 class OwnAddress(PeerUnreachable):
@@ -76,9 +76,9 @@ class FrameSink(Protocol):
         """Handle the end or timeout of a peer's stream to this node. This is only a hint that its process has died."""
 
     def peer_at_work(self, peer_id: str) -> None:
-        """Note that a peer is alive, because part of a large frame has arrived from it or was accepted by it.
+        """Note that a peer is alive, because part of a large frame was just received from it or sent to it.
 
-        All later frames wait behind a large frame, which on a slow connection can take longer than an election timeout.
+        Heartbeats wait behind a large frame, and on a slow connection that can take longer than an election timeout.
         """
 
 
@@ -148,7 +148,7 @@ class MessageStream(Protocol):
 
     @property
     def waiting_bytes(self) -> int:
-        """The number of bytes queued for the peer. Unless more is sent, it decreases for as long as the peer reads."""
+        """The number of bytes that are queued for the peer. It decreases as the peer reads."""
 
     def send(self, frame: bytes) -> None:
         """Send a frame without waiting.
@@ -173,10 +173,11 @@ class MessageStream(Protocol):
 
 
 def offer_to(stream: MessageStream, take: Callable[[list[bytes]], bool]) -> None:
-    """Register ``take`` to get the frames that arrive while ``stream.receive`` is waiting, saving a loop iteration.
+    """Register the callback ``take`` as a shortcut for incoming frames, which saves one loop iteration.
 
-    If ``take`` returns False, ``receive`` returns those frames. A stream without an ``offer_to`` method, such as one
-    from a third-party transport, returns all frames from ``receive``.
+    ``take`` gets the frames that arrive while ``stream.receive`` is waiting. If it returns False, ``receive`` returns
+    those frames as usual. A stream without an ``offer_to`` method, such as one from a third-party transport, returns
+    all frames from ``receive``.
     """
     if (offer := getattr(stream, "offer_to", None)) is not None:
         offer(take)

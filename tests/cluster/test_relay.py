@@ -40,7 +40,7 @@ def test_a_client_keeps_its_lock_when_its_node_restarts_without_a_plugin(
     client.ask("cluster.kv.put('key', b'relayed') and None")
     assert client.ask("cluster.lock('job').info().token") == token
     assert not client.ask("kept['hold'].lost.is_set()")
-    assert any("relays them" in warning for warning in client.ask("list(cluster.status().warnings)"))
+    assert any("forwards their requests" in warning for warning in client.ask("list(cluster.status().warnings)"))
     if not release:
         assert today.tauraft("d0", "kv", "get", "key").returncode == 0
         client.kill()

@@ -117,7 +117,7 @@ def test_a_key_file_that_became_unreadable_changes_nothing(
     for text in (b"", OLD.derive(Rank.CLIENT).encode()):
         caplog.clear()
         file.write_bytes(text)
-        eventually(lambda: "the keys that it had stay in use" in caplog.text, "it is told")
+        eventually(lambda: "the previous keys stay in use" in caplog.text, "it is told")
         assert accept([running], OLD)
     assert OLD.derive(Rank.CLIENT).secret.hex() not in caplog.text
 

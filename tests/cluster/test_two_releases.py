@@ -270,13 +270,13 @@ def test_a_release_with_no_protocol_in_common_is_refused_and_both_ends_say_what_
     tree = tree_with((another,), tmp_path / "another")
     running = processes.node(data_dir=str(tmp_path / "running"))
     newcomer = of_tree(processes, tree).begin(data_dir=str(tmp_path / "newcomer"))
-    with pytest.raises(WorkerError, match="install the same release on all nodes") as refused:
+    with pytest.raises(WorkerError, match="install the same version on all nodes") as refused:
         newcomer.answer()
     peer_id = running.ask("cluster.peer_id")
     assert refused.value.message.startswith(peer_id)
-    assert f"does not know /tauraft/mux/{another}" in refused.value.message
-    was_called = f"asks for '/tauraft/mux/{another}' instead of /tauraft/mux/{PROTOCOLS[0]}"
-    has_called = f"does not know /tauraft/mux/{PROTOCOLS[0]}"
-    assert any(f"runs another release of tauraft: it {what}" in running.errors for what in (was_called, has_called))
+    assert f"does not support the protocol /tauraft/mux/{another}" in refused.value.message
+    was_called = f"asks for the protocol '/tauraft/mux/{another}' instead of /tauraft/mux/{PROTOCOLS[0]}"
+    has_called = f"does not support the protocol /tauraft/mux/{PROTOCOLS[0]}"
+    assert any(f"runs another version of tauraft: it {what}" in running.errors for what in (was_called, has_called))
     assert running.ask("cluster.kv.put('goes', b'on') and None") is None
     assert len(running.ask("[member.peer_id for member in cluster.members()]")) == 1

@@ -349,7 +349,9 @@ def test_a_claim_that_nobody_could_answer_in_time_is_asked_for_once_more(
         if len(asked) > times:
             return submit(command, *others)
         threading.Event().wait(0.02)
-        raise errors.NoLeader("no leader could be reached in time; it may have taken effect, once", outcome="unknown")
+        raise errors.NoLeader(
+            "no leader could be reached in time; it may have taken effect (at most once)", outcome="unknown"
+        )
 
     monkeypatch.setattr(cluster._caller, "submit", without_a_leader)
     expected = errors.QueueEmpty if times == 1 else errors.NoLeader

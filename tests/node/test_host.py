@@ -115,7 +115,7 @@ def test_files_of_another_user_are_no_failure_of_the_disk(
         async with a_node() as node:
             opened = node.enter(OPTIONS)
             await trio.testing.wait_all_tasks_blocked()
-            assert "/data/log/1.segment may not be used by this node's user" in str(opened.fatal_error)
+            assert "/data/log/1.segment belongs to another user, so this node's user" in str(opened.fatal_error)
             assert "chown" in str(opened.fatal_error)
 
     trio.run(story)

@@ -31,7 +31,7 @@ def test_a_member_that_runs_in_another_cluster_now_is_not_taken_for_one_that_is_
 
     examined = Administration(cluster["a"], Surroundings(ask=ask))
     told = {one["peer_id"]: one for one in trio.run(examined.call, "examine_all", {})}
-    assert "another cluster of this name now, c00bae" in told["c"]["error"] and "connected" not in told["c"]
+    assert "another cluster with the same name, c00bae" in told["c"]["error"] and "connected" not in told["c"]
     assert "error" not in told["b"] and "connected" in told["b"]
 
 

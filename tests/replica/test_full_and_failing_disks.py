@@ -112,7 +112,7 @@ def test_the_write_under_way_when_the_disk_fills_up_is_uncertain_and_nothing_say
                     await client.submit(Put("key", f"{number}".encode().ljust(5_000)))
             assert told.value.outcome == "unknown"
             assert node.replica is not None
-            # The host's callers read this in the same sentence as "it may have taken effect, once".
+            # The host's callers read this in the same sentence as "it may have taken effect (at most once)".
             assert "disk" in node.replica.unavailable_reason and "effect" not in node.replica.unavailable_reason
             with pytest.raises(Suspended) as refused:
                 await client.submit(Put("later", b"2"))

@@ -26,7 +26,7 @@ def test_status_says_what_holds_up_a_rolling_plugin_upgrade(last: tuple[type, ..
         assert world.nodes[2].replica is not None
         name = report.name_of(replica, world.nodes[2].replica.me)  # type: ignore[attr-defined]
         (warning,) = [text for text in report.warnings(replica) if NAME in text]
-        assert f"version 2 is not active, and version 1 goes on: {expected.format(last=name)}" in warning
+        assert f"version 2 is not active, and version 1 stays in use: {expected.format(last=name)}" in warning
 
     run_world(1, story)
 

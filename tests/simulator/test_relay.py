@@ -252,7 +252,7 @@ def test_the_status_and_stale_reads_come_from_the_member_itself_unless_the_clien
             assert (await ask_stale(client, Get("key"))).value == b"new"
             status = await call(client, "status")
             assert status["peer_id"] == here.peer_id
-            assert any(f"relays them through {third.peer_id}" in warning for warning in status["warnings"])
+            assert any(f"forwards their requests to {third.peer_id}" in warning for warning in status["warnings"])
             client.connector.session.seen_index = 0
             assert (await ask_stale(client, Get("key"))).value == b"old"
             await call(client, "transfer_leadership", to=third.peer_id)

@@ -373,7 +373,7 @@ def test_a_version_that_cannot_take_over_is_not_activated_until_it_is_repaired(h
             for node in world.nodes:
                 await restart_with(node, (TallyV1, broken(how)))
                 await is_serving(world, node)
-            await warned(world.nodes, f"{NAME} version 2 is not active, and version 1 goes on", why)
+            await warned(world.nodes, f"{NAME} version 2 is not active, and version 1 stays in use", why)
             assert await client.submit(Add("a")) == 1
             assert {version_of(node) for node in world.nodes} == {1}
             for node in world.nodes:

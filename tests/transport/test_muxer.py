@@ -39,14 +39,14 @@ def test_a_release_with_no_protocol_in_common_is_refused_with_what_is_to_be_done
         async with Libp2pHarness().start("dialler") as a, Libp2pHarness().start("listener") as b:
             monkeypatch.setattr(muxer, "propose", lambda session, _: propose(session, muxer_of(99)))
             for _ in range(2):
-                with pytest.raises(PeerUnreachable, match="install the same release on all nodes"):
+                with pytest.raises(PeerUnreachable, match="install the same version on all nodes"):
                     await a.connect(NAMESPACE, addresses=b.addresses)
             await wait_until(lambda: len(logged()) == 2, "both sides log it, once")
             assert {text.split()[0] for text in logged()} == {a.peer_id, b.peer_id}
             assert not a.connected_peers()
 
     def logged():
-        return [record.getMessage() for record in caplog.records if "another release" in record.getMessage()]
+        return [record.getMessage() for record in caplog.records if "another version" in record.getMessage()]
 
     with caplog.at_level(logging.WARNING, "tauraft"):
         trio.run(story)

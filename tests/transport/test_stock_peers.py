@@ -92,7 +92,7 @@ def test_a_node_that_dials_a_stock_peer_says_once_what_it_is(caplog):
 
 
 @pytest.mark.parametrize(
-    ("key_type", "detail"), [(ed25519, "asks for '/yamux/1.0.0'"), (secp256k1, "has no Ed25519 identity")]
+    ("key_type", "detail"), [(ed25519, "asks for the protocol '/yamux/1.0.0'"), (secp256k1, "has no Ed25519 identity")]
 )
 def test_a_stock_peer_that_dials_a_node_is_logged_as_what_it_is(key_type, detail, caplog):
     async def story():

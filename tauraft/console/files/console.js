@@ -1,4 +1,5 @@
-// Keeps a page as it is now: fetches it again when the cluster says that something changed. Without this script pages work, but stand still.
+// Keeps a page up to date, by fetching it again whenever the cluster reports a change. Without this script, pages still
+// work but do not update.
 "use strict";
 
 const page = document.getElementById("page"), stand = document.getElementById("stand"), unavailable = document.getElementById("unavailable");
@@ -7,7 +8,7 @@ let isFetching = false, isDue = false;
 const REFILL_MS = 10000; // the shortest pause between two loads of a slow section
 const outdated = new WeakSet(), refillAt = new WeakMap();
 
-// The answer to a form is at the form's address: to load that again would do it again.
+// The response to a form has the form's URL, so reloading that URL would repeat the action.
 if (document.body.dataset.here) history.replaceState(null, "", document.body.dataset.here);
 
 async function get(address) {
@@ -22,7 +23,7 @@ document.addEventListener("submit", event => {
   if (grave && !confirm(`${grave.textContent}? This cannot be undone.`)) event.preventDefault();
 });
 
-// Somebody who writes or chooses is not disturbed.
+// Do not disturb a visitor who is typing or selecting.
 const isBusy = () => page.contains(document.activeElement) && document.activeElement.matches("input, textarea") || !getSelection().isCollapsed;
 
 function place(fresh) {
@@ -110,4 +111,4 @@ const slider = document.querySelector("input[type=range]");
 slider?.addEventListener("input", () => {
   slider.form.querySelector("output").textContent = new Date(slider.value * 1000).toISOString().slice(0, 19).replace("T", " ") + " UTC";
 });
-slider?.addEventListener("pointerup", () => slider.form.requestSubmit()); // by keyboard: the button
+slider?.addEventListener("pointerup", () => slider.form.requestSubmit()); // keyboard users press the button

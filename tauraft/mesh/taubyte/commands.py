@@ -19,12 +19,12 @@ from tauraft_primitives.kv.messages import Delete, Get, Keys, Put
 R = TypeVar("R")
 
 DEFAULT_TIMEOUT_S: Final = 5.0
-# Taubyte's timeouts limit only the wait for the leader's queue, so its callers may pass a few milliseconds. Here they
-# limit the whole command, which needs longer.
+# In Taubyte, a timeout limits only the wait in the leader's queue, so callers may pass a few milliseconds. Here it
+# limits the whole command, so shorter timeouts are raised to this minimum.
 MIN_TIMEOUT_S: Final = 1.0
 MAX_TIMEOUT_S: Final = 60.0
 MAX_BARRIER_NS: Final = 30 * SECOND_NS
-# The format has no paging. Taubyte's CBOR decoder refuses a longer array.
+# Taubyte's format has no paging, and its CBOR decoder refuses an array with more items than this.
 MAX_LISTED_KEYS: Final = 131_072
 MAX_LISTED_BYTES: Final = PAGE_BYTES
 
@@ -60,7 +60,7 @@ class Commands:
             "clusterInfo": self._cluster_info,
         }
         if name in _BETWEEN_TAUBYTE_NODES:
-            # This text must not contain "no leader", which a Taubyte node takes as permission to found a cluster.
+            # This text must not contain "no leader", because a Taubyte node would then start a new cluster of its own.
             raise errors.Refused(
                 "not-supported",
                 f"{name} is not supported: this is a tauraft cluster, and a Taubyte node cannot join or merge with it "
@@ -79,7 +79,8 @@ class Commands:
         return {"success": True}
 
     async def _delete(self, body: Body) -> Body:
-        # The seal does not cover the command's name, so anybody who sees a sealed body can send it under another one.
+        # Encryption does not protect the command's name, so anybody who captures an encrypted ``set`` could resend its
+        # body as a ``delete``.
         if "value" in body or "barrier" in body:
             raise errors.InvalidCommand("the body of a delete request must not contain a value or a barrier")
         await self._caller.submit(Delete(_text(body, "key")), timeout=_timeout_s(body))
@@ -130,7 +131,7 @@ class Commands:
 
 
 def error_answer(error: errors.TauraftError) -> Body:
-    """Build the answer that reports ``error``. It is never sealed, because Taubyte's client looks for a plain one.
+    """Build the answer that reports ``error``. It is never encrypted, because Taubyte's client expects plaintext.
 
     Taubyte's client reads only ``error``. The other fields tell a program whether it can safely retry.
     """

@@ -3,7 +3,7 @@
 Each message is wrapped with its sender's peer id and rank, and is sent in one session that all senders share
 (docs/internals/detached-sessions.md). The replica and the leader then authorize it with the sender's identity, and
 never with this member's. The session forwards a write to the leader, and resends it after an election so that it takes
-effect once. It is opened for the first command, so a namespace that no peer uses pays nothing for it.
+effect once. The session is opened only when the first command arrives, so an unused namespace has no overhead.
 """
 
 from __future__ import annotations
@@ -111,7 +111,8 @@ class Gateway:
     async def send(self, begin: Callable[[Session, Done], object]) -> bytes:
         """Send a request by calling ``begin(session, done)``, and wait for the answer that is passed to ``done``.
 
-        If this call is cancelled, the request is simply left to finish or time out, because it can acquire nothing.
+        If this call is cancelled, the request is simply left to finish or time out, which is safe because no Taubyte
+        command acquires a lock or other hold.
         """
         self._is_used.set()
         sending, receiving = trio.open_memory_channel[tuple[bytes | None, BaseException | None]](1)

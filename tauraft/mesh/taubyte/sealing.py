@@ -2,13 +2,13 @@
 
 A sealed body is ``{"data": nonce + ciphertext}``: a random nonce of 12 bytes, and the body's CBOR encrypted with
 AES-256-GCM and no associated data. Taubyte uses the shared key as the AES key without deriving anything, so here the
-AES key is the secret of a member, operator or client key. tauraft's own connections encrypt only with keys that they
-derive from those secrets, so the two protocols never share a key and a nonce.
+AES key is the secret of a member, operator or client key. tauraft's own connections never use those secrets directly,
+only keys derived from them. The two protocols therefore cannot encrypt with the same key and nonce.
 
-The format binds a body to no sender, receiver, namespace, command or time. ``Sealing`` therefore remembers recent
-nonces and refuses a body that it has opened before. Each process keeps its own record of nonces. A cluster-wide record
-would refuse Taubyte's client, which sends the same sealed body to several members. docs/libp2p.md says what risk
-remains.
+Nothing in a sealed body identifies its sender, receiver, namespace, command or time, so it could be replayed.
+``Sealing`` therefore remembers recent nonces and refuses a body that it has opened before. Each process keeps its own
+record of nonces. A cluster-wide record would refuse Taubyte's client, which sends the same sealed body to several
+members. docs/libp2p.md says what risk remains.
 """
 
 from __future__ import annotations
@@ -80,7 +80,9 @@ class Sealing:
                 plain = cipher.decrypt(nonce, ciphertext, None)
             except InvalidTag:
                 continue
-            self._use_nonce(nonce)  # only now, so that a peer without a key cannot make the node forget nonces
+            # Record the nonce only after decryption, so that a peer without a key cannot push older nonces out of the
+            # record.
+            self._use_nonce(nonce)
             return Opened(decode_map(plain), rank, cipher)
         raise WrongKey("the body cannot be decrypted with any key of this cluster; nothing changed")
 

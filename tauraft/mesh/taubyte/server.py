@@ -2,8 +2,8 @@
 
 The sender is authenticated only after its whole request has been read and decrypted. Until then a stream is
 *unauthenticated*, and the tunnel limits it like an unauthenticated connection to a default port (SAFETY 42). A peer
-whose last request was accepted skips those limits, so that a flood of strangers cannot evict its streams. Each of its
-requests is still authenticated.
+whose last request was accepted skips those limits, so that a flood of unauthenticated peers cannot evict its streams.
+Each of its requests is still authenticated.
 
 If too many requests are in progress, a new one waits briefly instead of failing at once, because Taubyte's client does
 not retry.
@@ -32,11 +32,12 @@ from tauraft.transport.peer_log import PeerLog
 
 log = get_logger("tauraft.mesh")
 
-# Requests that are being read, run or answered, not counting unauthenticated ones. Each holds up to 1 MiB, or 4 MiB for
-# ``keys``. One peer can use only a quarter of them.
+# The most requests that may be in progress, not counting unauthenticated ones. Each holds up to 1 MiB, or 4 MiB for
+# ``keys``. One peer can use only a quarter of these slots.
 MAX_RUNNING: Final = 64
 MAX_RUNNING_OF_A_PEER: Final = 16
-# Unauthenticated requests that may exceed ``UNAUTHENTICATED_BYTES``, since a peer's first command may set a large value.
+# How many unauthenticated requests may exceed ``UNAUTHENTICATED_BYTES`` at once. Some must be allowed, because a peer's
+# first command may set a large value.
 MAX_LARGE_UNAUTHENTICATED: Final = 4
 MAX_KNOWN_PEERS: Final = 4_096
 # How long a request waits for its turn.
@@ -47,7 +48,7 @@ WRITE_BYTES: Final = 64 * KIB
 
 
 class Member(Protocol):
-    """This node's member of the namespace that a request is addressed to."""
+    """The interface that the server needs from this node's replica of the namespace that a request addresses."""
 
     @property
     def keys(self) -> Sequence[Key]:
@@ -62,7 +63,8 @@ class Server:
 
     def __init__(self) -> None:
         self._sealing = Sealing()
-        self._known: OrderedDict[str, None] = OrderedDict()  # the peer of the latest accepted request is last
+        # The peers whose last request was accepted, most recent last.
+        self._known: OrderedDict[str, None] = OrderedDict()
         self._running = trio.Semaphore(MAX_RUNNING)
         self._running_of: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
         self._large = trio.Semaphore(MAX_LARGE_UNAUTHENTICATED)

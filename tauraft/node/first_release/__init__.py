@@ -1,9 +1,9 @@
 """Loads the state from a disk that the first release (0.1.0) wrote, so that ``new_cluster`` can continue with it.
 
-Only the released code knows what its log entries do: revisions are counted differently today, and commands refer to
-revisions. That code therefore applies the log itself. Its sources are in the archive beside this module, and run in a
-child process (``replay``). The result is a set of rows. They fit today's tables, because every field added since has a
-default.
+The current code cannot apply that log, because commands refer to revisions, and revisions are counted differently
+today. The code of 0.1.0 therefore applies the log itself. Its sources are in the archive beside this module, and run in
+a child process (``replay``). The result is a set of rows. They fit today's tables, because every field added since has
+a default.
 
 The old folder is not changed. Temporary files go into ``<folder>.making`` (``node.directory_swap``). ``python -m
 tools.first_release`` builds the archive, and docs/internals/new-clusters.md explains the design.
@@ -44,8 +44,8 @@ def read_state(
     """Apply the whole log on this disk.
 
     Return three values: the state with all sessions ended, the member record, and whether records may be missing from
-    the end of the log. ``snapshots`` is the snapshot directory. ``plugins`` names plugins that are not installed, as
-    MODULE or MODULE:NAME, and ``registry`` must have them too.
+    the end of the log. ``snapshots`` is the snapshot directory. ``plugins`` names additional plugins that have no entry
+    point, as MODULE or MODULE:NAME. ``registry`` must contain those plugins too.
 
     Raises ``DataDirectoryError`` or ``PluginMissing``.
     """
@@ -59,7 +59,8 @@ def read_state(
         )
     record = MemberRecord.decode(read_whole(files, path), path)
     with directory_swap.making(files, folder) as scratch:
-        attempt = tempfile.mkdtemp(dir=scratch)  # a name that the child of an earlier attempt does not know
+        # Use a new name, so that a child process left over from an earlier attempt cannot write here.
+        attempt = tempfile.mkdtemp(dir=scratch)
         shutil.copytree(f"{folder}/log", f"{attempt}/log")
         with tarfile.open(ARCHIVE) as archive:
             archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
@@ -81,7 +82,7 @@ def _replay(code: str, asked: dict[str, Any], folder: str) -> None:
     paths = [code, f"{code}/plugins", f"{code}/primitives", *filter(None, sys.path)]
     with subprocess.Popen(
         [sys.executable, "-P", "-B", str(HERE / "replay.py"), json.dumps(asked)],
-        stdin=subprocess.PIPE,  # stays open: the child ends when it is closed
+        stdin=subprocess.PIPE,  # the child process exits when this pipe is closed
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         text=True,

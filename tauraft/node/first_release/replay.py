@@ -5,7 +5,7 @@ This file runs as a script in a child process. Its argument is a JSON object wit
 - ``log``: a copy of the log, because opening a log writes to it.
 - ``snapshots``: the snapshot directory, which is only read.
 - ``founders``: the cluster's first members.
-- ``plugins``: plugins that are not installed, as MODULE or MODULE:NAME.
+- ``plugins``: additional plugins that have no entry point, as MODULE or MODULE:NAME.
 - ``target``: the file to write.
 
 The file receives a sequence of msgpack values. The first describes the state, or has the key ``why`` if the state could
@@ -41,7 +41,7 @@ def main() -> None:
     support_lazy_annotations()
     pack, errors = import_module("msgpack").packb, import_module("tauraft.errors")
     storage_error = import_module("tauraft.storage.log_store").StorageError
-    failed: list[str] = []  # plugins that this code cannot use; they matter only if the cluster ran them
+    failed: list[str] = []  # plugins that failed to load; this matters only if the cluster ran them
     with open(asked["target"], "xb") as file:
         try:
             registry = registry_of(asked["plugins"], failed)
@@ -70,8 +70,9 @@ def end_with_parent() -> None:
 def support_lazy_annotations() -> None:
     """Let the first release find the tables of a state machine on Python 3.14 and later.
 
-    That release reads annotations from the class's ``__dict__``. Since Python 3.14, they are only there if the module
-    has ``from __future__ import annotations``. Other classes would silently have no tables.
+    tauraft 0.1.0 reads annotations from the class's ``__dict__``. Since Python 3.14, they are only there if the module
+    has ``from __future__ import annotations``. Without this workaround, the state machines of all other modules would
+    silently have no tables.
     """
     fsm: Any = import_module("tauraft.fsm")
     released = fsm._tables_of
@@ -130,7 +131,7 @@ def replay(log: str, snapshots: str, founders: Iterable[Sequence[Any]], registry
             f"its log starts at entry {recovered.first_index}, and {snapshots} has no intact snapshot of the earlier "
             "entries (if the cluster ran with snapshot_dir, pass --snapshot-dir)"
         )
-    # If the log differs from the snapshot, it is older: the snapshot came from the leader.
+    # If the log disagrees with the snapshot, the snapshot came from the leader and is newer, so the log is ignored.
     if index <= recovered.last_index and store.term(index) == machine.applied_term:
         for entry in entries(store, index + 1, recovered.last_index):
             apply(machine, entry)
@@ -176,13 +177,14 @@ def apply(machine: Any, entry: Any) -> None:
         try:
             machine.membership = membership.apply_change(machine.membership, membership.decode_change(entry.data))
         except membership.InvalidChange:
-            pass  # it had no effect on any replica
+            pass  # the entry had no effect on any replica
 
 
 def end_sessions(machine: Any) -> None:
     """End all sessions, because their processes have exited.
 
-    All waits are withdrawn first, the latest one first, so that no waiter is granted what another session releases.
+    First, all waiting commands are withdrawn, newest to oldest. Otherwise ending one session could grant its locks to
+    the waiters of another.
     """
     system, batch = import_module("tauraft.system.messages"), import_module("tauraft.node.batch")
     waits = [(wait.revision, session.id, at) for session in machine.sessions for at, wait in session.tickets.items()]

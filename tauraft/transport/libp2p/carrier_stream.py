@@ -4,10 +4,10 @@
 waits for its stream's turn, and is split into fragments (*parts*) if it is larger than ``PART_BYTES``.
 
 **Flow control.** A reader that stops reading must not fill the memory of either side. A sender therefore starts with
-``WINDOW_BYTES`` of credit, and gets more as the reader consumes messages. Fragments count as consumed on arrival,
-unless an earlier message is still unread. Otherwise a message larger than the window could never be completed. A stream
-thus buffers at most its window plus one message, and a peer that exceeds its credit is disconnected. The window grows
-with the round trip time (``Carrier.window_bytes``), to keep the connection full.
+``WINDOW_BYTES`` of credit, and gets more as the reader consumes messages. If all earlier messages have been read, a
+fragment counts as consumed as soon as it arrives. Without this rule, a message larger than the window could never be
+completed. A stream thus buffers at most its window plus one message, and a peer that exceeds its credit is
+disconnected. The window grows with the round trip time (``Carrier.window_bytes``), to keep the connection full.
 
 **Closing** ends both directions. Messages sent before the close are delivered, and later ones are dropped.
 
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
 
 log = get_logger("tauraft.transport.libp2p")
 
-FRAME: Final = struct.Struct("!II")  # the stream's number; kind << 24 | length
+FRAME: Final = struct.Struct("!II")  # the stream's number, and then (kind << 24 | length)
 HEAD_BYTES: Final = FRAME.size
 SMALL_BYTES: Final = 16 << 10  # messages up to this size are sent ahead of larger ones
 PART_BYTES: Final = MAX_BULK_FRAME_BYTES
-MIN_PART_BYTES: Final = 16 << 10  # the minimum for all but the last fragment, which bounds their number
+MIN_PART_BYTES: Final = 16 << 10  # the minimum size of all but the last fragment, which limits the number of fragments
 KEPT_WITH_EACH_BYTES: Final = 64  # the memory overhead of each buffered message
 WINDOW_BYTES: Final = 2 << 20
 # A bulk stream uses only this much of the window, so that little data is ever ahead of another stream's small message.
@@ -78,8 +78,8 @@ class CarrierStream:
         self.number = number
         self.end_reason: str | None = None
         self.queued_bytes = 0  # bytes of messages that wait for this stream's turn
-        # The carrier's small-frame total just after this stream's last small frame. Fragments wait until that much is
-        # sent, which preserves order.
+        # How many bytes of small frames the carrier had queued in total after this stream's last small frame. This
+        # stream's fragments wait until that many bytes are sent, so that they cannot overtake its small frames.
         self.small_until_bytes = 0
         self.has_turn = False  # the stream is in the carrier's round-robin queue
         self.is_touched = False  # the carrier still has to call ``deliver``
@@ -235,7 +235,7 @@ class CarrierStream:
             except Exception:  # a failing reader must not affect the connection's other streams
                 log.exception("the reader of a stream from %s failed", self.peer_id)
                 self.end_now("the stream's reader failed")
-        # In the common case nothing is buffered before or after this message, and no credit is due.
+        # Skip the bookkeeping in the common case, in which nothing was or is buffered and no credit is due.
         if self._arrived or self._parts_bytes != self._kept_bytes or self._owed_bytes >= CREDIT_STEP_BYTES:
             self._settle()
 
@@ -298,7 +298,7 @@ class CarrierStream:
     def _settle_and_tell(self) -> None:
         """Update the flow control state, and flush any new credit to the peer.
 
-        This is for use outside the carrier's task, which flushes once for all streams.
+        Call this only outside the carrier's task. That task uses ``_settle``, and flushes once for all streams.
         """
         if self._settle():
             self.carrier.flush()

@@ -2,8 +2,8 @@
 
 This follows the specification "noise-libp2p": the pattern ``Noise_XX_25519_ChaChaPoly_SHA256``, each message preceded
 by its length in two bytes, and the identities in the payloads of the second and third message (``handshake_payload``).
-The ``noiseprotocol`` package does the cryptography. The bytes are the same as py-libp2p's, which earlier releases used,
-so they must never change.
+The ``noiseprotocol`` package does the cryptography. The wire format must never change, because earlier tauraft versions
+perform this handshake with py-libp2p.
 
 Each side also lists its stream muxers in its payload, in order of preference. The dialler thus knows the listener's
 muxers before it proposes one, and a man in the middle cannot alter the list.
@@ -142,7 +142,7 @@ async def _receive_handshake(connection: Connection, state: NoiseConnection) -> 
 async def _send_handshake(connection: Connection, state: NoiseConnection, payload: bytes) -> None:
     try:
         message = state.write_message(payload)
-    except ValueError:  # a point of low order, with which the key exchange would give zero
+    except ValueError:  # the key is a low-order point, with which the key exchange would give zero
         raise BadHandshake("the peer sent an invalid Noise key") from None
     await _send(connection, message)
 

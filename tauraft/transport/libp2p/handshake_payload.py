@@ -23,7 +23,7 @@ from tauraft.transport.transport import TransportError
 _SIGNED_PREFIX: Final = b"noise-libp2p-static-key:"
 _IDENTITY_KEY, _IDENTITY_SIG, _EXTENSIONS, _STREAM_MUXERS = 1, 2, 4, 2
 _VARINT, _LENGTH_DELIMITED = 0, 2
-_FIXED_SIZES: Final = {1: 8, 5: 4}  # by protobuf's wire type
+_FIXED_SIZES: Final = {1: 8, 5: 4}  # the size of a field for each fixed-size protobuf wire type
 _MAX_VARINT_BYTES: Final = 10
 _KEY_BYTES: Final = 32
 

@@ -8,7 +8,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 # libp2p encodes a public key as protobuf, deterministically: the key type (1 is Ed25519), and then its 32 bytes.
 ED25519_PREFIX: Final = bytes.fromhex("0801 1220")
-# A peer id is a multihash in base 58. For a key this short it is the identity hash: code 0, length 36, the encoded key.
+# A peer id is a multihash in base 58. A key this short is not hashed: the multihash is the code 0 ("identity"), the
+# length 36, and the encoded key itself.
 _IDENTITY_HASH: Final = bytes.fromhex("0024")
 _DIGITS: Final = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 

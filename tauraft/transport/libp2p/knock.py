@@ -1,4 +1,4 @@
-"""The *knock*: a cheap proof of the shared key that precedes the Noise handshake, which costs milliseconds.
+"""The *knock*: a cheap check of the shared key that runs before the much more expensive Noise handshake.
 
 It is the first exchange on a connection::
 
@@ -6,10 +6,10 @@ It is the first exchange on a connection::
     listener -> dialler    a length, and the answer to the greeting
     dialler  -> listener   the confirmation, or the same number of zero bytes
 
-One HMAC thus distinguishes members and clients from peers without a key, which then cannot take resources from them
-(SAFETY 42). The knock grants nothing else. The Noise handshake and the key agreement still establish identities and
-keys, just as they do without a knock. A peer that begins directly with libp2p's negotiation, whose first byte is not
-zero, proceeds as unauthenticated.
+One HMAC is thus enough to recognize members and clients, where the handshake takes milliseconds. Peers without a key
+can then be rate-limited without slowing down the peers that have one (SAFETY 42). The knock grants nothing else. The
+Noise handshake and the key agreement still establish identities and keys, just as they do without a knock. A peer that
+begins directly with libp2p's negotiation, whose first byte is not zero, proceeds as unauthenticated.
 """
 
 from __future__ import annotations

@@ -1,14 +1,15 @@
 """Upgrades authenticated connections to carriers, and manages the keys, heartbeat and limits that all carriers share.
 
-A node supports only ``MUXERS``, because any other muxer would be a second code path that any peer could select. There
-is one muxer for each of ``PROTOCOLS``, and the dialler proposes the newest that both sides support. It learns the
-listener's list in the Noise handshake (``handshake.py``), so a man in the middle cannot force a downgrade. Nothing
-needs to be cached either, because a peer that returns with another release sends its new list. The first release sends
-no list and supports only the first muxer.
+A *muxer* is libp2p's term for the protocol that multiplexes streams on a connection. A node supports only its own
+(``MUXERS``), because any other muxer would be a second code path that any peer could select.
 
-A peer with no muxer in common is another release, or a stock libp2p peer if it does not use tauraft's muxers at all. It
-is refused with an explanation in the log. The explanation is also sent in place of the usual refusal, so that it
-appears in the peer's own error.
+There is one muxer for each protocol version in ``PROTOCOLS``, and the dialler proposes the newest that both sides
+support. The dialler learns the listener's list inside the Noise handshake (``handshake.py``), so a man in the middle
+cannot force a downgrade. The list is never cached, because a peer sends it on every connection. tauraft 0.1.0 sends no
+list and supports only the first muxer.
+
+A peer with no muxer in common runs another tauraft version, or is not tauraft at all. It is refused with an explanation
+in the log. The explanation is also sent in place of the usual refusal, so that it appears in the peer's own error.
 """
 
 from __future__ import annotations
@@ -149,9 +150,9 @@ class Muxer:
     def make_room(self, newcomer: Carrier) -> None:
         """Close one connection if there are too many. Call this when the new connection ``newcomer`` has authenticated.
 
-        Only incoming connections of non-members are closed. The choice is the host with the most connections, then its
-        peer with the most, and then that peer's newest connection. An application that never closes its clients is thus
-        refused further connections, and cannot lock out anyone else.
+        Only incoming connections of non-members are closed. This method picks the machine with the most connections,
+        then the peer on it with the most, and closes that peer's newest connection. An application that never closes
+        its clients therefore loses only its own new connections, and cannot lock out anyone else.
         """
         count, raw = len(self.carriers()), newcomer.raw
         if count <= MAX_CONNECTIONS and (raw is None or not is_among_the_last(raw.socket, spare=MAX_UNAUTHENTICATED)):
@@ -220,11 +221,11 @@ class Muxer:
 
     async def _propose(self, session: NoiseSession) -> str:
         spoken = session.remote_muxers or [muxer_of(1)]
-        # Propose a muxer even if none is in common, because the refusal informs both sides.
+        # Propose a muxer even if none is in common, because the refusal lets both sides report the mismatch.
         muxer = next((one for one in MUXERS if one in spoken), next(iter(MUXERS)))
         await propose(session, muxer)
         if not await is_accepted(session, muxer):
-            raise self._refuse(session, session.remote_muxers, f"does not know {muxer}")
+            raise self._refuse(session, session.remote_muxers, f"does not support the protocol {muxer}")
         return muxer
 
     async def _accept(self, session: NoiseSession) -> str:
@@ -232,7 +233,7 @@ class Muxer:
         if asked not in MUXERS:
             spoken = " or ".join(MUXERS)
             await answer(session, f"this is a tauraft node, which accepts only tauraft nodes and clients with {spoken}")
-            raise self._refuse(session, [asked], f"asks for {asked[:100]!r} instead of {spoken}")
+            raise self._refuse(session, [asked], f"asks for the protocol {asked[:100]!r} instead of {spoken}")
         await answer(session, asked)
         return asked
 
@@ -241,8 +242,8 @@ class Muxer:
         if not any(muxer.startswith(MUXER_PREFIX) for muxer in muxers):
             return self.refuse_stock_peer(session.remote_peer, session.remote_address, what)
         text = (
-            f"runs another release of tauraft: it {what}, which this node uses to talk to other nodes; nothing was "
-            "exchanged: install the same release on all nodes and clients"
+            f"runs another version of tauraft: it {what}, which this node uses to talk to other nodes; nothing was "
+            "exchanged: install the same version on all nodes and clients"
         )
         return AnotherRelease(self._log_once(session.remote_peer, session.remote_address, text))
 

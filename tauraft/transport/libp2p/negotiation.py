@@ -12,7 +12,8 @@ from typing import Final, Protocol
 
 _GREETING: Final = "/multistream/1.0.0"
 _REFUSED: Final = "na"
-# No legitimate peer has more protocols to propose. A proposal costs the peer two bytes, and this node far more.
+# No legitimate peer has more protocols to propose. The limit is needed because a peer can send a proposal in two bytes,
+# and answering it costs this node far more.
 _MAX_PROPOSALS: Final = 8
 
 

@@ -12,12 +12,12 @@ from typing import Final, NoReturn
 
 import trio
 
-# Tasks per loop iteration, across all connections. This many take a few milliseconds.
+# How many tasks are started or woken per loop iteration, across all connections. This many take a few milliseconds.
 TASKS_AT_ONCE: Final = 32
 
 
 class Turns:
-    """Spreads the wakeups of a node's stream tasks over several loop iterations. It works only while ``run`` runs."""
+    """Spreads the wakeups of a node's stream tasks over several loop iterations. ``run`` must be running."""
 
     def __init__(self) -> None:
         self._due: dict[object, deque[Callable[[], object]]] = {}  # keyed by connection, in round-robin order
