@@ -1,34 +1,36 @@
-# `make demo` and `make test` are all a newcomer needs; both make .venv first.
-# `make verify` is the quick check before a commit; `make fix` repairs what can be repaired.
+# Start with `make demo` or `make test`. Both create .venv first.
+# Run `make verify` before each commit. `make fix` applies the automatic fixes.
 
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
-# Given to pytest besides: make test ARGS="tests/core -x"
+# Extra arguments for pytest, as in: make test ARGS="tests/core -x"
 ARGS ?=
 
-# Tests start hundreds of processes: without bytecode, each would compile every module again.
+# The tests start hundreds of processes. Without cached bytecode, each process would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo test verify lint fix docs bench guards lock
 
 help:
-	@echo "make demo             three nodes on this machine, their leader killed, and a verdict"
-	@echo "make setup            the development environment in .venv; the others make it, too"
-	@echo "make test             every test but the slow ones"
-	@echo "make verify           lint, types, import contracts, generated code, fast tests: before each commit"
-	@echo "make fix              format, repair what ruff can repair, renew generated code"
-	@echo "make docs             the pages, in docs/_build/html; a warning is an error"
-	@echo "make bench            speed beside the raw limits of this machine; writes JSON"
-	@echo "make guards           take each rule of docs/internals/safety.md out of a copy of the code: a test must fail"
-	@echo "make lock             renew the locked development environment"
+	@echo "make demo             start three nodes on this machine, kill their leader, and report the result"
+	@echo "make setup            create the development environment in .venv (the other targets do this too)"
+	@echo "make test             run all tests except the slow ones"
+	@echo "make verify           before each commit: check lint, types, imports and generated code, and run the fast tests"
+	@echo "make fix              format the code, apply ruff's automatic fixes, and regenerate the generated code"
+	@echo "make docs             build the documentation into docs/_build/html; warnings are errors"
+	@echo "make bench            run the benchmarks, compare them with this machine's raw limits, and write JSON"
+	@echo "make guards           remove each rule of docs/internals/safety.md from a copy of the code, and check that a test fails"
+	@echo "make lock             update requirements.lock, which pins the development environment"
 
 setup: $(READY)
 
-# --require-hashes: what was tried is what is installed. The project itself is built without isolation, by the locked hatchling.
-# uv needs a seventh of pip's time. It does not read pip's configuration: where that alone names an index that can be reached, pip does the work.
+# --require-hashes installs exactly the files that were tested. tauraft itself is built without isolation, so that the
+# build uses the locked version of hatchling.
+# uv is seven times as fast as pip, but does not read pip's configuration. If only that configuration names a reachable
+# package index, uv fails and pip installs the packages instead.
 $(READY): requirements.lock pyproject.toml tools/prepare.sh
 	@python=$$(sh tools/prepare.sh) && { [ -x $(BIN)/python ] || "$$python" -m venv $(VENV); }
 	@sed -n '/^uv==/,/[^\\]$$/p' requirements.lock >$(VENV)/uv.txt
@@ -41,8 +43,8 @@ $(READY): requirements.lock pyproject.toml tools/prepare.sh
 demo: $(READY)
 	@$(BIN)/tauraft demo
 
-# One worker more than a 2-core machine has cores: a third of the tests start processes and mostly wait for them. Workers steal work: dealt out
-# beforehand, one would idle while another goes on.
+# Three workers suit a machine with two cores, because a third of the tests mostly wait for processes that they started.
+# Work stealing keeps all workers busy until the end. With a fixed division of the tests, some would finish early.
 test: $(READY)
 	$(BIN)/pytest -n 3 --dist worksteal -m "not slow" $(ARGS)
 
@@ -70,7 +72,7 @@ bench: $(READY)
 guards: $(READY)
 	$(BIN)/pytest -n 2 -m slow tests/project/test_guards.py $(ARGS)
 
-# No index and no path in it: it holds on any machine, for every Python we support.
+# The lock file names no package index and no local path, so it works on any machine, with every supported Python.
 lock: $(READY)
 	$(BIN)/uv pip compile pyproject.toml --group dev --universal --python-version 3.11 --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock" --quiet -o requirements.lock
