@@ -10,10 +10,10 @@ written. The tail also caches recent entries, so that normal operation never rea
     handed    the last entry passed to the driver to apply
     applied   the last entry that the driver has reported as applied
 
-Several writes may be in flight. If entries are replaced while they are being written, the completion of that write must
-not mark their replacements as stable, even if index and term happen to match again later (an ABA race). Each write
-therefore records the highest index for which it is still valid, and truncating the tail lowers that index in all
-writes.
+Several disk writes may be in flight, and a new leader may replace entries while they are being written. When such a
+write completes, it must not mark the replacement entries as stable. Comparing index and term is not enough to prevent
+this, because they may match again after a second replacement (an ABA race). Each write therefore records the highest
+index for which it is still valid, and truncating the log lowers that index in all pending writes.
 """
 
 from __future__ import annotations
@@ -73,9 +73,10 @@ class AcknowledgedEntriesLost(Exception):
 
 
 class HardStateLost(Exception):
-    """The log has entries from a later term than the stored term, so the member's vote in that term may be lost.
+    """Raised if the log has entries from a later term than the term that is stored on disk.
 
-    The member must not start, because it could vote twice in that term.
+    The member may have voted in that later term and lost the record of its vote. It must not start, because it could
+    vote a second time.
     """
 
     def __init__(self, log_term: Term, term: Term) -> None:
@@ -98,7 +99,8 @@ class LogView(Protocol):
     def term(self, index: Index) -> Term:
         """Return the term of the entry at ``index``.
 
-        The term is also available for ``first_index() - 1``. Lower indexes raise ``Compacted``.
+        The term is also available for the entry just before the log, at ``first_index() - 1``. Any lower index raises
+        ``Compacted``.
         """
 
     def entries(self, low: Index, high: Index, max_bytes: int) -> Sequence[Entry]:
@@ -234,8 +236,8 @@ class RaftLog:
     def last_match_below(self, index: Index, term: Term) -> tuple[Index, Term]:
         """Return the index and term of the last entry at or below ``index`` whose term is at most ``term``.
 
-        No later entry can match the other replica's log, so the search for a common prefix can skip them. The returned
-        term is 0 if the entry is no longer in the log.
+        This speeds up the search for the point where two logs match. If the other replica has ``term`` at ``index``, no
+        entry after the returned one can match its log. The returned term is 0 if the entry has been compacted.
         """
         while index > 0:
             try:
@@ -253,7 +255,7 @@ class RaftLog:
         while low <= self.commit:
             chunk = self.entries(low, self.commit + 1, _CACHED_BYTES)
             if not chunk or any(entry.kind is EntryKind.CONFIG for entry in chunk):
-                return True  # also assume so if the log is temporarily unreadable
+                return True  # if the log is temporarily unreadable, assume that there is such a change
             low += len(chunk)
         return False
 
@@ -281,7 +283,8 @@ class RaftLog:
             if entry.index > self.last_index:
                 self.append(entries[position:])
                 break
-            # Keep matching entries: a delayed, shorter Append must not truncate what a newer one added.
+            # Skip the entries that already match. A delayed, shorter Append must not remove the entries that a newer
+            # Append has added.
             if not self.matches(entry.index, entry.term):
                 if entry.index <= self.commit:
                     raise CommittedEntryConflict(entry.index, self.commit)

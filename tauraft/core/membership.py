@@ -1,9 +1,9 @@
 """Membership changes: simple changes of one voter, and larger ones by joint consensus (Raft thesis 4.1, 4.3).
 
-A simple change adds or removes at most one voter, so any old majority overlaps any new majority. Every other change
-takes two entries. The first enters a joint configuration, in which decisions need a majority of both the old and the
-new voters. The second leaves it. A voter that is being demoted to a learner stays an outgoing voter until then
-(``learners_next``).
+A simple change adds or removes at most one voter, so any majority of the old voters overlaps any majority of the new
+voters. Every other change takes two log entries. The first entry starts a joint configuration, in which decisions need
+a majority of both the old and the new voters. The second entry ends the joint configuration. A voter that is being
+demoted to a learner keeps its vote until the second entry (``learners_next``).
 
 A change is stored in a CONFIG entry. ``apply_change`` is a pure function that runs when the entry is applied, so it has
 the same result on every replica.

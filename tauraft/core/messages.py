@@ -1,9 +1,10 @@
 """Log entries, membership and the messages between replicas, as plain values.
 
-All values here are treated as immutable and compare by value. A message identifies its sender and receiver as
-*members*, by peer id and incarnation. A peer whose disk was wiped is therefore a new member, and its old votes are not
-attributed to the new one. A message also carries the cluster id, so that two clusters with the same name never mix.
-``tauraft/replica/wire.py`` encodes the messages.
+All values here are treated as immutable and compare by value. ``tauraft/replica/wire.py`` encodes the messages.
+
+A message identifies its sender and receiver as *members*, by peer id and incarnation (a random number that is created
+with the log). A peer whose disk was wiped is therefore a new member, and does not inherit its earlier votes. A message
+also carries the cluster id, so that two clusters with the same name never mix.
 
 Sources: Raft (Ongaro, thesis 2014) 3, 4.3 (joint consensus), 6.4 (ReadIndex), 9.6 (pre-vote).
 """
@@ -108,7 +109,7 @@ class VoteRequest(Message):
     last_index: Index
     last_term: Term
     is_pre_vote: bool = False
-    is_transfer: bool = False  # triggered by TimeoutNow, so voters do not check whether the leader is alive
+    is_transfer: bool = False  # set for a leadership transfer, in which voters vote even if the leader is alive
 
 
 @transient
@@ -137,9 +138,11 @@ class Append(Message):
 class AppendReply(Message):
     """A follower's reply to an ``Append`` or to a snapshot.
 
-    If ``ok`` is true, the logs match up to index ``match``. Otherwise ``match`` is the rejected ``prev_index``, and the
-    logs can match only up to ``hint_index``, whose term is ``hint_term``. The hint lets the leader skip a whole
-    conflicting term at once.
+    If ``ok`` is true, the two logs match up to index ``match``.
+
+    If ``ok`` is false, ``match`` is the ``prev_index`` of the rejected Append. ``hint_index`` and ``hint_term`` then
+    identify the follower's last entry that could still match. This hint lets the leader skip a whole conflicting term
+    at once.
     """
 
     ok: bool

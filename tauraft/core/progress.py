@@ -5,11 +5,14 @@
     SNAPSHOT   the member needs compacted entries, so it gets no Appends until the snapshot has arrived
 
 ``match`` is the last index that the member has acknowledged in this term, and ``next_index`` is the next index to send.
-``match < next_index`` always holds. The leader detects a lost message through a rejection, a report that the member is
-unreachable, or a heartbeat reply while sending is paused. It then returns to PROBE or sends one more message.
+``match < next_index`` always holds.
 
-A member has lost data if it rejects entries that it acknowledged before the rejected Append was sent. Such a member is
-*distrusted*: for the rest of this leadership it gets only heartbeats and does not count towards any quorum (SAFETY 14).
+If the member rejects an Append or is reported as unreachable, the leader assumes that messages were lost and returns to
+PROBE. If sending is paused, each heartbeat reply lets the leader send one more Append, which reveals any loss.
+
+A member has lost data if it first acknowledges entries and then rejects a later Append because it lacks them. Such a
+member is *distrusted*: for the rest of the leader's term, it gets only heartbeats and does not count towards any quorum
+(SAFETY 14).
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class Progress:
         self.next_index = next_index
         self.is_paused = False
         self.is_recently_active = True
-        self.is_spare = False  # not needed for the last majority, so new entries may be deferred
+        self.is_spare = False  # the last majority did not need this member, so entries for it may be deferred
         self.must_send = False  # send an Append even if there are no new entries
         self.pending_snapshot: Index = 0
         self.offered: SnapshotMeta | None = None  # the snapshot that was offered, in state SNAPSHOT

@@ -1,7 +1,8 @@
 """Quorum calculations, as pure functions.
 
-A joint configuration needs a majority of both the old and the new voters (Raft thesis 4.3). An empty set of voters
-agrees to everything, so the empty set of outgoing voters outside a joint configuration never blocks a decision.
+A joint configuration needs a majority of both the old and the new voters (Raft thesis 4.3). Outside a joint
+configuration, the set of old (outgoing) voters is empty. An empty set counts as agreeing to everything, so the same
+code handles both cases.
 """
 
 from __future__ import annotations

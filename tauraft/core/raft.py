@@ -9,14 +9,14 @@ This module holds what all roles share: the term, the vote, the current leader, 
 the construction of a ``Ready``. ``roles/`` defines how each role handles ticks and messages.
 
 The term, every vote (including a candidate's own) and accepted entries must be on disk before other members learn of
-them (Raft thesis 3.8). A candidate's vote requests also wait for the disk. They describe a log that may still be being
-written, and votes granted for entries that a crash then loses would be wrong. A leader's Appends do not wait (thesis
-10.2.1).
+them (Raft thesis 3.8). A candidate's vote requests also wait until its log is on disk. Otherwise the candidate could
+win votes for entries that it then loses in a crash. A leader's Appends do not wait for its disk (thesis 10.2.1).
 
-Advancing the commit index does not by itself cause a write. The index is written with the next entries or vote
-(SAFETY 25), and a restarted replica learns it again from its leader. Membership changes are the exception: the commit
-index that covers one is written before the change is applied. Otherwise, after a restart, the only members that know of
-the commit might be the ones that the change removed.
+Advancing the commit index does not by itself cause a disk write. The commit index is written together with the next
+entries or vote (SAFETY 25), and a restarted replica learns the current value from its leader.
+
+Membership changes are the exception: before a change is applied, a commit index that includes it is written to disk.
+Otherwise, after a restart, the members that the change removed might be the only ones that know that it was committed.
 
 All calls come from the thread of the driver (``tauraft/replica``). An incoming message can raise only
 ``CommittedEntryConflict`` or ``AcknowledgedEntriesLost``. Both mean that one of Raft's guarantees has already been
@@ -195,14 +195,14 @@ class Raft:
         self.membership = membership
         self._all_members = membership.all_members()
         self.log = RaftLog(log, hard_state.commit, applied)
-        # A term is written before its entries. If the term is missing, this member may have voted in it and could vote
-        # again.
+        # A term is always written before its entries, so the stored term was lost. This member may have voted in that
+        # term, and could vote a second time.
         if self.log.last_term > hard_state.term:
             raise HardStateLost(self.log.last_term, hard_state.term)
         self.election_elapsed = 0
-        self.reply_payload = b""  # for the reply to the message being handled
+        self.reply_payload = b""  # the payload of the reply to the heartbeat that is being handled
         self.may_vote = True
-        self.may_lead = True  # False if this replica cannot apply entries; it still votes and stores them
+        self.may_lead = True  # False if this replica cannot apply entries; it still votes and stores entries
         self.prompt_peers: frozenset[str] | None = None  # see ``withhold_from_all_but``
         self._random = random
         self._election_timeout = 0
@@ -218,7 +218,8 @@ class Raft:
         # Start at a random id. A late reply to an earlier process must never match, because it would allow a stale
         # read.
         self._next_forwarded = random.getrandbits(62)
-        # The term in which leadership was offered. The campaign starts once a pending membership change is applied.
+        # The term in which this member was asked to take over as leader. It starts its campaign after it has applied a
+        # pending membership change.
         self._delayed_campaign: Term | None = None
         self._ready_number = 0
         self._persisted = 0
@@ -254,7 +255,10 @@ class Raft:
 
     @property
     def has_pending_change(self) -> bool:
-        """Return whether this is a leader with a possibly unapplied membership change, which blocks further changes."""
+        """Return whether this member is the leader and may have a membership change that is not applied yet.
+
+        Such a change blocks further membership changes.
+        """
         state = self._state
         return isinstance(state, Leader) and state.pending_config_index > self.log.applied
 
@@ -480,8 +484,8 @@ class Raft:
     def withhold_from_all_but(self, peer_ids: frozenset[str]) -> None:
         """Let the leader delay messages to followers in order to batch them. The peers in ``peer_ids`` are exempt.
 
-        Pass the peers on which clients are waiting. Any other follower learns of a commit together with its next
-        entries. It gets entries and read confirmations immediately only while it is needed for a majority.
+        Pass the peers on which clients are waiting. The other followers learn of a commit only together with their next
+        entries. They get entries and read confirmations immediately only if the leader needs them for a majority.
 
         Delayed messages are sent with the next heartbeat or by ``send_withheld``. The driver calls that method soon
         after ``withholds`` becomes true.
@@ -491,7 +495,7 @@ class Raft:
     def withholds(self, *, with_commit: bool) -> bool:
         """Return whether the leader has deferred messages that ``send_withheld`` would send.
 
-        If ``with_commit`` is true, a commit index that a follower has not been sent counts as well.
+        If ``with_commit`` is true, also return True if some follower has not been sent the current commit index.
         """
         return isinstance(self._state, Leader) and self._state.withholds(with_commit)
 
@@ -680,14 +684,15 @@ class Raft:
             if not self.may_vote:
                 return False
         if isinstance(message, VoteReply) and message.is_pre_vote and message.granted:
-            return True  # its term is the one in which we would campaign, not the voter's
+            return True  # the reply carries the term in which we would campaign, not the voter's current term
         self.become_follower(message.term, message.sender if isinstance(message, _FROM_LEADER) else None)
         return True
 
     def _is_leader_alive(self) -> bool:
         """Return whether the leader was heard from within the minimum election timeout.
 
-        If so, a member that asks for votes must have been partitioned or removed (Raft thesis 4.2.3).
+        If the leader is alive, a member that asks for votes must have been partitioned or removed from the cluster
+        (Raft thesis 4.2.3).
         """
         return (
             self.config.check_quorum and self.leader is not None and self.election_elapsed < self.config.election_ticks
@@ -696,7 +701,8 @@ class Raft:
     def _answer_older_term(self, message: Message) -> None:
         if isinstance(message, (Append, Heartbeat)):
             # The sender may be the real leader, if our term grew while we were partitioned. With pre-vote or
-            # check-quorum, only this reply tells it of our term. Without the reply we could never follow that leader.
+            # check-quorum, this reply is its only way to learn of our higher term. Without the reply, we could never
+            # rejoin the cluster.
             if self.config.check_quorum or self.config.pre_vote:
                 self.send_after_persist(AppendReply(self.me, message.sender, self.term, self.cluster_id, False, 0))
         elif isinstance(message, VoteRequest) and message.is_pre_vote:
@@ -721,9 +727,9 @@ class Raft:
             self.become_follower(self.term, None)
         # A granted pre-vote carries the requested term, so that the candidate does not drop it as stale.
         term = request.term if is_granted else self.term
-        # The candidate may not know of a committed membership change. If that change removed this member's vote but
-        # this member has the longer log, the candidate would wait for a vote that it never gets. A rejection therefore
-        # carries the commit index.
+        # A rejection carries the commit index, because the candidate may not know that a membership change is
+        # committed. If that change removed this member as a voter, the candidate would otherwise keep waiting for a
+        # vote that it no longer needs.
         commit = 0 if is_granted else self.log.commit
         commit_term = self.log.term(commit) if commit else 0
         self.send_after_persist(
@@ -739,8 +745,8 @@ class Raft:
             )
         )
         if request.is_pre_vote and is_free and not is_granted and self.role is Role.PRE_CANDIDATE:
-            # The other candidate has lost the leader too, but it may have ignored our request while it still had one.
-            # It cannot win with its shorter log, so ask it again rather than wait for another timeout.
+            # The other candidate has lost the leader too, and cannot win with its shorter log. It may have ignored our
+            # vote request while it still had a leader, so ask it again instead of waiting for another timeout.
             self.send_now(self._vote_request(request.sender, self.term + 1, is_pre_vote=True, is_transfer=False))
 
     def _yields_to(self, request: VoteRequest) -> bool:
@@ -769,7 +775,8 @@ class Raft:
     def tick_election(self, ticks: int) -> None:
         self.election_elapsed += ticks
         if self.election_elapsed >= self._election_timeout:
-            # Even a member that may not campaign must stop rejecting candidates on behalf of this leader.
+            # Forget the leader even if this member may not campaign. Otherwise it would keep rejecting candidates
+            # because it considers that leader alive.
             if self.leader is not None:
                 self._follow(None)
             if self.is_promotable:

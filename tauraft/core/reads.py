@@ -1,9 +1,11 @@
 """Linearizable reads by the ReadIndex protocol (Raft thesis 6.4), for the leader's own reads and its followers'.
 
-A leader may serve a read at commit index C once a quorum has answered a heartbeat that was sent *after* C was recorded.
-Only then is it certain that no newer leader had committed beyond C. Each heartbeat carries the number of the newest
-confirmation round, and a reply to one round also counts for all earlier rounds. Reads that arrive while a round is in
-flight share the next round, so a thousand readers cost one round of heartbeats.
+To serve a read, the leader records its commit index and then sends heartbeats. Once a quorum has answered them, the
+leader knows that no newer leader had committed anything beyond that index, so the read can be served at that index.
+
+Each heartbeat carries the number of the newest confirmation round, and a reply to one round also counts for all earlier
+rounds. Reads that arrive while a round is in flight share the next round, so a thousand readers cost one round of
+heartbeats.
 
 The leader queues reads with ``ask``, begins a round with ``start_round``, and records heartbeat replies with
 ``acknowledged``. ``confirmed`` then returns the reads that can be served. No read relies on a clock (SAFETY 19).
@@ -69,7 +71,7 @@ class PendingReads:
     def acknowledged(self, member: Member, number: int) -> bool:
         """Record that ``member`` replied to heartbeat round ``number``.
 
-        Return True if this is its newest reply so far.
+        Return True if the member had not yet replied to this round or a later one.
         """
         if not 0 < number <= self.number or number <= self._acknowledgements.get(member, 0):
             return False

@@ -23,7 +23,7 @@ LARGE_BYTES: Final = 64 << 10
 class Admission:
     def __init__(self, machine: Machine, authority: Authority | None) -> None:
         self._machine, self._registry = machine, machine.registry
-        self.fields = machine.registry.fields()  # the fields of every message type in this release
+        self.fields = machine.registry.fields()  # the fields of every message type in this tauraft version
         self._not_shared: set[tuple[str, str, str]] = set()  # the fields that some member cannot read
         self._levels = machine.registry.field_levels()
         self._authority = authority  # asks plugins whether a command is allowed
@@ -33,8 +33,8 @@ class Admission:
 
         Raise ``InvalidCommand`` if it is invalid, and ``Refused`` if the client's key lacks the necessary privileges.
 
-        Like the other replicas, the leader later applies the decoded message and never the caller's original object.
-        The original may have an int where a float is declared, or a dict that the caller goes on changing (SAFETY 39).
+        The leader later applies the decoded message, as the other replicas do. It must not apply the caller's original
+        object, which may have an int where a float is declared, or a dict that the caller keeps changing (SAFETY 39).
         """
         if self._machine.level < levels.KEEPS_SCHEMAS and not BELOW_LEVEL_3.get():
             with at_level(self._machine.level):
@@ -59,7 +59,8 @@ class Admission:
                 self._must_be_operators(item, message, decoded)
             if decoded.fsm == SYSTEM:
                 self._check_level(decoded)
-        # A large message is decoded again when it is applied, so that its values are not in memory twice until then.
+        # Do not keep the decoded form of a large message, which would double its memory use. It is decoded again when
+        # it is applied.
         is_kept = not item.session or len(item.payload) <= LARGE_BYTES
         return Item(
             item.session,
@@ -91,11 +92,11 @@ class Admission:
         ``message`` is the operator-only command, which is either ``whole`` itself or nested in it.
         """
         session = self._machine.sessions.get(item.session)
-        # A new leader may not have applied the session's opening yet. The forwarding replica has then checked the
-        # session.
+        # A new leader may not have applied the entry that opened the session yet. In that case, rely on the check that
+        # the forwarding replica has made.
         rank = None if session is None else session.rank
         if isinstance(whole, delegation.RunFor):
-            rank = whole.rank  # The machine refuses the command unless the session is a member's.
+            rank = whole.rank  # the state machine refuses ``RunFor`` unless a member's session sent it
         refused = None if rank is None else refused_to(rank, f"{message.fsm}/{message.tag}")
         if refused is not None:
             raise refused
@@ -108,9 +109,9 @@ class Admission:
             )
 
     def _check_fields(self, payload: bytes) -> None:
-        """Reject a command with a field that a member on an older release cannot read, now or after a rollback.
+        """Reject a command that uses a field that some member's older tauraft version cannot read.
 
-        See docs/internals/releases.md.
+        This includes the version to which a member may still be rolled back. See docs/internals/releases.md.
         """
         level = self._machine.level
         if self._not_shared or level < levels.NEWEST:

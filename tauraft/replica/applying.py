@@ -1,15 +1,15 @@
 """Applies committed entries to the state machine, in order and exactly once.
 
-This module passes the outcomes to the ``AppliedListener``, and runs the callbacks that wait for an index
+This module passes each entry's outcomes to the ``AppliedListener``, and runs the callbacks that wait for a log index
 (``when_applied``). If an entry needs a plugin that this process lacks, applying stops permanently, but the replica
 still stores entries and votes (SAFETY 27).
 
-The module also replaces the whole state when the leader sends a snapshot, and when a plugin's rows differ from the
-majority's (docs/internals/releases.md). ``machine`` defines what entries mean, and ``snapshots`` transfers the
-snapshots.
+The module also replaces the whole state in two cases: when the leader sends a snapshot, and when this replica's rows of
+a plugin differ from the majority's rows (docs/internals/releases.md). While a large snapshot is being loaded, the state
+machine has no rows (``is_loading``). During that time the replica stores entries and votes, but does not lead, and
+committed entries wait in the log.
 
-While a large snapshot is loaded, the machine has no rows (``is_loading``). The replica then stores entries and votes,
-but does not lead, and committed entries wait in the log.
+The package ``machine`` defines what entries mean, and ``snapshots`` transfers the snapshots.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from tauraft.replica.snapshots import SnapshotMover
 from tauraft.replica.stored_log import StoredLog
 
 _log = get_logger("tauraft.node")
-# Changed rows are hashed when they reach this size, even if no checkpoint is due. That takes about 50 ms, and frees the
-# old rows.
+# Changed rows are added to the state digest when they reach this size, even if no checkpoint is due. Hashing them takes
+# about 50 ms, and frees the old rows that they replaced.
 MAX_UNHASHED_BYTES: Final = 32 << 20
 MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
 LONG_BACKLOG: Final = 32  # progress is reported if more committed entries than this are waiting
@@ -86,8 +86,8 @@ class Applying:
     def is_in_doubt(self) -> bool:
         """Whether this replica's state cannot be trusted now.
 
-        That is so while a snapshot is loading, while diverged rows are being replaced, and while the replicas' states
-        differ and none has a majority. Replaying the log may repair the state.
+        This is True while a snapshot is loading, and while diverged rows are being replaced. It is also True while the
+        replicas have different states and no majority agrees on one. Replaying the log may repair the state.
         """
         return self.is_renewing or self.is_split or self.is_loading
 
@@ -164,7 +164,7 @@ class Applying:
 
     @property
     def progress(self) -> Progress | None:
-        """Return the progress of whatever this replica is catching up on, such as loading a snapshot, or None."""
+        """Return the progress of this replica's current catch-up work, such as loading a snapshot, or None."""
         return self._snapshots.progress or (self._replay[0] if self._replay and self.missing_plugin is None else None)
 
     def stop(self, missing: PluginMissing) -> None:
@@ -209,7 +209,7 @@ class Applying:
 
     def _loaded(self, missing: PluginMissing | None) -> None:
         if self.missing_plugin is not None:
-            return  # a later snapshot needed a missing plugin, and the log now begins after that one
+            return  # a later snapshot needed a missing plugin, and the log was reset to start after that snapshot
         if missing is None:
             self._cluster_clock.saw_in_log(self._machine.now_ns, self._machine.wall_ns)
             self._resume()
@@ -221,10 +221,10 @@ class Applying:
         self._listener.entry_applied(index, (), (SessionEvent("replaced", 0),))
         self._answer_waiting()
 
-    # A state that differs from the majority's.
+    # Handling a state that has diverged from the majority's.
 
     def compare_with_majority(self, verdict: Verdict | None) -> str:
-        """Compare this state with the majority's at ``verdict.index``.
+        """Compare this replica's state with the majority's state at log index ``verdict.index``.
 
         Return the reason why this replica must halt permanently, or an empty string.
         """
@@ -246,8 +246,8 @@ class Applying:
         return ""
 
     def renew(self, plugins: str) -> None:
-        """Start replacing this replica's rows of ``plugins``, which differ from the majority's, with the leader's."""
-        _log.warning("the rows of %s differ from those of the majority; copying them from the leader", plugins)
+        """Start replacing this replica's diverged rows of ``plugins`` with the leader's rows."""
+        _log.warning("this replica's rows of %s differ from the majority's; copying them from the leader", plugins)
         self.is_renewing = True
         self._raft.never_lead()  # until the rows are replaced
 
@@ -259,8 +259,8 @@ class Applying:
         if not self.is_renewing or meta.index < self._machine.applied_index:
             return False
         if self._committed < meta.index <= self._log.last_index():
-            # The core would hand over entries that the new state already includes. Wait for the next snapshot, by which
-            # time they are committed here.
+            # The Raft core has yet to deliver entries that this snapshot already includes, so they would be applied
+            # twice. Wait for the next snapshot offer, by which time those entries are committed here.
             return False
         if meta.index > self._log.last_index():
             return True
@@ -268,7 +268,8 @@ class Applying:
             self._begin_loading(meta)
         else:
             self._snapshots.restore(meta, self._machine)
-        # Otherwise this replica, once it leads, would send its older snapshot, which has the diverged rows.
+        # Make this the snapshot to send to followers. If this replica becomes leader, it must not send its older
+        # snapshot, which has the diverged rows.
         self._log.snapshot = meta
         if not self.is_loading:
             self._resume()

@@ -1,8 +1,8 @@
 """Authorization: decides whether a client may send a command, a query or a call (SAFETY 43).
 
 Some requests need an operator's key. In addition, plugins can refuse a request through the ``tauraft_authorize`` hook.
-The hook runs on the replica that the client is connected to, and again on the leader for forwarded commands. A client
-therefore cannot bypass it by using a replica that lacks the plugin.
+The hook first runs on the replica that the client is connected to. If that replica forwards a command, the hook runs
+again on the leader. A client therefore cannot bypass the hook by connecting to a replica that lacks the plugin.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ Authority: TypeAlias = Callable[
 
 
 def refused_to(rank: Rank, what: str) -> Refused | None:
-    """Return a ``Refused`` error for the operator-only action ``what``, or None if this ``rank`` may perform it."""
+    """Return a ``Refused`` error if a caller of this ``rank`` may not perform the operator-only action ``what``.
+
+    Return None if the action is allowed.
+    """
     if rank.includes(Rank.OPERATOR):
         return None
     return Refused(
@@ -46,7 +49,8 @@ def refused_to_delegate(rank: Rank) -> Refused | None:
 def watch_refusal(authority: Authority | None, peer_id: str, rank: Rank, table: str) -> Refused | None:
     """Return a ``Refused`` error if the client may not watch ``table``, or None if it may.
 
-    A gateway appends its caller's identity to ``table``. The permissions of that caller are then checked.
+    If the client is a gateway that watches for another caller, ``table`` has that caller's identity appended. The
+    caller's permissions are then checked instead of the gateway's.
     """
     table, caller = split_watcher(table)
     if caller is None:
@@ -71,12 +75,12 @@ def refusal(
     another caller, the plugins are asked about that caller instead.
     """
     if depth > MAX_PART_DEPTH:
-        return None  # validation rejects it later, because it is nested too deeply
+        return None  # the message is nested too deeply, so validation rejects it later
     try:
         message = decode(payload)
         parts = [part for field in message.encoded_parts for part in getattr(message, field)]
     except InvalidCommand:
-        return None  # validation rejects it later
+        return None  # the message is invalid, so validation rejects it later
     if message.fsm != SYSTEM:
         found = authority(peer_id, rank, f"{verb}:{message.fsm}/{message.tag}")
         if found is not None:

@@ -3,9 +3,9 @@
 Every part of a node reads the time through ``Clock``. The real implementation (``tauraft.engine.engine.SystemClock``)
 reads the machine's clocks. The simulator supplies its own, so that the same seed always gives the same run.
 
-``ClusterClock`` does no I/O. It is told when this node becomes leader, how much time has passed on the voters' clocks
-according to their heartbeat replies, and which timestamps were seen. From that it computes the `now` and `wall`
-timestamps of the next entry. It maintains these invariants:
+``ClusterClock`` computes the two timestamps of the next log entry: `now` (monotonic cluster time) and `wall` (calendar
+time). It does no I/O. The replica tells it when this node becomes leader, which timestamps it has seen, and what the
+voters' clocks showed in their heartbeat replies. The class maintains these invariants:
 
 - `now` never goes back. A new leader starts from the greatest timestamp in its log or in a heartbeat, so a change of
   leader never makes a deadline come early. A deadline may come late by the time spent without a leader.
@@ -15,12 +15,14 @@ timestamps of the next entry. It maintains these invariants:
 - `now` never runs faster than the leader's clock. Time that was not counted (because the leader was stopped, or its
   clock ran ahead) is never made up, because a hold granted in the meantime would end too early. Instead, all holds end
   that much later.
-- Both clocks are held back while many timers are due (``hold_back``, from ``machine.timers``). That time is not counted
-  either.
-- `wall` is used only for cron. It is the leader's wall clock, clamped to a range around the voters' median. It stands
-  still until a quorum has answered a new leader's first round, because the leader's own clock may be years off.
+- While many timers are due, both timestamps are held back (``hold_back``, from ``machine.timers``). The time that is
+  lost in this way is never made up either.
+- `wall` is used only for cron. It is the leader's wall clock, clamped to a range around the voters' median. After an
+  election, it stands still until a quorum has answered the new leader's first heartbeat, because that leader's own
+  clock may be years off.
 - `wall` never goes back by itself. If the voters' clocks were set back by more than ``SET_BACK_NS``, the leader
-  proposes a ``SetWall`` (docs/internals/queues-and-cron.md). After a smaller step, `wall` waits for them to catch up.
+  proposes a ``SetWall`` (docs/internals/queues-and-cron.md). After a smaller step, `wall` stands still until the
+  voters' clocks have caught up with it.
 """
 
 from __future__ import annotations
@@ -50,7 +52,8 @@ class Clock(Protocol):
 def median(values: Iterable[int]) -> int:
     """Return the median.
 
-    With an even number of values, return the lower of the two middle ones, as the safer choice.
+    With an even number of values, return the lower of the two middle ones, because a clock that is late is safer than
+    one that is early.
     """
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2]
@@ -103,16 +106,17 @@ class ClusterClock:
     ) -> None:
         """Update the cluster's clocks after a quorum has answered a round of heartbeats.
 
-        ``leads_of_other_voters_ns`` says how much more time has passed on each other voter's clock than on ours. The
-        values are totals since this leadership began, so a delayed message affects only one round and does not slow the
-        clock permanently.
+        ``leads_of_other_voters_ns`` says, for each other voter, how much more time has passed on its clock than on the
+        leader's. The values are totals since this replica became leader. A delayed message therefore affects only one
+        round, and does not slow the cluster's clock permanently.
 
         ``walls_of_other_voters_ns`` are the other voters' wall clocks. If some are unknown, pass the total number of
         voters, including this one, as ``voters``.
         """
         reading = self._clock.monotonic_ns()
         now = self._now_at(reading)
-        # Discard the time by which `now` fell behind because this process was stopped or no quorum answered.
+        # `now` may have fallen behind, because this process was stopped or no quorum answered. Do not make up that
+        # time.
         self._lead_now -= max(0, self._anchor_now + reading - self._anchor_monotonic - now)
         elapsed = reading - self._lead_monotonic + median([0, *leads_of_other_voters_ns])
         allowed = self._lead_now + elapsed * 101 // 100
@@ -150,8 +154,8 @@ class ClusterClock:
 
         ``seen_now_ns`` is the latest time that the reading client has seen.
         """
-        # A follower uses the last time that the leader sent. After ``read_index``, that time is no older than the
-        # request.
+        # A follower uses the last cluster time that the leader sent. After a ``read_index``, that time is at least as
+        # recent as the read request.
         now_ns = self.stamp()[0] if is_leading else self._greatest_now
         # A new leader's clock may be slightly behind the time that the previous leader gave to readers.
         return seen_now_ns if now_ns < seen_now_ns < now_ns + MAX_LEAD_NS else now_ns
@@ -159,8 +163,8 @@ class ClusterClock:
     def set_wall_back(self, wall_ns: int) -> int | None:
         """Set the cluster's wall clock back if the clocks of a majority of the voters are far behind it.
 
-        ``wall_ns`` is its current value. Return the new value, which is used from now on, or None if no correction is
-        needed.
+        ``wall_ns`` is the current time on the cluster's wall clock. Return the corrected time, which is used from now
+        on, or None if no correction is needed.
         """
         # Require a majority of all voters, not only of those that replied. One wrong clock and one silent voter must
         # not be enough.
@@ -177,8 +181,8 @@ class ClusterClock:
     def until_now_ns(self, deadline_ns: int) -> int | None:
         """Return the local time remaining until the cluster time reaches ``deadline_ns``.
 
-        Return None if the deadline cannot be reached until a quorum answers another heartbeat round. The cluster time
-        stops without such answers, so a caller that slept for the remaining time would repeatedly wake too early.
+        The cluster time stops advancing when no quorum answers heartbeats. If the deadline cannot be reached without
+        more answers, return None, because a caller that slept for the remaining time would repeatedly wake too early.
         """
         if deadline_ns <= self._greatest_now:
             return 0

@@ -1,11 +1,12 @@
 """Combines the heartbeats of a node's idle namespaces into one message for each peer (docs/internals/idle.md).
 
-Idle (*quiescent*) replicas stop their own timers and share the node's ``Coalescer``, so the node wakes once for all of
-them. Each time its timer fires (a *beat*), it collects a ``BriefHeartbeat`` from each idle leader and sends them
-together. The peer's coalescer passes each one to the right replica, and sends the replies together.
+Idle (*quiescent*) replicas stop their own timers and share the timer of the node's ``Coalescer``, so the node wakes
+once for all of them. Each firing of the shared timer is a *beat*. At each beat, the coalescer collects a
+``BriefHeartbeat`` from each idle leader and sends one batch to each peer. The peer's coalescer passes each heartbeat to
+the right replica, and sends the replies back as one batch.
 
-These messages use the connection of one of the namespaces, so transports need no special support. Older releases ignore
-them, and get ordinary heartbeats instead.
+Each batch travels over the connection of one of its namespaces, so transports need no special support. Older tauraft
+versions ignore these batches, so peers that run them get ordinary heartbeats instead.
 
 ``quiescence`` decides whether a replica is idle, and handles its heartbeats.
 """
@@ -26,13 +27,14 @@ from tauraft.replica.clock import Clock
 from tauraft.replica.pacer import IDLE_PACE, Pacer, Timing
 from tauraft.transport.transport import Channel
 
-AT_ONCE: Final = 128  # replicas that are served before other tasks run; this takes a few milliseconds
-LISTENS_FOR_BEATS: Final = 3  # a peer counts as listening for this many beats after its last reply
-REFUSED: Final = -1  # in place of ``BriefReply.boot``
+AT_ONCE: Final = 128  # how many replicas are served before other tasks may run; this takes a few milliseconds
+# A peer is assumed to support coalesced heartbeats for this many beats after its last reply.
+LISTENS_FOR_BEATS: Final = 3
+REFUSED: Final = -1  # the value of ``BriefReply.boot`` that refuses a coalesced heartbeat
 
 
 class BriefHeartbeat(NamedTuple):
-    """The heartbeat of an idle leader: it still leads in ``term``, and its committed log ends at ``last_index``."""
+    """An idle leader's heartbeat, which says that it still leads in ``term`` and has committed up to ``last_index``."""
 
     namespace: str
     cluster_id: bytes
@@ -81,7 +83,7 @@ class Coalescer:
 
     @contextmanager
     def serving(self, replica: CoalescedReplica) -> Iterator[None]:
-        """Route the coalesced heartbeats and replies of its namespace to ``replica`` until the block exits."""
+        """Route coalesced heartbeats and replies for ``replica``'s namespace to ``replica``, until the block exits."""
         self._replicas[replica.namespace] = replica
         try:
             yield
@@ -100,13 +102,17 @@ class Coalescer:
     def keep_time_for(self, replica: CoalescedReplica) -> None:
         """Drive an idle replica from the shared timer, by calling ``replica.beat`` whenever its next tick is due.
 
-        This continues until the replica stops being idle. Its next tick must not be due before the shared timer fires.
+        This continues until the replica stops being idle. The caller must ensure that the replica's next tick is not
+        due before the shared timer next fires.
         """
         self._quiescent[replica.namespace] = replica
         self._is_needed.set()
 
     def probe(self, peer_id: str, channel: Channel, now_ns: int) -> bool:
-        """Return whether the peer recently answered coalesced heartbeats. If not, send an empty batch to test it."""
+        """Return whether the peer recently answered coalesced heartbeats.
+
+        If it did not, send it an empty batch to find out whether it supports them.
+        """
         if now_ns < self._listens_until_ns.get(peer_id, 0):
             return True
         if now_ns >= self._next_probe_ns.get(peer_id, 0):
@@ -143,14 +149,16 @@ class Coalescer:
             if not pacer.is_quiescent:
                 del self._quiescent[namespace]
         for peer_id, heartbeats in frames.items():
-            # The channels take turns, so that one broken replica of the peer loses no more than single frames.
+            # Rotate through the namespaces' channels. If one replica on the peer is broken, only the batches that are
+            # sent over its channel are lost.
             carrier = heartbeats[now_ns // self.interval_ns % len(heartbeats)].namespace
             self._replicas[carrier].channel.send(peer_id, wire.pack(wire.HEARTBEATS, heartbeats))
 
     def take_frame(self, sender: str, frame: bytes, channel: Channel) -> None:
         """Handle a batch of coalesced heartbeats or replies from ``channel``. Raise ``WireError`` if it is malformed.
 
-        The channel only proves that the sender belongs to one namespace, so each replica checks its membership again.
+        Arrival on ``channel`` proves only that the sender belongs to that channel's namespace. Each replica in the
+        batch therefore checks for itself that the sender is a member of its cluster.
         """
         now_ns, replicas = self._clock.monotonic_ns(), self._replicas
         if frame[0] == wire.HEARTBEATS:

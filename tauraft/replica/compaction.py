@@ -29,12 +29,13 @@ from tauraft.transport.transport import Channel
 
 APPLIED_POLL_S: Final = 0.05
 FULL_PAUSE_S: Final = 10.0
-COMMAND_BYTES: Final = 8 << 10  # this many bytes take as long to apply as one command
+COMMAND_BYTES: Final = 8 << 10  # applying this many bytes takes as long as applying one command
 CHANGES_A_COMMAND: Final = 2  # this many changed rows take as long to apply as one command
-# Writing or loading this many rows of a snapshot takes as long as applying one command. With a snapshot at that rate,
-# the replay at a start takes no longer than the load.
+# Writing or loading this many rows of a snapshot takes as long as applying one command. Snapshots are spaced by this
+# ratio, so that at startup, replaying the log takes no longer than loading the snapshot.
 ROWS_A_COMMAND: Final = 10
-QUICK_REPLAY: Final = 50_000  # this many commands take two seconds, so each row of a smaller state counts as a command
+# Replaying this many commands takes two seconds. Up to this many rows, each row of the state counts as one command.
+QUICK_REPLAY: Final = 50_000
 SMALL_SNAPSHOT_COST: Final = 10_000
 FEW_COMMANDS: Final = 5_000
 LAST_PART: Final = 10  # on shutdown, the snapshot threshold is divided by this number
@@ -51,7 +52,7 @@ class _Applied:
     revision: int
     size_bytes: int
     changed_rows: int
-    snapshot_cost: int  # of writing and reading a snapshot of the state, as a number of commands
+    snapshot_cost: int  # the cost of writing and reading a snapshot, measured in commands
 
     @classmethod
     def by(cls, machine: Machine) -> _Applied:
@@ -69,8 +70,8 @@ class _Applied:
     def commands_since(self, machine: Machine) -> int:
         """Estimate the work that ``machine`` has applied since these counters were recorded, as a number of commands.
 
-        Each entry counts as one extra command, because an entry may contain none. Commands that change many rows
-        count by their rows.
+        One command is added for each log entry, because even an empty entry takes time to apply. Commands that change
+        many rows are counted by the number of rows.
         """
         entries = machine.applied_index - self.index
         commands = max(
@@ -105,7 +106,7 @@ class Compaction:
         self._retention = LogRetention(log.store.first_index - 1, log.snapshot.index)
         self.wrote = self._retention.wrote
         self._wanted = trio.Event()
-        self._tried = trio.Event()  # set, and replaced, after each attempt
+        self._tried = trio.Event()  # set after each snapshot attempt, and then replaced by a new event
         self._taking = trio.Lock()
         self._newest = _Applied.by(machine)
         # Entries that an earlier process wrote after the snapshot were not counted, and there may be many.
@@ -121,7 +122,8 @@ class Compaction:
             except StorageFull as full:
                 _log.warning("could not take a snapshot, and will retry: %s", full)
                 pause_s = FULL_PAUSE_S
-            # Set again by the next entry if a snapshot is still due, and by any waiting caller.
+            # The event is set again by the next entry if a snapshot is still due, or by a caller that waits for a
+            # snapshot.
             self._wanted = trio.Event()
             tried, self._tried = self._tried, trio.Event()
             tried.set()
@@ -139,7 +141,8 @@ class Compaction:
                 meta = await self._snapshots.take(machine, lambda: machine.generation == generation)
             except SnapshotNotFound:
                 return machine.applied_index  # a newer snapshot from the leader has replaced the state in the meantime
-            # SQL history that a crash loses is rebuilt from the log, so flush the history before compacting the log.
+            # After a crash, unwritten SQL history is rebuilt from the log. Flush the history before the log is
+            # compacted.
             await self._recorder.flush(durable=True)
             if machine.generation == generation:
                 before, self._newest = self._newest, begun
@@ -153,7 +156,7 @@ class Compaction:
         background.
         """
         with trio.move_on_after(timeout_s):
-            while self._machine.applied_index < index:  # until then, no snapshot could include the entry
+            while self._machine.applied_index < index:  # a snapshot cannot include the entry before it is applied
                 await trio.sleep(APPLIED_POLL_S)
             while self._log.snapshot.index < index:
                 tried = self._tried
@@ -169,8 +172,8 @@ class Compaction:
         newest = self._newest
         if newest.generation != self._machine.generation:
             newest = self._newest_applied()
-        # Snapshots are taken less often for a large state, and sooner for a small one, so that they never cost more
-        # than the commands between them.
+        # A large state gets fewer snapshots, and a small state gets more. A snapshot then never costs more than the
+        # commands that were applied since the previous snapshot.
         most = self.snapshot_commands + max(0, newest.snapshot_cost - SMALL_SNAPSHOT_COST)
         if newest.commands_since(self._machine) >= min(most, FEW_COMMANDS + newest.snapshot_cost):
             self._wanted.set()
@@ -193,8 +196,8 @@ class Compaction:
     def is_log_long(self) -> bool:
         """Return whether the log after the newest snapshot is long enough that another snapshot is due.
 
-        This is for a replica that does not apply entries, and so cannot count their commands. It counts entries and
-        bytes instead, which bounds the log's size on disk.
+        A replica that has stopped applying entries uses this check, because it cannot count their commands. The check
+        counts entries and bytes instead, which limits the log's size on disk.
         """
         entries = self._log.last_index() - self._log.snapshot.index
         size = entries + self._retention.bytes_since_snapshot // COMMAND_BYTES
@@ -234,9 +237,10 @@ class Compaction:
     def ask_leader(self, *, above: Index, is_urgent: bool = False) -> None:
         """Ask the leader to offer its newest snapshot, if that snapshot's index is greater than ``above``.
 
-        With ``is_urgent``, the leader takes a new snapshot if its newest one is too old. No request is sent while a
-        snapshot is being received. A newer snapshot would restart the transfer, which over a slow link would then never
-        finish (SAFETY 47).
+        With ``is_urgent``, the leader takes a new snapshot if its newest one is too old.
+
+        No request is sent while a snapshot is being received. An offer of a newer snapshot would restart the transfer,
+        so over a slow link no transfer would ever finish (SAFETY 47).
         """
         raft = self._raft
         leader = raft.leader

@@ -1,7 +1,7 @@
 """Measures how long this replica's log writes take, and defines when one disk is much slower than another.
 
-The replica reports each write, which includes its sync. The result is one number, ``sync_ns``, which members exchange
-and compare. This module decides nothing else.
+The replica reports the duration of each log write, including its sync to disk. This module condenses the durations into
+one number, ``sync_ns``, which the members exchange and compare. Other modules decide what to do about a slow disk.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from tauraft.limits import SECOND_NS
 from tauraft.replica.durations import Durations
 
-SLOW_SYNC_NS: Final = SECOND_NS // 10  # a faster disk is never called slow, however fast the others are
+SLOW_SYNC_NS: Final = SECOND_NS // 10  # a disk that syncs faster than this is never considered slow
 SLOWER_FACTOR: Final = 5
 RECENT_WRITES: Final = 16
 RECENT_NS: Final = 60 * SECOND_NS  # an older write says nothing about the disk's present speed
@@ -21,9 +21,10 @@ FEWEST_WRITES: Final = 4  # with fewer recent writes, the speed is unknown
 
 
 def is_much_slower(sync_ns: int, other_ns: int) -> bool:
-    """Return whether a disk that takes ``sync_ns`` per write is slow, and much slower than one with ``other_ns``.
+    """Return whether a disk is both slow and much slower than another disk.
 
-    The result is False if either time is unknown (0).
+    ``sync_ns`` and ``other_ns`` are the times that the two disks take per write. The result is False if either time is
+    unknown (0).
     """
     return other_ns > 0 and sync_ns >= max(SLOW_SYNC_NS, SLOWER_FACTOR * other_ns)
 
@@ -34,7 +35,7 @@ class DiskSpeed:
     def __init__(self) -> None:
         self.histogram = Durations(shortest=16, longest=31)  # all writes, from 0.1 ms to 2 s
         self.last_slow_ns: int | None = None  # when the last write that took ``SLOW_SYNC_NS`` or longer ended
-        self._recent: deque[tuple[int, int]] = deque(maxlen=RECENT_WRITES)  # the end and duration of each
+        self._recent: deque[tuple[int, int]] = deque(maxlen=RECENT_WRITES)  # (end time, duration) of each write
 
     def wrote(self, began_ns: int, ended_ns: int) -> None:
         duration_ns = ended_ns - began_ns
@@ -44,7 +45,7 @@ class DiskSpeed:
             self.last_slow_ns = ended_ns
 
     def sync_ns(self, now_ns: int) -> int:
-        """Return the mean duration of the recent writes without the slowest ones, or 0 if there were too few.
+        """Return the mean duration of the recent writes, ignoring the slowest ones. Return 0 if there were too few.
 
         Unlike a median, the mean also reveals a disk that stalls on every third or fourth write.
         """

@@ -3,19 +3,19 @@
 - ``Watch`` runs on the leader for one term. It checks that each member still has the same disk and a single process
   (SAFETY 14).
 - ``LeaderClones`` runs on a follower. It notices when two processes with copies of one disk both act as its leader.
-- ``DiskTrust`` runs on every replica. It tracks members with a new disk, a suspect end of the local log (SAFETY 23),
-  and the warnings for operators.
+- ``DiskTrust`` runs on every replica. It tracks which members have a new disk, whether the local log may have lost its
+  last entries (SAFETY 23), and the warnings for operators.
 
-A finding of ``Watch`` takes a member out of service permanently. It must therefore rest on an order of events that
-cannot be produced by a restart, or by delayed, duplicated or reordered messages. One fact is certain: a member that
-answers a heartbeat round was alive after that round began.
+When ``Watch`` detects a restored or cloned disk, the member is taken out of service permanently. False alarms are
+therefore not acceptable: a restart, or delayed, duplicated or reordered messages, must never trigger a detection. Both
+checks below rely on one certain fact: a member that answers a heartbeat round was alive after that round began.
 
-- *Restored backup*: the member had acknowledged an entry when a round began, but its reply to that round shows a log
-  that ends before the entry. If the member itself reports that it may have lost the end of its log, its progress is
-  reset instead.
-- *Cloned disk*: the leader hears from one process, then a second process answers a later round, and then the first
-  answers a round that is later still. Processes that share one disk run one after the other, but these two ran
-  concurrently.
+- *Restored backup*: a member acknowledged an entry before a round began, but its reply to that round shows that its log
+  lacks the entry. (If the member itself reports that it may have lost the end of its log, the leader only resets the
+  member's replication progress.)
+- *Cloned disk*: process A answers a round for a member, process B answers a later round for the same member, and then A
+  answers a still later round. A and B therefore ran at the same time. That is impossible with a single data directory,
+  which only one process can use at a time.
 
 This module does no I/O apart from logging. The replica passes in what it receives, and acts on the findings.
 """
@@ -32,7 +32,8 @@ from tauraft.logs import get_logger
 from tauraft.records import dataclass
 from tauraft.replica.heartbeats import REMEMBERED_ROUNDS, MemberSays
 
-# Move only the namespace's folder. The data directory holds the peer id, by which the new member replaces the old one.
+# The advice is to move only the namespace's folder. The rest of the data directory holds the peer id, which the new
+# member needs in order to replace the old member.
 MOVE_AWAY: Final = (
     "Move the namespace's folder out of the node's data directory and restart the node; it then joins as a new "
     "member that replaces the old one"
@@ -102,9 +103,9 @@ class Watch:
         return self._answered.get(member, 0)
 
     def _has_come_back(self, member: Member, says: MemberSays) -> bool:
-        """Return whether a reply comes from a process of ``member`` that another process had already replaced.
+        """Return whether a reply comes from an earlier process of ``member``, after a newer process has answered.
 
-        That proves that two processes run on copies of the member's disk.
+        Such a reply proves that two processes are running on copies of the member's disk.
         """
         present = self._present.setdefault(member, _Process(says.boot, self._round))
         if says.boot == present.boot or says.round <= present.heard_in:
@@ -120,9 +121,9 @@ class Watch:
 class LeaderClones:
     """Detects, on a follower, that two processes act as its leader because the leader's disk was cloned.
 
-    A leader does not request votes, and a restarted process does not lead in its old term. Vote requests that alternate
-    with heartbeats therefore suggest two processes. This is not proof, because messages may be reordered, so it only
-    causes a warning.
+    A process that leads a term never requests votes, and a restarted process never leads in its old term. If heartbeats
+    and vote requests from the same member keep alternating, they probably come from two processes. Reordered messages
+    could have the same effect, so this only causes a warning.
     """
 
     def __init__(self) -> None:
@@ -136,7 +137,8 @@ class LeaderClones:
     def leads(self, term: int) -> bool:
         """Record a heartbeat from the leader, and return whether the leader appears to be cloned.
 
-        It does if its heartbeats have alternated with vote requests ``SUSPICIOUS_CHANGES`` times in this term.
+        The leader appears to be cloned if its heartbeats have alternated with vote requests ``SUSPICIOUS_CHANGES``
+        times in this term.
         """
         if term != self._term:
             self._term, self._has_asked, self._turns = term, False, 0
@@ -164,8 +166,8 @@ class DiskTrust:
         self._incarnations: dict[str, int] = {}
         self._told_ns: dict[str, int] = {}
         self._leader_clones = LeaderClones()
-        self._copied, self._copy_seen_ns = "", 0  # the leader whose disk seems to be copied; when that was last seen
-        self._leader_had: tuple[Term, Index] = (0, 0)  # the end of the leader's log, as last heard
+        self._copied, self._copy_seen_ns = "", 0  # the leader that seems to be cloned, and when that was last seen
+        self._leader_had: tuple[Term, Index] = (0, 0)  # the term and last log index that the leader last reported
         self.membership_applied(membership)
 
     def membership_applied(self, membership: Membership) -> None:
@@ -174,14 +176,14 @@ class DiskTrust:
     # Members whose disk was replaced.
 
     def is_another_disk(self, member: Member) -> bool:
-        """Return whether ``member`` has a new disk: its peer id is in the membership with another incarnation."""
+        """Return whether ``member`` has a new disk, which shows as a known peer id with a different incarnation."""
         return self._incarnations.get(member.peer_id, 0) not in (0, member.incarnation)
 
     def mismatch_to_tell(self, sender: Member, now_ns: int) -> int | None:
-        """Return the incarnation to report to ``sender``, whose incarnation differs from the membership's (SAFETY 14).
+        """Return the incarnation to put in a mismatch report to ``sender``, or None if no report should be sent.
 
-        The result is the incarnation that the membership records for that peer, or 0 if it records none. Return None if
-        a mismatch was already reported to that peer within the last second.
+        Call this when the sender's incarnation differs from the one in the membership (SAFETY 14). The result is the
+        incarnation in the membership, or 0 if the peer is not a member. Each peer gets at most one report per second.
         """
         if now_ns - self._told_ns.get(sender.peer_id, -SECOND_NS) < SECOND_NS:
             return None
@@ -216,7 +218,8 @@ class DiskTrust:
             _log.error("%s", text)
         self.warnings[peer_id] = text
 
-    # A clone of the leader's disk. The leader checks its members' disks, and its followers check the leader's.
+    # Detecting a clone of the leader's disk. The leader checks the other members' disks, so its followers must check
+    # the leader's.
 
     def heard(self, message: Message, leader: Member | None, now_ns: int) -> None:
         if self._copied and now_ns - self._copy_seen_ns > FORGET_COPY_NS:
@@ -235,7 +238,7 @@ class DiskTrust:
             )
             self._copied, self._copy_seen_ns = peer_id, now_ns
 
-    # This replica's own log, when it may have lost its last entries.
+    # Recovering after this replica's own log may have lost its last entries.
 
     def leader_has(self, term: Term, last_index: Index) -> None:
         """Record the last index of the leader's log, from a heartbeat.

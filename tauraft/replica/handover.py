@@ -1,10 +1,11 @@
 """Decides when a leader with a slow disk transfers leadership, and to whom (docs/internals/slow-disks.md).
 
-A leader applies an entry only after its own sync, and answers nothing during a sync. Its disk therefore limits the
-whole cluster, whereas a slow follower is simply left out of the majority.
+A leader applies an entry only after it has synced the entry to its own disk, and it answers nothing during a sync. A
+slow disk on the leader therefore slows the whole cluster. A slow follower does not, because the other members form a
+majority without it.
 
-``SlowLeaderPolicy`` is the decision, and does no I/O. It receives this replica's ``DiskSpeed`` and what the other voters
-have reported. ``Handover`` collects those from a replica, starts the transfer and logs the warnings.
+``SlowLeaderPolicy`` makes the decision and does no I/O. Its inputs are this replica's ``DiskSpeed`` and the other
+voters' reports. ``Handover`` collects these inputs from a replica, starts the transfer and logs the warnings.
 """
 
 from __future__ import annotations
@@ -25,9 +26,11 @@ if TYPE_CHECKING:
 
 _log = get_logger("tauraft.node")
 PERSISTENT_NS: Final = 5 * SECOND_NS  # how long the leader's disk must stay much slower than another voter's
-QUARANTINE_NS: Final = 3_600 * SECOND_NS  # a member that was a slow leader is no successor for this long
-PROOF_NS: Final = 10 * SECOND_NS  # leading this long without a slow write shows that leading does not slow the disk
-RETRY_NS: Final = 10 * SECOND_NS  # after a failed transfer; it doubles each time, because a transfer pauses writes
+QUARANTINE_NS: Final = 3_600 * SECOND_NS  # a former slow leader is not chosen as a successor for this long
+# If a leader has no slow write for this long, the load of leading is not what slows its disk.
+PROOF_NS: Final = 10 * SECOND_NS
+# The delay after a failed transfer; it doubles each time, because a transfer pauses writes.
+RETRY_NS: Final = 10 * SECOND_NS
 MAX_RETRY_NS: Final = 600 * SECOND_NS
 REVIEW_NS: Final = SECOND_NS // 2
 FRESH_NS: Final = 10 * SECOND_NS  # an older report is ignored
@@ -75,12 +78,13 @@ class SlowLeaderPolicy:
         self._retry_at_ns = now_ns
 
     def is_disk_slow(self, now_ns: int) -> bool:
-        """Record the leader's current disk speed, and return whether it is slow enough that ``decide`` must be called.
+        """Record the leader's disk speed, and return whether the disk is so slow that ``decide`` must be called.
 
         Call this regularly.
         """
         last_slow_ns = self._disk.last_slow_ns
-        # An idle leader does not call this, so first account for the time before the newest slow write.
+        # An idle leader does not call this method, so a long calm period may have passed unnoticed. Check for one
+        # before recording the newest slow write.
         if now_ns - self._calm_since_ns >= PROOF_NS:
             self._may_be_slow_from_leading = False
         self._calm_since_ns = max(self._calm_since_ns, last_slow_ns or 0)
@@ -90,7 +94,10 @@ class SlowLeaderPolicy:
         return True
 
     def decide(self, others: Sequence[Voter], now_ns: int) -> Decision | None:
-        """Decide whether to transfer leadership. Return None unless the leader's disk is persistently much slower."""
+        """Decide whether to transfer leadership.
+
+        Return None unless the leader's disk has been much slower than another voter's for ``PERSISTENT_NS``.
+        """
         own_ns = self._disk.sync_ns(now_ns)
         faster = [voter for voter in others if is_much_slower(own_ns, voter.sync_ns)]
         if not faster:
@@ -98,7 +105,8 @@ class SlowLeaderPolicy:
             return None
         if self._slower_since_ns is None:
             self._slower_since_ns = now_ns
-        # Measure up to the last slow write and not up to now. With few writes, the mean remembers a short stall for long.
+        # Measure up to the last slow write, not up to now. If writes are rare, a short stall keeps the mean high for a
+        # long time.
         if (self._disk.last_slow_ns or 0) - self._slower_since_ns < PERSISTENT_NS:
             return None
         ready = [voter for voter in faster if voter.is_ready]

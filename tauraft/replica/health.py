@@ -1,8 +1,8 @@
-"""Defines a member's health, which depends on the progress that it makes and not only on being connected.
+"""Defines a member's health, which depends on whether it makes progress, and not only on whether it is connected.
 
-Readiness, the status, metrics, the console and membership decisions all read this model, through
-``Replica.health.members()`` and ``Replica.health.own()``. This module has only the values and the pure functions on
-them. ``health_monitor`` collects the evidence. docs/monitoring.md describes the states for operators, and
+Readiness checks, the status, metrics, the console and membership decisions all use this definition. They read it
+through ``Replica.health.members()`` and ``Replica.health.own()``. This module has only the values and pure functions,
+and ``health_monitor`` collects the evidence. docs/monitoring.md describes the states for operators, and
 docs/internals/health.md explains the design.
 """
 
@@ -34,9 +34,10 @@ class ObservedHealth:
     """The health of one member, as one replica knows it.
 
     Attributes:
-        reason: The rest of a sentence that begins with the member's name. It is empty for a healthy member.
+        reason: Why the member is unhealthy, as a phrase to follow its name, such as "is catching up". It is empty for a
+            healthy member.
         counts_for_quorum: The member stores new entries promptly, so writes can depend on it without stalling. This is
-            also set for a learner that does so.
+            also True for a learner that stores entries promptly.
         is_ready: The member has also applied the log, so it can serve clients and take over as the leader.
         is_progressing: The member is up to date or is advancing. This distinguishes a slow member from a dead one.
         lag_bytes: The approximate size of the entries and the snapshot that the member has yet to store or apply.
@@ -94,10 +95,10 @@ NOT_HEARD_YET: Final = ObservedHealth(
 )
 NO_LEADER: Final = ObservedHealth(HealthState.UNKNOWN, "cannot be assessed, because no leader is known")
 STALE: Final = ObservedHealth(HealthState.UNKNOWN, "cannot be assessed, because the leader's messages are late")
-# A leader of release 0.3.0 or earlier does not share what it knows, so a connection is the only evidence.
+# A leader that runs tauraft 0.3.0 or earlier does not share the members' health, so a connection is the only evidence.
 ONLY_CONNECTED: Final = ObservedHealth(
     HealthState.UNKNOWN,
-    "is connected; the leader runs an earlier release, which reports no more",
+    "is connected; the leader runs an older tauraft version, which reports no details",
     counts_for_quorum=True,
     is_ready=True,
     is_progressing=True,
@@ -107,9 +108,11 @@ ONLY_CONNECTED: Final = ObservedHealth(
 def spare_voters(membership: Membership, health: Mapping[Member, ObservedHealth]) -> int:
     """Return how many more voters can fail while writes still work. The result is negative if writes fail already.
 
-    A majority must store entries promptly, and one voter must be ready to lead. A voter that lacks a plugin helps to
-    commit, but it can block an election: it never leads, and refuses its vote to a candidate with a shorter log. Such a
-    voter therefore does not raise the result. A member that is not in ``health`` counts as failed.
+    Writes need a majority of the voters to store entries promptly, and at least one voter that is ready to lead. A
+    member that is not in ``health`` counts as failed.
+
+    A voter that lacks a plugin does not raise the result. It helps to commit entries, but it can block an election: it
+    never leads, and it refuses its vote to any candidate with a shorter log.
     """
 
     def spare(voters: frozenset[Member]) -> int:

@@ -1,7 +1,7 @@
 """Encodes the two frames with which members share their health: a follower's ``Report`` and the leader's ``View``.
 
-Releases up to 0.3.0 ignore both kinds of frame. Decoding ignores fields beyond the known ones, so a later release can
-add fields at the end.
+tauraft 0.3.0 and earlier ignore both kinds of frame. The decoder ignores any fields after the known ones, so a later
+tauraft version can add fields at the end.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ class Report:
     """A member's report of its own health, which the leader answers with a ``View`` of all members.
 
     ``boot`` identifies the member's process, and ``sent_ns`` is a time on that process's clock. ``term`` and
-    ``version`` identify the newest view that the member has. See the module ``handover`` for ``was_slow_leader``.
+    ``version`` identify the newest view that the member has. ``was_slow_leader`` says whether the member recently led
+    with a slow disk (see ``handover``).
     """
 
     incarnation: int
@@ -51,9 +52,11 @@ class Report:
 class View:
     """The health of all members, as the leader sends it to a follower.
 
-    ``version`` increases within a term whenever a member's condition changes, but not for changes in lag or timing
-    alone. This view answers the follower's ``Report`` that has the same ``boot`` and was sent at ``answers_ns``. If
-    ``wants_report`` is set, the leader resends the view until the follower confirms it with a report.
+    Within a term, ``version`` increases whenever a member's health state changes. A change in lag or timing alone does
+    not increase it.
+
+    ``boot`` and ``answers_ns`` identify the follower's ``Report`` that this view answers, by its process and its
+    sending time. If ``wants_report`` is set, the leader resends the view until the follower confirms it with a report.
     """
 
     term: Term
@@ -88,7 +91,8 @@ def _plain(health: ObservedHealth) -> list[Any]:
 
 def _health(values: list[Any]) -> ObservedHealth:
     state, *rest = _leading(values, str, str, bool, bool, bool, int, float, int, float)
-    return ObservedHealth(_STATES.get(state, HealthState.UNKNOWN), *rest)  # a later release may have more states
+    # A later tauraft version may have more states.
+    return ObservedHealth(_STATES.get(state, HealthState.UNKNOWN), *rest)
 
 
 def _leading(values: Any, *types: type) -> list[Any]:

@@ -1,12 +1,13 @@
-"""Keeps one replica's knowledge of its own health and of the other members' (``Replica.health``).
+"""Tracks what one replica knows about its own health and the health of the other members (``Replica.health``).
 
 Each replica checks its own disk, its plugins and its progress in applying the log. The leader assesses the others
 (``health_of_cluster``). A follower sends the leader a ``Report`` and gets the leader's ``View`` in return. The follower
-reports when its own condition or the leader changes, and once a second while commands arrive, so an idle cluster
-exchanges nothing.
+reports when its own health changes, when the leader changes, and once a second while commands arrive. An idle cluster
+therefore exchanges no health messages.
 
-The exchange also shows a follower whether its knowledge is current. On a congested link, heartbeats queue behind
-entries and still arrive regularly, but they describe the past. A report that stays unanswered reveals this.
+Reports also let a follower detect that its information is out of date. On a congested link, heartbeats are queued
+behind log entries. They still arrive at regular intervals, so the follower cannot see that they are old. It can see,
+however, that its own report gets no timely answer.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from tauraft.transport.transport import Channel
 if TYPE_CHECKING:
     from tauraft.replica.replica import Replica
 
-MAX_UNANSWERED: Final = 16  # reports whose times are remembered
-REPORTS_TO_OLD_LEADER: Final = 3  # a leader that has announced an earlier release is asked only this often
+MAX_UNANSWERED: Final = 16  # how many unanswered reports have their sending time remembered
+REPORTS_TO_OLD_LEADER: Final = 3  # the most reports that are sent to a leader that announces an older version
 
 
 class HealthMonitor:
@@ -44,21 +45,22 @@ class HealthMonitor:
         self._replica, self._raft, self._log, self._boot, self._channel = replica, replica.raft, log, boot, channel
         self._timeline = Timeline()
         self._applied = LagTracker(self._timeline, self.limits, now_ns)
-        self._condition = health.CATCHING_UP  # from this replica's own evidence, without numbers
+        self._condition = health.CATCHING_UP  # this replica's assessment of itself, without lag or timing
         self._state_since_ns = now_ns
         self._is_disk_full = self._is_disk_slow = False
         self._cluster: ClusterHealth | None = None  # while this replica leads
-        self._settled_at: Index | None = None  # the last index, if all was quiet and applied at the last assessment
+        # The last log index, if the last assessment found the replica idle and fully caught up; otherwise None.
+        self._settled_at: Index | None = None
 
         # The state of a follower.
-        self._heard_ns: int | None = None  # the last heartbeat, or the last update as the leader
+        self._heard_ns: int | None = None  # when the last heartbeat arrived or, on the leader, when ``update`` last ran
         self._followed: tuple[Member, Term] | None = None
         self._view: View | None = None
         self._view_ns = now_ns
         self._is_confirmed = False  # a leader has seen this replica catch up, and has not seen it fall behind since
         self._unanswered_ns: deque[int] = deque(maxlen=MAX_UNANSWERED)
-        self._must_report = False  # at once
-        self._is_report_wanted = False  # at the next regular occasion
+        self._must_report = False  # a report must be sent at once
+        self._is_report_wanted = False  # a report should be sent at the next regular interval
         self._reported_ns = now_ns
 
     # Results.
@@ -79,7 +81,8 @@ class HealthMonitor:
     def failures_tolerated(self) -> int:
         """Return how many more voters can fail while writes still work, or 0 if writes fail already."""
         replica = self._replica
-        # A voter that only the leader can reach is of no use to this replica once the leader has failed.
+        # Count a voter only if this replica can reach it. A voter that only the leader can reach does not help this
+        # replica after the leader has failed.
         usable = {
             member: found
             for member, found in self.members().items()
@@ -102,7 +105,9 @@ class HealthMonitor:
         return self._cluster is not None and self._cluster.is_stable(member, now_ns)
 
     def last_heard_ns(self, member: Member) -> int:
-        """Return when this leader last heard from ``member``, or when it started waiting if it never did.
+        """Return when this leader last heard from ``member``.
+
+        For a silent member, return when the leader began to wait.
 
         Call ``members`` first, to update this time.
         """
@@ -141,7 +146,8 @@ class HealthMonitor:
             return self._doubted(doubt, own, now_ns)
         if own.is_ready and self._is_confirmed:
             return own
-        # Only the leader knows how much has not arrived here yet. Even a late view is better evidence than none.
+        # Only the leader knows how much of the log this replica has not received yet, so use the leader's view even if
+        # it is old.
         if seen is None or seen.is_ready:
             return replace(health.CATCHING_UP, sync_ns=own.sync_ns) if own.is_ready else own
         seen = self._aged(seen, now_ns)
@@ -150,8 +156,8 @@ class HealthMonitor:
     def _doubted(self, doubt: ObservedHealth, own: ObservedHealth, now_ns: int) -> ObservedHealth:
         """Return the health to report for a follower that has lost contact with its leader.
 
-        The state comes from ``doubt``, and the lag and disk timing from ``own``. The reported lag is at least the time
-        without contact.
+        The result combines the health state of ``doubt`` with the lag and disk timing of ``own``. Its lag is at least
+        the time since the last contact with the leader.
         """
         since_s = self._out_of_touch_ns(now_ns) / SECOND_NS
         return replace(
@@ -173,7 +179,7 @@ class HealthMonitor:
         return replace(seen, lag_s=lag_s, since_s=seen.since_s + age_s)
 
     def _doubt(self, now_ns: int) -> ObservedHealth | None:
-        """Return the reason why this follower has no current health information from the leader, or None if it has."""
+        """Return why this follower lacks current health information from the leader, or None if it is current."""
         leader = self._raft.leader
         if leader is None:
             return health.NO_LEADER
@@ -215,7 +221,9 @@ class HealthMonitor:
             self._applied.restart(last_index, now_ns)
             self._is_confirmed, self._must_report, self.is_due = False, True, True
             if self._is_leader_old():
-                self._unanswered_ns.clear()  # ask again, because it may be our release with ``max_level`` set
+                # Keep sending reports. The leader may support them after all, and only look old because it has
+                # ``max_level`` set.
+                self._unanswered_ns.clear()
         if last_index != self._settled_at:
             self._settled_at = None
         self._heard_ns = now_ns
@@ -262,20 +270,23 @@ class HealthMonitor:
             return  # the leader has no report from this process yet, so the view may be older than the process
         while self._unanswered_ns and self._unanswered_ns[0] <= view.answers_ns:
             self._unanswered_ns.popleft()
-        # Only a new version is confirmed at once. Otherwise a report and its answer could trigger each other forever.
+        # Confirm a view at once only if its version is new. Otherwise reports and views could trigger each other
+        # forever.
         self._must_report |= self._view is None or view.version != self._view.version
         self._view, self._view_ns = view, now_ns
         seen = view.members.get(self._replica.me, health.NOT_HEARD_YET)
         if seen.is_ready:
             self._is_confirmed = True
         elif not seen.is_progressing or seen.lag_s * SECOND_NS > self.limits.behind_ns:
-            # A new leader begins by finding every member catching up, which alone must not make them all unready.
+            # Only a stalled or lagging replica loses its confirmation. A new leader initially sees every member as
+            # catching up, and that alone must not make them all unready.
             self._is_confirmed = False
 
     def cannot_write(self, now_ns: int) -> None:
         """Record that a write has failed on a full disk. The replica calls this at each retry.
 
-        The report goes to all members, because a replica in this state does not notice a change of leader.
+        This replica's health report goes to all members, because a replica with a full disk does not notice when the
+        leader changes.
         """
         self._is_disk_full = True
         self._assess_self(now_ns)
@@ -327,7 +338,7 @@ class HealthMonitor:
 
     def _assess_self(self, now_ns: int) -> None:
         applying = self._replica.applying
-        # A replica without a plugin applies nothing, so its progress is what it stores.
+        # A replica that lacks a plugin applies nothing, so measure its progress by the entries that it stores.
         is_applying = applying.missing_plugin is None
         self._applied.observe(self._replica.machine.applied_index if is_applying else self._raft.log.stable, now_ns)
         condition = self._own_condition(now_ns)
@@ -363,7 +374,10 @@ class HealthMonitor:
         return health.SLOW_DISK if self._is_disk_slow else health.HEALTHY
 
     def _snapshot_condition(self, now_ns: int) -> ObservedHealth | None:
-        """Return this replica's health if it is receiving a snapshot or just lacked disk space for one, else None."""
+        """Return this replica's health as determined by a snapshot download, or None if no download affects it.
+
+        A download affects the health while it is running, and for a while after it has failed for lack of disk space.
+        """
         snapshots, applied = self._replica.snapshots, self._applied
         if snapshots.full_ns is not None and now_ns - snapshots.full_ns <= self.limits.no_space_ns:
             return health.DISK_FULL
@@ -391,7 +405,7 @@ class HealthMonitor:
             return True
         if self._replica.applying.news_ns > self._reported_ns or self._condition is health.DISK_FULL:
             return True
-        # The numbers of a member that is catching up change even without new writes.
+        # The lag of a member that is catching up changes even without new writes.
         return any(seen.is_progressing and not seen.counts_for_quorum for seen in self._view.members.values())
 
     def _report(self, now_ns: int) -> bytes:

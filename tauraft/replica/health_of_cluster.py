@@ -23,8 +23,8 @@ from tauraft.transport.transport import Channel
 if TYPE_CHECKING:
     from tauraft.replica.replica import Replica
 
-# A learner may vote after it has been ready for one election timeout, so that a new cluster gets its voters quickly. A
-# learner that has already been ready and has dropped out again must be ready for this many.
+# A learner may be promoted to voter after it has been ready for one election timeout, so that a new cluster gets its
+# voters quickly. A learner that was ready before and then fell behind must be ready for this many election timeouts.
 ELECTIONS_AFTER_RELAPSE: Final = 10
 BACKLOG_BYTES: Final = 1 << 20
 
@@ -55,7 +55,7 @@ class ClusterHealth:
         self._membership: Membership | None = None
         self._summary: list[object] = []
         self._version = 0
-        self._is_view_confirmed = False  # by every member that supports health reports
+        self._is_view_confirmed = False  # whether every member that supports health reports has confirmed the view
 
     def assess(self, own: ObservedHealth, now_ns: int) -> None:
         """Reassess each follower's health, and send the result to the followers that do not have it yet.
@@ -72,7 +72,7 @@ class ClusterHealth:
             if follower.current_report is None:
                 self._read_announcement(member, follower)
             condition = follower.assess(match, first_index, replica.is_connected(member.peer_id), now_ns)
-            # A follower can extrapolate the lag of an absent member, once it knows that there is a lag.
+            # Also send a new view when an absent member starts to lag. From then on, followers can extrapolate its lag.
             summary += condition, condition.is_progressing or match >= self._timeline.newest
         if summary != self._summary:
             self._summary, self._is_view_confirmed = summary, False
@@ -108,7 +108,8 @@ class ClusterHealth:
             if self._has_view(follower) or not (follower.sends_reports or follower.current_report):
                 is_due = False
             elif follower.condition.state in (HealthState.UNREACHABLE, HealthState.DISK_FULL):
-                is_due = sent_ns is None  # it may still hear the leader, and its return changes the view anyway
+                # Send the view once, in case the member can still hear the leader. Its return causes a new view anyway.
+                is_due = sent_ns is None
             else:
                 self._is_view_confirmed = False
                 is_due = sent_ns is None or now_ns - sent_ns >= self._limits.report_ns
@@ -130,7 +131,7 @@ class ClusterHealth:
         self._channel.send(member.peer_id, frame, bulk=is_bulk)
 
     def ask_for_reports(self) -> None:
-        """Request a health report from each follower, by making the next call of ``assess`` send them a new view."""
+        """Request a health report from each follower. The request is sent with a new view at the next ``assess``."""
         self._summary = []
 
     def reported(self, member: Member, report: Report, now_ns: int) -> None:

@@ -17,7 +17,7 @@ from tauraft.replica.health_frames import Report
 from tauraft.replica.heartbeats import MemberSays
 from tauraft.replica.lag import HealthLimits, LagTracker, Phase, Timeline
 
-FEWEST_UNANSWERED: Final = 3  # one or two heartbeats also go unanswered if it is the leader that was paused
+FEWEST_UNANSWERED: Final = 3  # one or two unanswered heartbeats may only mean that the leader itself was paused
 
 
 class FollowerHealth:
@@ -27,13 +27,13 @@ class FollowerHealth:
         self.stored = LagTracker(timeline, limits, now_ns)
         self.report: Report | None = None
         self.report_ns = now_ns  # when ``report`` arrived
-        self.condition = health.NOT_HEARD_YET  # the latest assessment, without its numbers
+        self.condition = health.NOT_HEARD_YET  # the latest assessment, without lag or timing
         self.state_since_ns = self.heard_ns = now_ns
         self.ready_since_ns: int | None = None
-        self.has_relapsed = False  # it was ready earlier in this term, and then was not
-        self.sends_reports = False  # according to the release that it has announced
+        self.has_relapsed = False  # it was ready earlier in this term, and then stopped being ready
+        self.sends_reports = False  # according to the tauraft version that it has announced
         self.lacks_plugin = False  # according to the plugins that it has announced
-        self.announcement: object = None  # what those two were derived from
+        self.announcement: object = None  # the announcement from which the two flags above were derived
         self.view_sent_ns: int | None = None
         self.is_owed_view = False  # its newest report has not been answered
         self._timeline, self._limits = timeline, limits
@@ -56,7 +56,8 @@ class FollowerHealth:
     def answered(self, says: MemberSays, now_ns: int) -> bool:
         """Record a heartbeat reply, and return whether the member has just appeared or come back.
 
-        The result is True for the member's first reply, and for its first reply after a restart or an absence.
+        The result is True for the member's first reply in this term. It is also True for the first reply after the
+        member has restarted or been unreachable.
         """
         has_returned = self._says is None or self._says.boot != says.boot or self._is_away
         if has_returned:
@@ -124,7 +125,8 @@ class FollowerHealth:
         if says.is_tail_suspect:
             return health.CATCHING_UP
         if has_report:
-            # The leader has seen the entries stored, so a member that finds itself behind is behind in applying them.
+            # The leader knows that the member has stored the entries. If the member still reports that it is behind, it
+            # must be slow at applying them.
             is_behind = reported.state is HealthState.SLOW and not reported.counts_for_quorum
             return health.APPLIES_SLOWLY if is_behind else reported
         if self.lacks_plugin:
@@ -141,7 +143,8 @@ class FollowerHealth:
         """Return the best estimate of the last index in the follower's log.
 
         If the follower has acknowledged nothing in this term, use the index that it reported itself. If it has not
-        replied at all, assume that it lacks everything written since the leader started waiting for it.
+        replied at all, assume that the follower lacks every entry that was written since the leader began to wait for a
+        reply.
         """
         return self.stored.position or (self._newest_at_first if self._says is None else self._says.last_index)
 

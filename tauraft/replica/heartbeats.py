@@ -32,9 +32,10 @@ REMEMBERED_ROUNDS = 100  # answers to older rounds are ignored
 class LeaderSays:
     """The payload of a leader's heartbeat.
 
-    Members detect divergence by comparing hashes (*digests*) of their states at certain log indexes. ``asked`` is the
-    index whose digest the leader wants in the reply, or 0 for the newest. ``digest`` is the value on which a majority
-    agreed at the index ``verdict``, which is 0 if nothing is agreed yet (see ``machine.divergence``).
+    Members detect divergence by comparing hashes (*digests*) of their states at certain log indexes (see
+    ``machine.divergence``). ``asked`` is the index for which the leader wants the member's digest, or 0 for the newest
+    digest. ``verdict`` is the latest index at which a majority agreed, or 0 if there is none yet. ``digest`` is the
+    value that the majority agreed on.
     """
 
     round: int
@@ -97,7 +98,7 @@ class _Reading:
 
     round: int
     boot: int
-    zero_ns: int  # the voter's clock at the leader's time 0, had both run at the same rate
+    zero_ns: int  # what the voter's clock would have shown at the leader's time 0, if both ran at the same rate
     lead_ns: int  # how much more time has passed on the voter's clock than on ours since its first reply
     wall_ns: int  # the voter's wall clock minus our monotonic clock
 
@@ -157,7 +158,8 @@ class Rounds:
     def _read(self, says: MemberSays, sent_ns: int, before: _Reading | None, voters: Iterable[Member]) -> _Reading:
         offset_ns = says.monotonic_ns - sent_ns
         if before is None:
-            # Treat a voter that is new to this leader as if its clock had always run like the median of the others.
+            # This is the voter's first reply to this leader. Assume that its clock has so far run like the median of
+            # the other clocks.
             lead_ns = median([0, *self.leads(voters)])
         elif before.boot != says.boot:
             lead_ns = before.lead_ns  # after a restart, the voter's monotonic clock may have started again from 0
@@ -174,7 +176,7 @@ class Rounds:
         return [self._sent_ns[self.number] + reading.wall_ns for reading in self._recent(voters)]
 
     def _recent(self, voters: Iterable[Member]) -> list[_Reading]:
-        """Return the clock readings of all voters that have replied recently, not only of the fastest majority.
+        """Return the clock readings of every voter that has replied recently, including the voters that reply slowly.
 
         A silent voter's old reading is skipped, because its clock may have been corrected since.
         """

@@ -2,7 +2,7 @@
 
 A count of entries says little, because an entry may hold ten bytes or several megabytes. The lag is therefore the age
 of the oldest entry that the member lacks. It is 0 in an idle cluster, and small for a member that keeps up under any
-load. Both classes are pure: the caller passes the time and the indexes.
+load. The classes here do no I/O: the caller passes in the time and the indexes.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ MAX_MARKS: Final = 256
 
 
 class HealthLimits:
-    """The time limits of the health model. They grow with the election timeout if that is longer than a second."""
+    """The time limits for assessing a member's health. They scale with an election timeout of more than a second."""
 
     def __init__(self, timing: Timing) -> None:
         unit_ns = int(max(1.0, timing.election_s) * SECOND_NS)
         self.caught_up_ns = unit_ns  # a member with at most this lag has caught up
         self.behind_ns = 2 * unit_ns  # a member has fallen behind if it exceeds this lag for ``grace_ns``
         self.grace_ns = unit_ns
-        self.silent_ns = 3 * unit_ns  # how long an answer, or any progress, may take
+        self.silent_ns = 3 * unit_ns  # the longest acceptable time without an answer or any progress
         self.report_ns = unit_ns  # the interval between reports while entries arrive, and between retries
         self.no_space_ns = 10 * unit_ns  # how long a disk counts as full after a snapshot did not fit
         self.slow_sync_ns = unit_ns // 4
@@ -75,7 +75,7 @@ class LagTracker:
     def __init__(self, timeline: Timeline, limits: HealthLimits, now_ns: int) -> None:
         self.phase = Phase.CATCHING_UP
         self.position: Index = 0
-        self.advanced_ns = now_ns  # when the position last changed, or other work towards that was seen
+        self.advanced_ns = now_ns  # when ``position`` last changed, or the member last showed other progress
         self._timeline, self._limits = timeline, limits
         self._target: Index | None = None
         self._lacks_since_ns: int | None = None  # when the entry after ``position`` became known
@@ -84,7 +84,8 @@ class LagTracker:
     def restart(self, target: Index, now_ns: int) -> None:
         """Mark the member as catching up until it has reached at least the log index ``target``.
 
-        Without a target, a member that has just returned would count as up to date if all that it missed was recent.
+        The lag alone is not enough for a member that has just returned. If it missed only recent entries, its lag is
+        small, and it would count as up to date before it had received them.
         """
         self.phase, self._target, self.advanced_ns, self._late_since_ns = Phase.CATCHING_UP, target, now_ns, None
 
@@ -104,7 +105,8 @@ class LagTracker:
         elif lag_ns <= limits.behind_ns:
             self._late_since_ns = None
         elif self._late_since_ns is None:
-            # The observer itself may have been paused, with the acknowledgement waiting in its socket.
+            # Do not mark the member as behind yet. This process may have been paused itself, while the member's
+            # acknowledgement was waiting in the socket.
             self._late_since_ns = now_ns
         elif now_ns - self._late_since_ns >= limits.grace_ns:
             self.phase = Phase.BEHIND

@@ -44,10 +44,10 @@ def _voters_away(replica: Replica) -> list[Member]:
 
 
 def _possible_blockers(replica: Replica, running: list[Member]) -> str:
-    """Return text for an error message that names the voters that may block an election by lacking a plugin, or "".
+    """Return a hint for an error message that names the voters that lack a plugin, or "" if there are none.
 
-    Such a voter never leads. If its log is the longest, it also votes for nobody, because it may hold committed entries
-    that the others lack (SAFETY 27).
+    Such a voter can block an election. It never leads. If it has the longest log, it also votes for no other member,
+    because it may hold committed entries that the others lack (SAFETY 27).
     """
     rows = replica.machine.system.replicas
     lacking = [member for member in running if member.peer_id in rows and not replica.upkeep.runs_all(member)]
@@ -58,9 +58,10 @@ def _possible_blockers(replica: Replica, running: list[Member]) -> str:
 
 
 def name_of(replica: Replica, member: Member) -> str:
-    """Return a readable name for a member: its host name, plus its label if no other member on that host has it.
+    """Return a readable name for a member, which starts with its host name.
 
-    If members share a host and have no unique label, the last characters of the peer id are added instead.
+    The member's label is added if it is unique on that host. If the member shares its host and has no unique label, the
+    last characters of its peer id are added instead.
     """
     rows = replica.machine.system.replicas
     row = rows.get(member.peer_id)

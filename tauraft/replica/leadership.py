@@ -22,9 +22,11 @@ from tauraft.replica.heartbeats import LeaderSays, MemberSays, Rounds
 from tauraft.replica.proposer import Proposer
 
 _log = get_logger("tauraft.node")
-TOLD_AT_ONCE_NS: Final = SECOND_NS  # a replica is sent commits immediately for this long after it forwards a command
+# After a replica forwards a command, it is notified of commits immediately for this long.
+TOLD_AT_ONCE_NS: Final = SECOND_NS
 
-CHECK_RESTS_NS: Final = SECOND_NS // 4  # how often the members of resting sessions are checked
+# How often to check that the members that answer keepalives for idle sessions are alive.
+CHECK_RESTS_NS: Final = SECOND_NS // 4
 
 
 class Leadership:
@@ -35,7 +37,8 @@ class Leadership:
         self._raft, self._machine, self._proposer, self._cluster_clock = raft, machine, proposer, cluster_clock
         self._forwarded_ns: dict[str, int] = {}  # the time at which each replica last forwarded a command
         self.round_trips_ns: dict[str, int] = {}  # the round-trip time of the last heartbeat, by peer id
-        # These are cluster times, so that a pause of this process does not count as the silence of others.
+        # These are cluster times. The cluster's clock stops while this process is paused, so such a pause does not make
+        # other members look silent.
         self._began_ns = self._check_rests_ns = cluster_clock.greatest_now_ns
         self._heard_ns: dict[str, int] = {}
 
@@ -94,10 +97,11 @@ class Leadership:
             self._proposer.look_at_timers()
 
     def lapsed_rests(self) -> list[EndRest]:
-        """Return an ``EndRest`` command for the idle sessions whose member has gone silent or was removed, if any.
+        """Return an ``EndRest`` command for any resting sessions whose member has gone silent or was removed.
 
-        That member was answering the sessions' keepalives without writing to the log. It can no longer report if the
-        keepalives stop, so the sessions must return to normal expiry.
+        An idle session *rests* at a member, which answers the session's keepalives without writing them to the log. A
+        silent or removed member can no longer report that the keepalives have stopped, so its sessions must return to
+        normal expiry.
         """
         now_ns = self._cluster_clock.greatest_now_ns
         if now_ns < self._check_rests_ns:

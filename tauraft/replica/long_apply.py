@@ -1,11 +1,12 @@
 """Keeps sending heartbeats and replies while a replica applies a log entry that takes a long time.
 
-A replica reads no messages while it applies an entry. If it also sent none, the followers would start an election. They
-would also learn of the commit late, and begin the same long work only after the leader had finished.
+A replica reads no messages while it applies an entry. If a leader also sent no messages during that time, its followers
+would start an election. The followers would also learn late that the entry is committed, so they would start applying
+it only after the leader had finished.
 
-The tables therefore report progress during a command (``TableSet.on_progress``), and this module sends Raft messages
-from that callback. It does so for at most ``LONGEST_NS``, and only while the handler is changing rows, so a leader that
-hangs is still replaced.
+To prevent this, the tables call ``TableSet.on_progress`` while a command changes rows, and this module sends Raft
+messages from that callback. It stops after ``LONGEST_NS``. A handler that hangs without changing rows triggers no
+callback, so a hung leader is still replaced.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tauraft.machine import has_spare_stack
 from tauraft.replica.clock import Clock
 from tauraft.replica.proposer import NEVER_NS
 
-LONGEST_NS: Final = 30 * SECOND_NS  # no signs of life are sent once an entry has taken this long
+LONGEST_NS: Final = 30 * SECOND_NS  # no more heartbeats or replies are sent once an entry has taken this long
 
 
 class LongApply:
@@ -27,14 +28,16 @@ class LongApply:
 
     def __init__(self, raft: Raft, clock: Clock, send_now: Callable[[Sequence[Message]], object]) -> None:
         self.began_ns = 0  # when the current entry began
-        self.since_ns = NEVER_NS  # when the current entry began or signs of life were last sent; else ``NEVER_NS``
+        # When the current entry began or a message was last sent; ``NEVER_NS`` between entries.
+        self.since_ns = NEVER_NS
         self.failure: Exception | None = None  # the caller must raise this after the entry
         self._raft, self._clock, self._send_now = raft, clock, send_now
 
     def progressed(self) -> None:
         """Send a heartbeat or reply if one is due. This is called from within a plugin's handler.
 
-        An exception would become the command's result on this replica alone, so it is stored in ``failure`` instead.
+        This method stores any exception in ``failure`` instead of raising it. A raised exception would make the running
+        command fail on this replica only, and the replicas would diverge.
         """
         now_ns = self._clock.monotonic_ns()
         if now_ns - self.since_ns < BATCH_NS or now_ns - self.began_ns > LONGEST_NS or not has_spare_stack():

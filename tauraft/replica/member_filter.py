@@ -1,13 +1,15 @@
 """Ensures that a replica accepts frames only from members of its own cluster (SAFETY 43).
 
-A client may have the same key as a member, so the transport accepts its frames, and they must be rejected here. One
-forged heartbeat could halt a replica permanently, and one forged command could close another client's session.
+A client may have the same cluster key as a member, so the transport accepts the client's frames. This filter must
+reject them: one forged heartbeat could halt a replica permanently, and one forged command could close another client's
+session.
 
-However, Raft requires a replica to accept some senders that it does not know. If it has missed a membership change, the
-leader may be a member that the change added (Raft thesis 4.1). A frame from an unknown sender is therefore dropped, but
-it prompts the replica to ask the known members for the current member list. A joining node starts with the list that it
-received when it was admitted. If none of the known members remains, the node looks for the current ones
-(``node.cluster_detector``).
+However, an unknown sender may be legitimate. If this replica has missed a membership change, its leader may be a member
+that the change added (Raft thesis 4.1). So when the replica drops a frame from an unknown sender, it also asks the
+members that it knows for the current member list.
+
+A joining node starts with the member list that it received when it was admitted. If none of the members that a node
+knows remains, ``node.cluster_detector`` searches for the current members.
 
 This module does no I/O, and checks only peer ids. ``disk_trust`` checks incarnations.
 """

@@ -5,8 +5,8 @@ The inputs are:
 - The member record, which says which member of which cluster owns this directory (``storage.member_record``). It is
   written once, before Raft starts.
 - The log, with Raft's hard state and the entries. It is verified when it is opened.
-- The newest valid snapshot whose index is at least the log's first index minus 1 (SAFETY 24). Without one, the
-  cluster's initial state counts as a snapshot at index 0.
+- The newest valid snapshot that leaves no gap before the log's first entry (SAFETY 24). Without one, the cluster's
+  initial state counts as a snapshot at index 0.
 
 The state machine and the membership start from the snapshot, and applying the log brings both up to date. Nothing here
 waits or sends. The caller passes in the files, and a function that opens the channel to other members.
@@ -82,9 +82,9 @@ def open_replica(
         )
     hard_state: HardState = recovered.hard_state
     if snapshot.index > recovered.last_index or store.term(snapshot.index) != snapshot.term:
-        # The previous process crashed between storing a snapshot and resetting the log to it, so reset the log now. The
-        # log may extend past the snapshot and still conflict with it, because of entries that were never committed.
-        # Later entries are only valid if the log contains the snapshot's last entry.
+        # The previous process crashed after it stored a snapshot, but before it reset the log to that snapshot. Reset
+        # the log now. Any entries after the snapshot's index are discarded too: the log does not contain the snapshot's
+        # last entry, so they were never committed.
         if snapshot.term > hard_state.term:
             hard_state = HardState(snapshot.term)
         store.reset_at(snapshot, hard_state)
@@ -127,13 +127,13 @@ def open_replica(
     replica.proposer.see_last_stamp(store)
     sink.give_to(replica)
     if snapshot.membership.voters == {record.me}:
-        # According to its snapshot this is the only voter, so there is no other leader to wait for. (If the log has a
-        # later membership change, this campaign fails for want of votes.)
+        # According to the snapshot, this member is the only voter, so it need not wait for another leader. (If the log
+        # contains a later membership change, this campaign fails because it lacks votes.)
         raft.campaign()
     if snapshots.missing is not None:
         replica.applying.stop(
             snapshots.missing
-        )  # it still votes, as if an entry needed the plugin (docs/internals/releases.md)
+        )  # it still votes, as when a log entry needs a missing plugin (docs/internals/releases.md)
     return replica
 
 

@@ -1,12 +1,14 @@
 """Decides when a replica ticks. A tick is Raft's unit of time, and also triggers the replica's periodic maintenance.
 
-A leader ticks by its own clock and sends heartbeats at each tick. When idle, it skips every second tick. A follower
-ticks when a heartbeat arrives, so that an idle follower wakes only once for both. It ticks by its own clock only if the
-heartbeat is late. One call may stand for several ticks, so timeouts, which are counted in ticks, keep their length. A
-replica without peers ticks rarely.
+A leader ticks by its own clock, and sends heartbeats at each tick. An idle leader skips every second tick. A follower
+ticks when a heartbeat arrives, so that it does not have to wake up separately for the tick. It ticks by its own clock
+only if the heartbeat is late. A replica without peers ticks rarely.
+
+Raft counts its timeouts in ticks. Skipped ticks are counted at the next wakeup, so the timeouts keep their length.
 
 An idle replica may be *quiescent* (see ``quiescence``). Its ticks are then due at the same times, but the node's shared
-timer triggers them. The replica stops being quiescent as soon as it ticks without that timer.
+timer triggers them instead of the replica's own timer. The replica stops being quiescent as soon as anything else makes
+it tick.
 """
 
 from __future__ import annotations
@@ -48,7 +50,8 @@ class Pacer:
         self._pace = 1  # the number of ticks that the current interval stands for
         self._heartbeat_ns = int(timing.heartbeat_s * SECOND_NS)
         # A replica without peers ticks rarely, so that thousands of them can idle in one process. The interval is half
-        # an election timeout, because the cluster's clock stops one full timeout after a tick (SAFETY 18).
+        # an election timeout, because the cluster's clock stops if a full election timeout passes without a tick
+        # (SAFETY 18).
         self._alone_ns = int(timing.election_s / 2 * SECOND_NS)
 
     @property
@@ -95,15 +98,16 @@ class Pacer:
             self.is_quiescent = False
         ticks = 1
         if now_ns >= self.next_tick_ns:
-            # Count only the ticks that were skipped on purpose. If this process was stopped for longer, it must first
-            # read the messages that arrived meanwhile, or it would wrongly consider its leader dead.
+            # Count only the ticks that were skipped on purpose, even if this process was paused for longer. After a
+            # pause, the replica must first read the messages that have arrived, or it would wrongly consider its leader
+            # dead.
             ticks, self._pace = self._pace, IDLE_PACE if not self.is_alone and may_idle() else 1
             self.next_tick_ns += self._pace * period
             if self.next_tick_ns < now_ns + period // 2:
                 self.next_tick_ns, self._pace = now_ns + period // 2, 1
         elif has_heard_leader:
-            # The next tick is due after 1.5 times the last interval between heartbeats. If the replica ticked by its
-            # own clock just before this heartbeat, skip this tick. Otherwise it would keep ticking just before every
+            # Schedule the next tick for 1.5 times the last interval between heartbeats, so that the next heartbeat
+            # normally comes first. If the replica has just ticked by its own clock, do not tick again for this
             # heartbeat.
             interval = min(max(now_ns - self._heard_ns, period), IDLE_PACE * period)
             self._heard_ns = now_ns

@@ -21,8 +21,9 @@ _log = get_logger("tauraft.progress")
 class Progress:
     """The progress of one piece of work. One thread may call ``advance`` while others read ``text``.
 
-    ``what`` names the work. It is the part before the colon in "loading a snapshot: 40% of 1,000,000 rows". A ``unit``
-    of "bytes" is shown in MB. Each logged line begins with ``namespace``. If ``namespace`` is None, nothing is logged.
+    ``what`` names the work, such as "loading a snapshot" in the line "loading a snapshot: 40% of 1,000,000 rows". If
+    ``unit`` is "bytes", the amounts are shown in MB. Each logged line begins with ``namespace``. If ``namespace`` is
+    None, nothing is logged.
     """
 
     def __init__(self, monotonic_ns: Callable[[], int], namespace: str | None, what: str, unit: str) -> None:

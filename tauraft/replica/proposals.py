@@ -1,27 +1,31 @@
 """The queue of commands waiting to be proposed or forwarded to the leader, and the sizing of each log entry.
 
-The queue is bounded in count and in bytes. When it is full, new commands are rejected with ``Overloaded``, so an
-accepted command is never dropped for lack of space. Clients do not see that error, because ``CommandService`` proposes
-their commands again. One session may use only as much of the queue as it leaves free, so busy sessions cannot crowd out
-the others. Each command has been validated before it is queued (SAFETY 29).
+The queue is bounded in count and in bytes. When it is full, it rejects new commands with ``Overloaded``, and never
+drops a command that it has accepted. Clients do not see that error, because ``CommandService`` proposes their commands
+again. One session may use at most half of the space that the other sessions leave free, so a busy session cannot crowd
+them out. Each command has been validated before it is queued (SAFETY 29).
 
-**Entries are small enough not to delay heartbeats.** A replica does nothing else while it applies an entry. A batch
-therefore holds only as many commands as can be applied in ``BATCH_NS``. The estimate uses each command's size and the
-recent cost of its *kind*, which is its type and the magnitude of its size. An unknown kind is assumed to be slow, so a
-transaction of a thousand parts is never taken to cost as little as one of two.
+**Entries are small enough not to delay heartbeats.** A replica does nothing else while it applies an entry. An entry
+therefore holds only as many commands as can be applied in ``BATCH_NS``. The time for a command is estimated from its
+size, and from recent commands of the same *kind* (the same type and a similar size). A new kind is assumed to be slow.
+A transaction with a thousand parts is therefore never assumed to be as fast as a transaction with two.
 
-The log also gets no more entries than it needs to stay busy. The log is strictly ordered, whereas this queue serves
-sessions round-robin, so a session with one command does not wait behind another's thousands.
+**Commands wait in this queue rather than in the log.** The leader proposes only as many entries as it needs to stay
+busy. The log is strictly ordered, whereas this queue serves sessions round-robin. A session with one command therefore
+does not wait behind thousands of commands from another session.
 
-**Batches are smaller while the log is shared.** The log counts as *shared* for ``SHARED_S`` after the writing session
-changes, or after a command finds another session's commands waiting. One session may then delay another by at most
-``SHARED_NS``. A command is *heavy* if it takes longer than that by itself, such as a 1 MB value, or if its session has
-a large backlog.
+**Entries are smaller while several sessions write.** The log counts as *shared* for ``SHARED_S`` after a command
+arrives from a different session than the previous one, or while other sessions have commands waiting. While the log is
+shared, one session may delay another by at most ``SHARED_NS``. A command is *heavy* if it alone takes longer than
+``SHARED_NS`` (a 1 MB value, for example), or if its session has a large backlog.
 
-Only one heavy entry is in flight at a time, and it is followed by a pause two or three times as long as it kept the
-replicas busy. The log and the replicas' CPUs are thus free of heavy work most of the time, however much of it is
-waiting. If the round trip to the other replicas is longer than that, the next heavy entry is sent before the previous
-one is applied, because time in transit uses no CPU. System commands, such as keepalives, never wait for a pause.
+**Heavy commands are throttled while the log is shared.** Only one entry with heavy commands is in flight at a time. It
+is followed by a pause that is two or three times as long as the time that the replicas spent on it. The replicas are
+therefore free for other commands most of the time, however many heavy commands are waiting. System commands, such as
+keepalives, never wait for a pause.
+
+Time in transit uses no CPU, so it counts as part of the pause. If the network round trip is longer than the pause, the
+next heavy entry is therefore sent before the previous one is applied.
 """
 
 from __future__ import annotations
@@ -42,13 +46,14 @@ from tauraft.protocol.system import KeepAlive
 MAX_QUEUED_ITEMS = MAX_PENDING
 MAX_BATCH_ITEMS = 1_024
 ITEMS_A_TURN = 16  # commands taken from one session before moving on to the next
-UNKNOWN_COST_NS = 1_000_000.0  # of a small command, and of each ``SMALL_BYTES`` of a larger one
-SMALL_BYTES = 1_024  # the commands of one type up to this size are of one kind
-# A small entry raises a cost estimate by at most this factor, because the process may merely have been descheduled.
+UNKNOWN_COST_NS = 1_000_000.0  # the assumed cost of a small command, or of each ``SMALL_BYTES`` of a large one
+SMALL_BYTES = 1_024  # all commands of one type up to this size share one cost estimate
+# One small entry can multiply a cost estimate by at most this factor, because the entry may have been slow only because
+# the process was descheduled.
 MOST_SLOWER = 2.0
 NEVER_NS = 1 << 62
-# The pause after a heavy entry, as a multiple of the time that it kept the log busy. Many small commands get a longer
-# pause, because reading and answering each of them costs additional CPU time.
+# The pause after a heavy entry, as a multiple of the time that the entry kept the replicas busy. An entry of many small
+# commands gets the longer pause, because reading and answering each command costs additional CPU time.
 REST_AFTER_LARGE = 2
 REST_AFTER_MANY = 3
 # The pause is capped, because an entry may have been slow only because the cluster stalled.
@@ -57,11 +62,11 @@ MANY = 4 * ITEMS_A_TURN  # a session with more waiting commands than this counts
 SHARED_S = 1.0  # how long the log counts as shared after the writing session changes
 
 
-# An entry that this leader has proposed but not yet applied: (estimated time to apply it, the part of that time due to
-# its size, the time of the proposal, the pause factor if it is heavy or else 0, its commands). It is a tuple because,
-# for a single command, creating an object would cost more than everything else here.
+# An entry that this leader has proposed but not yet applied. The fields are: the estimated time to apply it, the part
+# of that time that is due to its size, when it was proposed, its pause factor (0 unless it is heavy), and its commands.
+# A tuple is used because creating an object would be the largest cost of queueing a single command.
 _UnderWay: TypeAlias = tuple[float, int, int, int, Sequence[Item]]
-# The type of a small command, or the type of a larger one with the bit length of its size.
+# The key of a cost estimate: the type of a small command, or (type, bit length of the size) for a larger command.
 _Kind: TypeAlias = type[Any] | tuple[type[Any], int]
 
 
@@ -220,9 +225,11 @@ class ProposalQueue:
     def _take(self, most_ns: float, may_be_heavy: bool, many: int) -> tuple[list[Item], float, int, bool]:
         """Remove a batch of commands with an estimated cost of up to ``most_ns``, serving sessions round-robin.
 
-        Return (batch, estimated cost, pause factor, whether any heavy command was held back). A command is *heavy* if
-        it is slow to apply or its session has a large backlog. The pause after a heavy batch is the time for which the
-        batch kept the replicas busy, multiplied by the pause factor. For any other batch the factor is 0.
+        Return (batch, estimated cost, pause factor, whether any heavy command was held back).
+
+        A command is *heavy* if it is slow to apply, or if its session has a large backlog. A batch of heavy commands is
+        followed by a pause, whose length is the pause factor times the time that the replicas spent on the batch. Other
+        batches have a pause factor of 0.
         """
         batch: list[Item] = []
         size, cost_ns, turn, has_backlog, has_left = 0, 0.0, 0, False, False
@@ -292,7 +299,7 @@ class ProposalQueue:
             kind = _large_kind(items[place]) if items and len(items[place].payload) > SMALL_BYTES else type(message)
             estimates[kind] = costs.get(kind) or _unknown_cost_ns(kind)
             expected_ns += estimates[kind]
-        # Otherwise the entry's size, not the kinds of its commands, explains the time.
+        # Do not update the estimates if the entry's size alone explains how long it took.
         if estimates and (entry is None or entry[1] <= max(expected_ns, took_ns / MOST_SLOWER)):
             slower = took_ns / expected_ns
             if len(messages) < ITEMS_A_TURN:
@@ -342,9 +349,11 @@ def _unknown_cost_ns(kind: _Kind) -> float:
 def _waits(item: Item, queue: deque[Item]) -> bool:
     """Return whether a duplicate of ``item`` is already in ``queue``.
 
-    This may miss a duplicate that was queued out of order, which is harmless because a command runs only once. An item
-    that lists answers for the cluster to keep (``kept``) never counts as a duplicate, because the queued copy may lack
-    that list.
+    The check may miss a duplicate that was queued out of order. That is harmless, because the state machine runs each
+    command only once.
+
+    The result is always False if ``item.kept`` lists answers that the cluster must keep, because the queued copy may
+    lack that list.
     """
     if not item.session or item.sequence > queue[-1].sequence or item.kept:
         return False

@@ -26,9 +26,10 @@ from tauraft.replica.proposals import ProposalQueue
 from tauraft.storage.log_store import LogStore
 
 NEVER_NS: Final = 1 << 63
-# If timers stay backlogged for this long, the commands of the plugin that schedules them must wait.
+# If a backlog of due timers lasts this long, the plugin that schedules them is throttled: its commands must wait.
 CLOSES_AFTER_NS: Final = SECOND_NS
-# If the backlog then lasts this much longer, the timers are scheduling each other, and their plugin is suspended.
+# If the backlog lasts this much longer despite the throttling, the timers must be scheduling each other, and their
+# plugin is suspended.
 MAX_BACKLOG_NS: Final = 5 * SECOND_NS
 TIMER_NS: Final = 100_000  # a generous estimate of the time to run one timer
 MOST_AT_ONCE: Final = MAX_FIRED_PER_ENTRY - AT_ONCE
@@ -41,7 +42,8 @@ class _Backlog:
     """A period during which more timers are due than one log entry can fire."""
 
     began_ns: int
-    # The time since which callers have added no more of these timers, and the last timer scheduled before that time.
+    # ``since_ns`` is the time from which callers have added no more of these timers. ``order`` is the number of the
+    # last timer that was scheduled before that time.
     since_ns: int
     order: int
 
@@ -63,11 +65,12 @@ class Proposer:
         self._settle_ns = int(timing.election_s * SECOND_NS)
         # The term and decoded messages of each proposed entry, by index.
         self._decoded: dict[int, tuple[int, list[Message[Any] | None]]] = {}
-        # A timer is due, but the entry that fires it is in flight, or nothing may be proposed now. The turn after the
-        # next commit or tick proposes an entry. Waking earlier would be a busy loop.
+        # True if a timer is due but there is no point in waking up for it, because the entry that fires it is in flight
+        # or nothing may be proposed now. The replica checks again after the next commit or tick. Waking earlier would
+        # be a busy loop.
         self._timers_wait = False
-        # No timer is due before this time (0 if unknown), unless the next timer changes or the cluster's clock is
-        # updated. Until then, there is nothing to propose while the queue is empty.
+        # No timer is due before this time (0 if unknown), so an empty queue needs no attention until then. The value is
+        # recomputed when the next timer changes or the cluster's clock is updated.
         self.no_timer_before_ns = 0
         self._resumes_ns = NEVER_NS  # when held-back commands may be proposed, unless an entry is applied first
         # The timer deadlines from which ``no_timer_before_ns`` was computed.
@@ -80,7 +83,8 @@ class Proposer:
         system = self._machine.system
         if len(system.timers.rows) + len(system.wall_timers.rows) <= AT_ONCE:
             return now_ns, wall_ns
-        # If commits are slow, small batches of timers would never keep up, so allow one round trip's worth of timers.
+        # If commits are slow, small batches of timers would never keep up. Let one entry fire as many timers as can run
+        # during one round trip.
         at_once = min(max(AT_ONCE, self.queue.way_ns // TIMER_NS), MOST_AT_ONCE)
         return self._machine.timers.hold_back(now_ns, wall_ns, at_once)
 
@@ -97,7 +101,8 @@ class Proposer:
     def entries_applied(self) -> None:
         """Force a new check for due timers after entries were applied, if necessary.
 
-        It is necessary if the entries changed the next deadline, or if a due timer could not be proposed earlier.
+        A check is necessary if the entries changed the next timer deadline, or if a due timer is still waiting for a
+        log entry to fire it.
         """
         if self._timers_wait or self._machine.timers.next_deadlines_ns() != self._deadlines_ns:
             self.no_timer_before_ns = 0
@@ -170,9 +175,9 @@ class Proposer:
         The cluster's clock is held back while many timers are due. An endless backlog would stop the clock, so that no
         other deadline would ever arrive.
 
-        Usually callers cause the backlog, for example by writing keys with a short ttl. The plugin's commands are
-        therefore delayed first, until its timers have run. If the backlog persists, the timers themselves are
-        scheduling new timers, and the plugin is suspended.
+        Usually callers cause the backlog, for example by writing keys with a short ttl. The first step is therefore to
+        delay the plugin's commands until its timers have run. If the backlog still persists, the timers themselves must
+        be scheduling new timers, so the second step is to suspend the plugin.
         """
         monotonic_ns, timers = self._clock.monotonic_ns(), self._machine.timers
         if self._backlog is None:
@@ -199,8 +204,8 @@ class Proposer:
     def propose_nothing(self) -> None:
         """Skip proposing for now, even for due timers.
 
-        The replica calls this instead of ``propose`` while the replicas' states have diverged and none has a majority,
-        and after the cluster is dissolved.
+        The replica calls this instead of ``propose`` in two cases: after the cluster has been dissolved, and while the
+        replicas have different states and no majority agrees on one.
         """
         self._resumes_ns, self._timers_wait, self.no_timer_before_ns = NEVER_NS, True, 0
 
@@ -239,7 +244,10 @@ class Proposer:
         return self.queue.may_wait(self._pacer.next_tick_ns - self._clock.monotonic_ns())
 
     def _tick_is_wanted(self) -> bool:
-        """Return whether an empty entry is needed to fire due timers. Any entry in flight fires them too."""
+        """Return whether an empty entry must be proposed to fire due timers.
+
+        No such entry is needed while another entry is in flight, because every entry fires the timers that are due.
+        """
         return self._raft.last_index <= self._machine.applied_index
 
     # When entries are applied or lost.
@@ -272,7 +280,7 @@ class Proposer:
             if entry.kind is EntryKind.BATCH:
                 term, _ = self._decoded.get(entry.index, (0, None))
                 if term != entry.term:
-                    # Stamped by another leader, whose entry may have overwritten one of ours.
+                    # Another leader stamped this entry, which may have overwritten an entry of this replica.
                     batch = decode_batch(entry.data)
                     self._machine.keep_batch(entry.data, batch)
                     self._cluster_clock.saw_in_log(batch.now_ns, batch.wall_ns)

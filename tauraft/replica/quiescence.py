@@ -1,11 +1,12 @@
 """Decides when an idle replica stops its own timer and uses the node's shared one (docs/internals/idle.md).
 
-Such a replica is *quiescent*. As a leader, it sends its heartbeats through the node's ``Coalescer``, at the usual idle
-rate. As a follower, it accepts them if it has applied the leader's whole log and has no other work. These heartbeats
-reset the same timers as ordinary ones, so no timeout changes.
+A replica on the shared timer is *quiescent*. A quiescent leader sends its heartbeats through the node's ``Coalescer``,
+at the usual idle rate. A follower accepts these coalesced heartbeats if it has applied the leader's whole log and has
+no other work. They reset the same timers as ordinary heartbeats, so all timeouts stay the same.
 
-Each replica decides this for itself, and handles commands, reads and messages without delay. It returns to ordinary
-heartbeats when it has work to do, or when a member rejects a heartbeat or does not reply.
+Each replica decides for itself whether to be quiescent. A quiescent replica still handles commands, reads and messages
+without delay. It returns to ordinary heartbeats when it has work to do, or when a member rejects a heartbeat or does
+not reply.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from tauraft.transport.transport import Channel
 REFRESH_NS: Final = 30 * SECOND_NS
 # A quiescent replica checks this often for the rare work that does not wake it, such as announcing a new address.
 RECHECK_NS: Final = 2 * SECOND_NS
-AFTER_REFUSAL_NS: Final = 2 * SECOND_NS  # how long a member that refused a brief heartbeat gets ordinary ones
+AFTER_REFUSAL_NS: Final = 2 * SECOND_NS  # a member that refused a coalesced heartbeat gets ordinary ones for this long
 
 
 class Quiescence:
@@ -54,8 +55,8 @@ class Quiescence:
         wake: Callable[[], object],
     ) -> None:
         self.coalescer, self.namespace, self.pacer, self.channel = coalescer, namespace, pacer, channel
-        self.followers: Sequence[str] = ()  # the peers that get this leader's brief heartbeats
-        self.recheck_ns = 0  # until then the replica is known to be idle; each of its turns resets this
+        self.followers: Sequence[str] = ()  # the peers that get this leader's coalesced heartbeats
+        self.recheck_ns = 0  # the replica is known to be idle until this time; each of its turns resets this
         self._raft, self._proposer, self._cluster_clock, self._boot = raft, proposer, cluster_clock, boot
         self._health, self._has_work, self._wake = health, has_work, wake
         # These describe the moment at which this replica last became quiescent as a leader.
@@ -81,7 +82,7 @@ class Quiescence:
         if not all([coalescer.probe(peer_id, self.channel, now_ns) for peer_id in members]):  # noqa: C419 - probes all
             return
         self._leadership, self._members, self.followers = leadership, members, list(members)
-        # The random boot id keeps the namespaces of a node from all refreshing at the same beat.
+        # Offset the refresh by the random boot id, so that a node's namespaces do not all refresh at the same beat.
         self._last_index, self._refresh_ns = raft.last_index, now_ns + REFRESH_NS - self._boot % (REFRESH_NS // 4)
         self.pacer.quiesce_until(coalescer.next_beat_ns(now_ns))
         coalescer.keep_time_for(self)
@@ -115,10 +116,12 @@ class Quiescence:
             return None
         cluster_now_ns = leadership.start_round(now_ns)
         self._health.heartbeats_sent(now_ns)
-        self._health.heard_leader(self._last_index, now_ns)  # a leader hears itself
+        # The leader counts its own heartbeat as contact with the leader.
+        self._health.heard_leader(self._last_index, now_ns)
         next_beat_ns = self.coalescer.next_beat_ns(now_ns)
         self.pacer.quiesce_until(next_beat_ns)
-        # The time of a timer is known only once the cluster's clock has come near it.
+        # Check the plugins' timers at every beat, because a timer's local deadline is known only when the cluster's
+        # clock is close to it.
         if self._proposer.next_deadline_ns(now_ns) <= next_beat_ns + self.coalescer.interval_ns:
             self._wake()
         return BriefHeartbeat(
@@ -135,8 +138,8 @@ class Quiescence:
     def _are_answering(self, leadership: Leadership, members: Mapping[str, Member]) -> bool:
         """Return whether all members have answered within about an election timeout.
 
-        A stricter limit would turn each short stall of a node into ordinary heartbeats for all its namespaces, and that
-        load could cause the next stall.
+        The limit is generous on purpose. With a stricter limit, each short stall of a node would switch all its
+        namespaces to ordinary heartbeats, and that load could cause the next stall.
         """
         late_rounds = self._raft.config.election_ticks // IDLE_PACE
         return leadership.rounds.have_answered(members.values(), leadership.rounds.number - late_rounds)
@@ -149,7 +152,8 @@ class Quiescence:
         if reply.cluster_id != raft.cluster_id or not reply.term == leadership.term == raft.term:
             return
         if reply.boot != leadership.rounds.boot_of(member):
-            # The member has refused, or another process answers for it. Ordinary heartbeats find out why.
+            # The member refused the heartbeat, or the reply came from a different process. Switch to ordinary
+            # heartbeats, whose replies show the reason.
             self._not_before_ns = now_ns + AFTER_REFUSAL_NS
             self._resume()
             return
@@ -171,13 +175,13 @@ class Quiescence:
             return REFUSED
         if (heartbeat.cluster_id, heartbeat.term) != (raft.cluster_id, raft.term):
             return REFUSED
-        # Even a refused heartbeat shows that the leader is alive, and what time it is.
+        # Even a heartbeat that will be refused shows that the leader is alive, and carries the cluster time.
         raft.peer_at_work(sender)
         self._cluster_clock.saw(heartbeat.now_ns)
         self._health.heard_leader(heartbeat.last_index, now_ns)
         if heartbeat.last_index != raft.log.last_index or not self._is_still_idle(now_ns):
             return REFUSED
-        raft.tick_quietly(1)  # a follower also ticks at each ordinary heartbeat
+        raft.tick_quietly(1)  # tick once, as for an ordinary heartbeat
         if not self.pacer.is_quiescent:
             self.coalescer.keep_time_for(self)
         self.pacer.heard_brief_heartbeat(now_ns)

@@ -18,15 +18,17 @@ from tauraft.protocol.system import AdaptQuota, ReportMemory
 from tauraft.replica.clock import Clock
 from tauraft.user_input import format_size
 
-# The state may take a quarter of the memory. The rest is for the reserve, and for the deleted rows that a snapshot and
-# history have not written yet (docs/internals/quota.md).
+# The state may use a quarter of the memory. The rest is for the quota's reserve, and for deleted rows that must stay in
+# memory until a snapshot or the history has written them (docs/internals/quota.md).
 MEMORY_PER_STATE_BYTE: Final = 4
-# On a small node, the costs that do not depend on the state matter more. The state may take half of what they leave.
+# On a small node, the fixed cost of the process is significant. The state may use half of the memory that remains after
+# this cost.
 PROCESS_BYTES: Final = 192 * MIB  # the interpreter, thread stacks, recent changes, and log and network buffers
 SPARE_MEMORY_PER_STATE_BYTE: Final = 2
 MIN_CAPACITY_BYTES: Final = 8 * MIB
-MAX_AUTOMATIC_BYTES: Final = 2048 * MIB  # a larger state takes long to start and to send, so an operator must choose it
-CALM_PERCENT: Final = 70  # the log warns again only after the usage has been below this
+# A larger state is slow to load and to transfer, so only an operator can set a higher quota.
+MAX_AUTOMATIC_BYTES: Final = 2048 * MIB
+CALM_PERCENT: Final = 70  # the warning is repeated only after the usage has dropped below this percentage
 # A node opens and closes its namespaces one after another, so a lower count is reported only after this long.
 FEWER_NAMESPACES_NS: Final = 60 * SECOND_NS
 
@@ -53,7 +55,7 @@ class QuotaKeeper:
         self.own_memory = own_memory
         self._is_new_cluster = False  # whether this replica has led the cluster before anything was written to it
         self._fewer_since_ns: int | None = None
-        self._none_due_at: object = None  # the state in which nothing was to be proposed or logged
+        self._none_due_at: object = None  # the inputs of the last check that found nothing to propose or log
         self._seen_memory: MemoryRow | None = None
         self._is_pending = False  # a command is not applied yet, or a report is being held back
         self._logged_percent = 0
@@ -131,7 +133,8 @@ class QuotaKeeper:
         if wanted != quota.size_bytes:
             return [AdaptQuota(wanted)]
         if quota.base_bytes > quota.size_bytes:
-            # The quota was set below the size of the state. As the state shrinks, the reserve has to follow it down.
+            # The quota was set below the size of the state, so the reserve starts at that size instead of at the quota.
+            # As the state shrinks, move the start of the reserve down with it.
             used_bytes = self._machine.tables.size_bytes()
             if used_bytes <= max(quota.size_bytes, quota.base_bytes - reserve_bytes(quota)):
                 return [AdaptQuota(wanted)]

@@ -1,7 +1,8 @@
 """Remembers the peers that were recently refused because their key did not match, to show them in the status.
 
-Anyone who can reach the port can try any key under any number of peer ids. At most ``MOST`` refusals are therefore
-kept, preferring those of members, and each expires after ``KEPT_S``. Only the status and startup errors use them.
+Anyone who can reach the port can cause refusals under any number of peer ids. To limit memory use, at most ``MOST``
+refusals are kept, and each expires after ``KEPT_S``. Refusals of members are kept in preference to refusals of other
+peers. The refusals appear only in the status and in startup errors.
 """
 
 from __future__ import annotations

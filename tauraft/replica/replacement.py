@@ -4,9 +4,9 @@ The decision uses the time at which each member was last heard from, the learner
 machine and disk. This module yields at most one ``Replacement`` per ``DEAD_AFTER_NS``. A replacement swaps two roles,
 so the number of voters stays the same. The dead voter becomes a learner, and catches up if it returns.
 
-A leader decides this from what it has heard during its own term. As the leader, it is in contact with a majority of the
-voters. It is also in contact with the learner, and thus with a majority of the new configuration. If the leader is not
-sure of that contact, it replaces nobody.
+The leader uses only what it has heard during its own term. A replacement is safe if the leader can reach a majority of
+both the old and the new voters. It reaches an old majority because it is the leader, and a new majority because it also
+reaches the learner. If the leader is not sure of this contact, it replaces no voter.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tauraft.records import dataclass
 
 DEAD_AFTER_NS: Final = 30_000_000_000
 
-Domain: TypeAlias = tuple[str, str]  # machine, and disk of that machine
+Domain: TypeAlias = tuple[str, str]  # (machine id, id of a disk on that machine)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class DeadVoters:
         caught_up: Collection[Member],
         domain_of: Callable[[Member], Domain],
     ) -> Replacement | None:
-        """Choose a dead voter and the learner to replace it, or return None if no replacement is needed and safe.
+        """Choose a dead voter and the learner to replace it, or return None if none is needed or none is safe.
 
         ``caught_up`` lists the learners that have caught up with the log and were heard from just now.
         """
@@ -73,7 +73,7 @@ class DeadVoters:
         disks, machines = Counter(others), Counter(machine for machine, _ in others)
 
         def company(member: Member) -> tuple[int, int, Member]:
-            """Return a sort key that prefers the learner with the fewest voters on its disk, then its machine."""
+            """Return a sort key that ranks a learner by how many voters share its disk, and then its machine."""
             domain = domain_of(member)
             return disks[domain], machines[domain[0]], member
 

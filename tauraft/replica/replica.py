@@ -4,10 +4,10 @@ A replica works in *turns*, which ``turn_loop`` schedules. In each turn it passe
 core, proposes the waiting commands, and processes each ``Ready`` in the order that ``Ready`` documents. It notifies its
 listeners of applied entries and changes of leader.
 
-That order keeps acknowledged writes safe (Raft thesis 10.2.1). Messages that need not wait are sent *before* the local
-write, so that the followers' disks work in parallel with the leader's. Messages that promise durability (votes and
-acknowledgements) are sent only after the write. An entry is applied only when it is committed and on the local disk
-(SAFETY 12).
+That order keeps acknowledged writes safe (Raft thesis 10.2.1). A leader sends new entries *before* it writes them
+locally, so that the followers' disks work in parallel with its own. Messages that promise durability (votes and
+acknowledgements) are sent only after the local write. An entry is applied only when it is committed and on the local
+disk (SAFETY 12).
 
 Other modules handle ticks (``pacer``), new entries (``admission``, ``proposer``), committed entries (``applying``),
 snapshots (``compaction``, ``snapshots``), replaced disks (``disk_trust``) and periodic maintenance (``upkeep``). Client
@@ -82,17 +82,19 @@ from tauraft.transport.transport import Channel
 
 _log = get_logger("tauraft.node")
 MAX_FOLDED_ROWS: Final = 2_000  # changed rows hashed into the digest per tick, which takes a few milliseconds
-FEW_STALE_ROWS: Final = 200  # this many changed rows wait for the next checkpoint; most will change again or be deleted
+# Up to this many changed rows stay unhashed until the next checkpoint, because most of them will change again or be
+# deleted.
+FEW_STALE_ROWS: Final = 200
 QUIET_NS: Final = 2 * SECOND_NS  # after this long without activity, a leader sends heartbeats at its idle rate
 QUIESCENT_SLEEP_NS: Final = 3_600 * SECOND_NS  # how long a quiescent replica sleeps if nothing wakes it
 LONG_TURN_NS: Final = 10_000_000  # after this long, remaining work is deferred to the next turn
-# After a slow write, the replica takes no turn for a twentieth of the write's duration, up to this limit. A write blocks
-# the event loop, and under load every pass of the loop would contain one. A handshake or an operator's request needs
-# many passes, and would always time out.
+# After a slow write, the replica pauses for a twentieth of the write's duration, up to this limit. A write blocks the
+# event loop. Without the pause, every pass of a busy loop would contain a slow write. A handshake or an operator's
+# request needs many passes, so it would always time out.
 MAX_REST_NS: Final = 20_000_000
 WANT_SNAPSHOT_TICKS: Final = 10  # ticks between requests to the leader for a snapshot
-# After this many election timeouts without a leader, a replica abandons its state resync, because it may be the only
-# member that can be elected.
+# After this many election timeouts without a leader, a replica stops waiting to replace its diverged rows, because it
+# may be the only member that can be elected.
 LEADERLESS_ELECTIONS: Final = 5
 
 
@@ -164,7 +166,7 @@ class Replica:
 
         self.leadership: Leadership | None = None  # for the last term in which this replica led
 
-        self._has_written = False  # since the log was last prepared
+        self._has_written = False  # whether the log was written to since ``log.prepare`` was last called
         self._owed_rest_ns = self._rests_until_ns = 0  # see ``MAX_REST_NS``
 
         # State while the disk is full.
@@ -179,8 +181,8 @@ class Replica:
         self._listeners: list[ReplicaListener] = []
         self.leaderless_since_ns = clock.monotonic_ns()
         self.has_heard_leader = trio.Event()
-        self.leader_known = trio.Event()  # set, and replaced, at each change
-        self.members_changed = trio.Event()  # set, and replaced, at each change
+        self.leader_known = trio.Event()  # set at each change of leader, and then replaced by a new event
+        self.members_changed = trio.Event()  # set at each membership change, and then replaced by a new event
         self.stopped = trio.Event()  # see ``missing_plugin``
         self.dissolved = trio.Event()  # see ``Machine.ending``
         # Called with the peer id of any sender that acts as a member but is not known as one.
@@ -370,7 +372,7 @@ class Replica:
         self._channel.flush()
         if self._has_written and (not self.raft.is_leader or self.raft.log.commit == self.raft.log.last_index):
             self._has_written = False
-            self._log.prepare()  # no caller is waiting for this replica now
+            self._log.prepare()  # prepare the next write now, while no caller is waiting for this replica
         if self._owed_rest_ns:
             self._rests_until_ns, self._owed_rest_ns = self.clock.monotonic_ns() + self._owed_rest_ns, 0
 
@@ -413,7 +415,7 @@ class Replica:
             return self._retry_at_ns
         tick_ns = self._pacer.next_tick_ns
         if self._pacer.is_quiescent:
-            tick_ns += QUIESCENT_SLEEP_NS  # the node's coalescer waits for the tick instead
+            tick_ns += QUIESCENT_SLEEP_NS  # the node's shared timer triggers the tick instead
         if not self.raft.is_leader:
             return tick_ns
         return min(tick_ns, self._withheld.due_ns, self.proposer.next_deadline_ns(self.clock.monotonic_ns()))
@@ -627,7 +629,7 @@ class Replica:
         if self.trust.is_another_disk(message.sender):
             self._answer_mismatch(message.sender)
         reply_payload = b""
-        # The messages of ordinary writes and reads concern only the Raft core.
+        # The messages of ordinary writes and reads go straight to the Raft core, without further handling here.
         is_for_core = isinstance(message, (Append, AppendReply)) or (
             isinstance(message, (Heartbeat, HeartbeatReply)) and not message.payload
         )
@@ -746,7 +748,8 @@ class Replica:
             for done in self._reads.answered(read.context):
                 self.when_applied(read.index, partial(done, read.index))
 
-    # A full disk (SAFETY 32). To Raft it looks like a slow disk: everything that depends on the write waits for it.
+    # Handling a full disk (SAFETY 32). To Raft, a full disk looks like a slow one: everything that depends on the write
+    # waits.
 
     def _suspend(self, ready: Ready, full: StorageFull) -> None:
         if not self._full:
@@ -802,8 +805,8 @@ class Replica:
     def _leads(self) -> Leadership | None:
         """Return the ``Leadership`` state of the current term, or None if this replica is not the leader.
 
-        The state is created on first use. The core becomes leader as soon as the deciding vote arrives, so a tick or a
-        proposal may need the state before the ``RoleChange`` is delivered.
+        The state is created on first use, not when the ``RoleChange`` arrives. The Raft core becomes leader as soon as
+        it gets the deciding vote, so a tick or a proposal may need the state before that notification.
         """
         if not self.raft.is_leader:
             return None

@@ -1,16 +1,17 @@
 """Decides how much of the log a replica keeps after taking a snapshot (SAFETY 47).
 
-A member that was offline is sent a snapshot and then the log after it. Newer snapshots are taken in the meantime. If
-each of them compacted the log, the entries that the member needs next would be gone, and it would be sent one snapshot
-after another forever. The log is therefore kept from the last entry of each member that is catching up, or from the
-snapshot that it is being sent.
+A member that was offline for long is sent a snapshot, followed by the log entries after that snapshot. The leader may
+take newer snapshots during the transfer. If it then compacted its log, the entries that the member needs next would be
+gone. The member would need another snapshot, and this could repeat forever. The leader therefore keeps all entries that
+a catching-up member lacks, or will lack once its snapshot has arrived.
 
-The log is also kept from the previous snapshot, so that the replica can start from there if the new one is damaged.
+The entries after the previous snapshot are kept too, so that the replica can start from that snapshot if the newest one
+is damaged.
 
-The retained log is limited to twice the snapshot's size, or ``KEPT_LOG_BYTES`` if that is more. A connection that is
-fast enough for the cluster's write rate transfers a snapshot before that many bytes are written. A member that falls
-further behind therefore either could not keep up with the log anyway, or was stopped for a long time. Such a member
-gets the next snapshot and the log after that.
+The retained log is limited to twice the snapshot's size, or to ``KEPT_LOG_BYTES`` if that is more. This is enough for
+any member whose connection can keep up with the cluster's writes: during the transfer of the snapshot, the log grows by
+less than the snapshot's size. A member that exceeds the limit has too slow a connection, or was stopped for a long
+time. It is sent the next snapshot instead.
 
 This module only computes the index up to which the log may be compacted. ``compaction`` does the compacting.
 """
@@ -47,8 +48,9 @@ class LogRetention:
     def compact_to(self, snapshot: Index, snapshot_bytes: int, margin: int, needed_after: Iterable[Index]) -> Index:
         """Record a new snapshot at index ``snapshot``, and return the last log index that may now be discarded.
 
-        ``margin`` is the number of entries before the snapshot that are always kept. ``needed_after`` has the last
-        index that each catching-up member has, or will have once its snapshot arrives.
+        ``margin`` is the number of entries before the snapshot that are always kept. ``needed_after`` lists the last
+        log index of each member that is catching up. For a member that is receiving a snapshot, it lists the snapshot's
+        index.
         """
         limit = max(KEPT_LOG_BYTES, 2 * snapshot_bytes)
         while self._snapshots and self._written - self._snapshots[0][1] > limit:

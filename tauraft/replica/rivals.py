@@ -50,7 +50,10 @@ class Rivals:
         self._met.pop(cluster_id, None)
 
     def members_are(self, peer_ids: Collection[str]) -> None:
-        """Forget each rival cluster whose known members are all among ``peer_ids``, the members of this cluster."""
+        """Forget the rival clusters whose members have all joined this cluster.
+
+        ``peer_ids`` are this cluster's members.
+        """
         for rival in list(self._met.values()):
             if all(peer_id in peer_ids for peer_id, _ in rival.contacts):
                 del self._met[rival.cluster_id]

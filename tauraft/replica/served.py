@@ -97,7 +97,7 @@ class ServedReplica(Protocol):
     def has_grants(self, session: int, below: int, kept: Sequence[int], /) -> bool:
         """Return whether ending ``session`` would undo a grant, such as a lock, that its client has not acknowledged.
 
-        Only commands with a sequence number below ``below`` and not in ``kept`` are considered.
+        The check covers only the commands whose sequence number is less than ``below`` and is not listed in ``kept``.
         """
 
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
@@ -108,9 +108,9 @@ class ServedReplica(Protocol):
         """
 
     def presences(self) -> Mapping[int, str]:
-        """Map each session of a process that shares this replica's data directory to that process's presence name.
+        """Return the presence name of each session whose process uses this replica's data directory, by session id.
 
-        The name is used to check whether the process is still alive (see ``storage.presence``).
+        A presence name lets the replica check whether that process is still alive (see ``storage.presence``).
         """
 
     def read_index(self, done: Callable[[int | None], object]) -> None:

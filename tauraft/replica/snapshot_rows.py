@@ -1,6 +1,6 @@
 """Reads the rows of a stored snapshot one row group at a time, so that the whole file is never in memory.
 
-``snapshots`` decides when this happens and in which thread.
+The module ``snapshots`` decides when a snapshot is read, and in which thread.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tauraft.replica.progress import Progress
 from tauraft.storage.parquet import Row, TableReader
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotReader
 
-LARGE_BYTES: Final = 32 * MIB  # a state of this size or more is never held in memory beside the one that it replaces
+LARGE_BYTES: Final = 32 * MIB  # from this size on, the old state is freed before the new one is loaded
 
 
 def is_large(reader: SnapshotReader) -> bool:
@@ -33,7 +33,7 @@ def check_digest(reader: SnapshotReader, progress: Progress) -> None:
 def load_steps(reader: SnapshotReader, machine: Machine, progress: Progress) -> Iterator[PreparedState | None]:
     """Load the snapshot for ``machine`` in steps of one row group. Yield None after each step, and finally the state.
 
-    Any thread may run a step. It raises the errors of ``ImageReader``.
+    Any thread may run a step. A step may raise the errors of ``ImageReader``.
     """
     image = ImageReader(machine, reader.meta, reader.manifest.extra)
     for number, rows in enumerate(_groups(reader, progress)):

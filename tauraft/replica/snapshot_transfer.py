@@ -1,8 +1,8 @@
 """Transfers a snapshot between members, with ``Offers`` on the sender and a ``Fetch`` on the receiver.
 
-The receiver controls the pace. It requests the manifest and then a window of chunks (``wire.PULL``), and repeats the
-requests for missing ones. The sender only replies (``wire.CHUNK``), on the bulk stream. A fetch that receives nothing
-for ``STALLED_NS`` is dropped, and the leader then repeats its offer.
+The receiver controls the pace. It requests the manifest and then a window of chunks (``wire.PULL``), and repeats its
+requests for chunks that do not arrive. The sender only answers requests (``wire.CHUNK``), on the stream for bulk data.
+If the receiver gets nothing for ``STALLED_NS``, it abandons the download, and the leader repeats its offer.
 
 A leader offers a snapshot when a member needs compacted entries, or when a member asks for one (``compaction``). The
 leader is not told when the last chunk has arrived. It keeps each offered snapshot open until the member has been silent
@@ -24,13 +24,13 @@ from tauraft.storage.snapshot_store import SnapshotReader, SnapshotReceiver, Sna
 
 WINDOW: Final = 128  # the most chunks in flight; with a round trip of 150 ms, this allows 50 MB/s
 FIRST_WINDOW: Final = 8  # the window grows with each prompt chunk, and is halved when chunks are lost
-# A chunk that takes longer than this was mostly queued behind others on a slow connection. A larger window would only
-# cause duplicates if that connection stalled for a while.
+# The window grows only if a chunk arrives within this time. A later chunk was mostly queued behind other chunks on a
+# slow connection, where a larger window would only cause duplicates after a stall.
 SOON_NS: Final = SECOND_NS
 ASK_AGAIN_NS: Final = SECOND_NS // 2  # the retry delay, doubled each time so that a slow link is not sent duplicates
 MAX_ASK_AGAIN_NS: Final = 4 * SECOND_NS
 STALLED_NS: Final = 10 * SECOND_NS
-MANIFEST: Final = -1  # requested in place of an offset
+MANIFEST: Final = -1  # the special offset that requests the manifest
 
 
 class Offers:
@@ -38,7 +38,8 @@ class Offers:
 
     def __init__(self, store: SnapshotStore) -> None:
         self._store = store
-        # Each reader comes with the time of the member's last request, or of the core's last repetition of the offer.
+        # The open snapshot of each member, and when the member last requested a chunk or the Raft core last repeated
+        # the offer.
         self._open: dict[Member, tuple[SnapshotReader, int]] = {}
 
     def __len__(self) -> int:

@@ -7,12 +7,13 @@ snapshot appears atomically (``storage.snapshot_store``), and only then may the 
 *Fetching*: the Raft core is not given an ``InstallSnapshot`` message until the files have arrived and been verified.
 ``snapshot_transfer`` downloads them.
 
-*Installing*: a worker thread reads the rows into new tables and checks their digest. Only then is the core notified,
-and the state machine switches to the new tables in one step. The old rows are also freed in a worker thread.
+*Installing*: a worker thread reads the rows into new tables and checks their digest. Only then is the Raft core
+notified, and the state machine switches to the new tables in one step. A worker thread then frees the old rows.
 
-A *large* snapshot might not fit into memory beside the old state, so the order is different. Its digest is checked
-without keeping any row, and the core is notified. The snapshot on disk is then the replica's state. The old rows are
-freed, and only then are the new ones loaded (``replace_state``). Meanwhile ``applying`` holds everything back.
+*Installing a large snapshot*: the new rows might not fit into memory beside the old rows, so the order is different.
+First the snapshot's digest is checked without keeping any row in memory, and the Raft core is notified. From then on,
+the snapshot on disk is the replica's state. Next the old rows are freed, and finally the new rows are loaded
+(``replace_state``). No entry is applied until the load has finished.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from tauraft.storage.snapshot_store import (
     SnapshotWriter,
 )
 
-ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
+ROWS_A_SLICE: Final = 500  # reading this many rows takes about 0.5 ms
 ROWS_A_WRITE: Final = 2_000
 ROWS_A_FOLD: Final = 400  # about 1 ms of hashing
 OPEN_AGAIN_S: Final = 1.0
@@ -73,8 +74,8 @@ class _Wanted:
 class _Ready:
     """A received snapshot that is ready to install.
 
-    ``prepared`` holds its loaded tables, or ``missing`` holds the error if loading needs a plugin that is not
-    installed. For a large snapshot both are None, because it is verified first and loaded only later.
+    ``prepared`` holds the loaded tables. If the snapshot needs a plugin that is not installed, ``missing`` holds the
+    error instead. For a large snapshot both are None, because it is verified first and loaded only later.
     """
 
     meta: SnapshotMeta
@@ -117,7 +118,7 @@ class SnapshotMover:
         self._ready_ns = 0
         self._arriving: InstallSnapshot | None = None  # fully received and being loaded
         self._working: list[Progress] = []
-        self._download: Progress | None = None  # of ``_fetch``
+        self._download: Progress | None = None  # the progress of ``_fetch``
         self._replacing = trio.Lock()
         self.full_ns: int | None = None  # when a download last failed for lack of space
         # Starts a task while the replica is running. If it is None, all work is done synchronously.
@@ -154,7 +155,7 @@ class SnapshotMover:
                 self._ready = await self._read_in_steps(reader, machine, progress, lambda: True)
 
     def restore_newest(self, machine: Machine, at_least: int) -> SnapshotMeta | None:
-        """Restore the newest snapshot with an index of at least ``at_least`` into a new state machine.
+        """Restore the newest snapshot into a new state machine, ignoring snapshots with an index below ``at_least``.
 
         Return its metadata, or None if there is no such snapshot. If this process lacks a plugin that the snapshot
         needs, set ``missing`` and leave the state machine empty.
@@ -197,15 +198,16 @@ class SnapshotMover:
     ) -> None:
         """Discard the rows of ``machine`` now, and load the fetched snapshot into it in the background.
 
-        ``done`` is then called, with the error if a plugin is missing. It is not called if another snapshot replaces
-        the state first. Any other failure stops the replica, whose next start loads the snapshot again.
+        When the load has finished, ``done`` is called. If a plugin is missing, ``done`` receives that error. If another
+        snapshot replaces the state first, ``done`` is never called. Any other failure stops the replica, and its next
+        start loads the snapshot again.
         """
         self._ready = None
         before = machine.discard_rows()
         generation = machine.generation
 
         async def load() -> None:
-            async with self._replacing:  # an earlier load that was superseded frees its rows first
+            async with self._replacing:  # wait until an earlier, superseded load has freed its rows
                 with self._work("loading a snapshot") as progress:
                     await self.run_in_worker(partial(_take_apart, before))
                     await self.run_in_worker(return_free_memory)
@@ -263,9 +265,9 @@ class SnapshotMover:
     async def take(self, machine: Machine, still: Callable[[], bool], progress: Progress | None = None) -> SnapshotMeta:
         """Take a snapshot of the current state, without blocking writes, and return its metadata.
 
-        Raise ``SnapshotNotFound`` if ``still()`` returns False along the way, which means that the state was replaced.
-        Raise ``SnapshotCorrupt`` if the written rows do not match the state's digest. The log must not be compacted in
-        either case.
+        Raise ``SnapshotNotFound`` if the callback ``still`` returns False, which means that the state was replaced in
+        the meantime. Raise ``SnapshotCorrupt`` if the written rows do not match the state's digest. After either error,
+        the caller must not compact the log.
         """
         began_ns = self._clock.monotonic_ns()
         await self._fold_digest(machine)
@@ -278,7 +280,8 @@ class SnapshotMover:
         gathered: deque[tuple[str, Any, Any]] = deque()
 
         def write_gathered() -> None:
-            # Rows leave the queue as they are encoded, so that those that were deleted meanwhile are freed at once.
+            # Remove each batch from the queue when it is encoded, so that rows that were deleted in the meantime are
+            # freed at once.
             nonlocal written, hashes
             for encoded in view.encode(gathered.popleft() for _ in range(len(gathered))):
                 file.add(encoded)
@@ -294,7 +297,7 @@ class SnapshotMover:
             for rows in view.parts(ROWS_A_SLICE):
                 gathered += rows
                 since_pause += len(rows)
-                are_sessions = rows[0][0] == SESSIONS  # they are already encoded, and may be large
+                are_sessions = rows[0][0] == SESSIONS  # sessions are already encoded, and may be large
                 rows.clear()
                 if len(gathered) >= ROWS_A_WRITE or are_sessions:
                     await self.run_in_worker(write_gathered)
@@ -338,7 +341,8 @@ class SnapshotMover:
     async def _fold_digest(self, machine: Machine) -> None:
         """Hash the changed rows in small batches before a snapshot is taken, so that starting the snapshot is quick.
 
-        Each batch hashes more rows than have changed since the previous batch, so the loop terminates.
+        Commands keep changing rows between the batches. Each batch hashes more rows than have changed since the
+        previous batch, so the loop still terminates.
         """
         before = machine.tables.stale_rows
         while (stale := machine.tables.stale_rows) > ROWS_A_FOLD:
@@ -515,5 +519,8 @@ def _take_apart(before: list[Any]) -> None:
 
 
 async def run_at_once(work: Callable[[], Any]) -> Any:
-    """Run ``work`` in the current thread. This replaces a worker thread where blocking the event loop does no harm."""
+    """Run ``work`` in the current thread.
+
+    Use this instead of a worker thread where blocking the event loop is harmless.
+    """
     return work()

@@ -18,7 +18,7 @@ class StoredLog:
         self.store = store
         self.snapshot = snapshot
         self._is_readable = True
-        # A plugin's store may lack this method, because the first release did not require it.
+        # A plugin's store may lack this method, because the first tauraft version did not require it.
         self.prepare: Callable[[], None] = getattr(store, "prepare", lambda: None)
         self._bytes_after: Callable[[int], int] = getattr(store, "bytes_after", self._estimate_bytes_after)
 

@@ -1,12 +1,12 @@
 """Schedules a replica's *turns* (rounds of processing): immediately when input arrives, otherwise at the next deadline.
 
-An incoming frame, proposal or read runs a turn in the task that delivered it, because switching to another task costs a
-full pass of the event loop. At a deadline, the turn runs in the ``run`` task, which also raises the failure of any
-turn.
+When a frame, proposal or read arrives, the turn runs in the task that delivered it, because switching to another task
+costs a full pass of the event loop. When a deadline arrives, the turn runs in the ``run`` task. If a turn fails in any
+task, ``run`` raises the exception.
 
-A busy leader has a new deadline every few milliseconds, which the next write usually makes obsolete. Waking ``run`` for
-each would cost a fifth of the write throughput. If the event loop has a *lane* (``engine.lane``), its cheaper timers
-check the deadlines that come before ``run`` would wake anyway.
+A busy leader sets a new deadline every few milliseconds, and the next write usually makes that deadline obsolete.
+Waking the ``run`` task for each deadline would cost a fifth of the write throughput. Such short deadlines therefore use
+the cheaper timers of ``engine.lane``, if the event loop provides them.
 
 ``replica`` defines what a turn does and when the next one is due.
 """
@@ -24,7 +24,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.replica.clock import Clock
 
 WORTH_MOVING_NS: Final = 10_000_000  # postpone the wake-up only if the deadline has moved at least this much later
-# A deadline this near changes with every write, so a wasted wake-up is cheaper than moving it.
+# A deadline within this time changes with every write, so a wasted wakeup is cheaper than rescheduling each time.
 SOON_NS: Final = 5_000_000
 
 
@@ -34,7 +34,7 @@ class TurnLoop:
         self._wake = trio.Event()
         self._is_running = False
         self.is_turning = False  # set by the turn itself, because tests also call it directly
-        self.is_behind = False  # the last turn left work for the next; each turn resets this
+        self.is_behind = False  # the last turn left unfinished work for the next turn; each turn resets this
         self._failure: Exception | None = None
         self._sleep: trio.CancelScope | None = None  # the sleep of ``run``, which ends at ``_sleeps_until_ns``
         self._sleeps_until_ns = clock.monotonic_ns()
@@ -77,8 +77,8 @@ class TurnLoop:
     def turn_now(self) -> bool:
         """Process the replica's pending work immediately, in the calling task, and return True on success.
 
-        Return False if the work was deferred to the ``run`` task, or if it failed, in which case ``run`` raises the
-        error.
+        Return False if the work was deferred to the ``run`` task. Also return False if the work failed; ``run`` then
+        raises the error.
         """
         if self.is_turning or self.is_behind or not self._is_running or self._failure is not None:
             self.wake()

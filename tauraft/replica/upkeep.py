@@ -4,9 +4,9 @@ Every replica announces its addresses and supported plugins, and takes part in t
 the plugins that every voter can run, promotes learners that have caught up, replaces dead voters, removes members
 that have been unreachable for a long time, and deletes the rows of former members.
 
-This module does no I/O. It reads the applied state and Raft's state and returns what is due (``commands``, ``change``),
-which the replica then proposes. A task stays due until the applied state shows that it is done, so a lost proposal is
-retried.
+This module does no I/O. Its methods ``commands`` and ``change`` read the applied state and Raft's state, and return the
+commands and membership changes that are due. The replica then proposes them. A task stays due until the applied state
+shows that it is done, so a lost proposal is retried.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from tauraft.replica.replacement import DeadVoters, Domain, Replacement
 _log = get_logger("tauraft.node")
 REPEAT_TICKS: Final = 10  # ticks before a proposal is retried
 FIRST_ACTIVATION_TICKS: Final = 50  # how long a new cluster waits for a founder that has not announced its plugins
-SETTLE_TICKS: Final = 10  # how long a later leader delays commands for a plugin that is about to be active
+SETTLE_TICKS: Final = 10  # how long a new leader of an existing cluster delays commands while a plugin is activated
 STOPPED_ANNOUNCEMENT_TICKS: Final = 600  # how often a replica that has stopped applying repeats its announcement
 RUNG_SIZES: Final = (1, 3, 5)  # voters grow 1 -> 3 -> 5, each in one joint change (docs/internals/forming.md)
-STOPPED_NS: Final = 5 * SECOND_NS  # after this process was paused for so long, the others' silence is timed afresh
+STOPPED_NS: Final = 5 * SECOND_NS  # if this process was paused for this long, it restarts timing the members' silence
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,9 +62,11 @@ class DueChange:
 class Upkeep:
     """Decides which maintenance commands and membership changes one replica should propose.
 
-    The leader removes a learner that has been unreachable for ``forget_after_s`` (0 means never). Without that, every
-    host that was ever replaced would remain a member. ``max_level`` is the highest cluster level that this member
-    announces, which keeps the cluster from going above it.
+    The leader removes a learner that has been unreachable for ``forget_after_s`` (0 means never). Otherwise every host
+    that was ever replaced would remain a member.
+
+    This member announces support for cluster levels up to ``max_level`` only, so the cluster cannot move to a higher
+    level.
     """
 
     def __init__(
@@ -83,7 +85,7 @@ class Upkeep:
     ) -> None:
         self.whereabouts = whereabouts
         self.is_settled = False  # for a leader: its plugins are active, and commands are accepted
-        self.caught_up_at = -1  # the revision at which this process had applied all that the cluster had
+        self.caught_up_at = -1  # the revision at which this process finished catching up after its start
         self._me, self._raft, self._machine, self._trials = me, raft, machine, trials
         self._registry, self._health, self._quota_keeper = machine.registry, health, quota_keeper
         self._fields = encode_fields(fields)
@@ -92,9 +94,11 @@ class Upkeep:
         self._ticks = self._leading_since = self._stopped_at = 0
         self._proposed_at: dict[Message[Any], int] = {}
         self._announced: tuple[ReplicaRow, Whereabouts, int] | None = None  # the last row found to be up to date
-        self._none_due_at: tuple[int, Membership, bool] | None = None  # the state in which nothing was to be activated
-        self._all_described_at: object = None  # the state in which no schema was to be stored
-        self._none_to_describe_at: tuple[int, bool] | None = None  # the last applied index and role with that state
+        # The inputs of the last check that found nothing to activate.
+        self._none_due_at: tuple[int, Membership, bool] | None = None
+        self._all_described_at: object = None  # the inputs of the last check that found no schema to store
+        # (applied index, is leader) at the last check that found no schema to store.
+        self._none_to_describe_at: tuple[int, bool] | None = None
         self._awaits_plugins = False
         self._dead_voters: DeadVoters | None = None  # while leading, if there are learners
         self._looked_ns = 0  # when this leader last checked for unreachable members
@@ -129,7 +133,8 @@ class Upkeep:
             due += self._former_members()
         descriptions = self._due_descriptions()
         self._awaits_plugins |= bool(descriptions)
-        if descriptions and self._machine.applied_term == self._raft.term:  # Otherwise the log may have them already.
+        # Until an entry of this term is applied, the log may already contain these commands.
+        if descriptions and self._machine.applied_term == self._raft.term:
             due += descriptions
         due += self._quota_keeper.commands()
         if not self.is_settled:
@@ -188,8 +193,8 @@ class Upkeep:
     def _parts_in_trials(self) -> Iterator[Message[Any]]:
         """Yield the commands that report this replica's results of trial upgrades (dry runs of a plugin's migration).
 
-        Yield a request for a new trial instead if this process has no result for a pending trial, or if the trial
-        failed before this process started.
+        If this process has no result for a pending trial, yield a command that requests a new trial. Do the same if a
+        trial failed before this process started.
         """
         for name, trial in self._machine.system.trials.items():
             if not self._registry.can_run(name, trial.version, trial.digest):
@@ -214,8 +219,8 @@ class Upkeep:
     def _due_activations(self) -> list[Activate | TryVersion | Resume]:
         """Return the commands that move the cluster level and the plugin versions forward.
 
-        The targets are the highest level that all members support and, for each plugin, the newest version that *every*
-        voter can run (SAFETY 27).
+        The cluster level is raised to the highest level that all members support. Each plugin is upgraded to the newest
+        version that *every* voter can run (SAFETY 27).
         """
         has_waited = self._ticks - self._leading_since > FIRST_ACTIVATION_TICKS
         looked_at = self._machine.applied_index, self._raft.membership, has_waited
@@ -227,9 +232,9 @@ class Upkeep:
         return due
 
     def _former_members(self) -> list[ForgetMember]:
-        """Return a ``ForgetMember`` command for each peer that is still recorded in the state but is not a member.
+        """Return a ``ForgetMember`` command for each former member that still has rows in the state.
 
-        Such a peer was removed, or belonged to the cluster from whose backup this one was restored.
+        A former member was either removed, or belonged to the original cluster before a backup was restored.
         """
         machine = self._machine
         if machine.level < levels.FORGETS_MEMBERS:
@@ -247,8 +252,8 @@ class Upkeep:
         checked_at = machine.applied_index, self._raft.is_leader
         if machine.level < levels.KEEPS_SCHEMAS or checked_at == self._none_to_describe_at:
             return []
-        # Most entries change neither table, and comparing their rows is much cheaper than comparing the schemas.
-        # The rows' own ``values`` would be sorted, which takes ten times as long.
+        # Skip the schema comparison if the rows of both tables are unchanged, as they are after most entries.
+        # ``dict.values`` is used because the tables' own ``values`` method sorts, which takes ten times as long.
         looked_at = self._raft.is_leader, [*dict.values(system.manifest.rows), *dict.values(system.schemas.rows)]
         if looked_at == self._all_described_at:
             self._none_to_describe_at = checked_at
@@ -311,7 +316,7 @@ class Upkeep:
         """Return True once, when a new leader may start accepting client commands. Call this after ``commands``.
 
         Client commands are held back until the plugins are active, because they would otherwise be refused for a
-        missing plugin. In a new cluster, they wait indefinitely. In an existing cluster, they wait at most
+        missing plugin. In a new cluster, the commands wait indefinitely. In an existing cluster, they wait at most
         ``SETTLE_TICKS``, so that an activation that keeps failing cannot block them forever.
         """
         machine = self._machine
@@ -335,7 +340,8 @@ class Upkeep:
         if self._dead_voters is None or now_ns - looked_ns > STOPPED_NS:
             self._dead_voters = DeadVoters(now_ns)
         for member, seen in health.items():
-            # A voter that stores nothing is as good as dead. A learner is only forgotten if it does not answer at all.
+            # A voter that answers but stores nothing counts as dead. A learner counts as dead only if it does not
+            # answer at all.
             if seen.is_progressing or (member in membership.learners and seen.state is not HealthState.UNREACHABLE):
                 self._dead_voters.heard(member, self._health.last_heard_ns(member))
         if membership.is_joint or raft.has_pending_change:
@@ -349,7 +355,7 @@ class Upkeep:
         )
 
     def _promotion(self, membership: Membership, caught_up: list[Member]) -> DueChange | None:
-        """Return a change that promotes caught-up learners, if there are enough to reach the next odd number of voters.
+        """Return a change that promotes caught-up learners to reach the next odd number of voters, if there are enough.
 
         See docs/internals/forming.md.
         """
@@ -362,7 +368,7 @@ class Upkeep:
         return None
 
     def _replacement(self, now_ns: int, membership: Membership, caught_up: list[Member]) -> DueChange | None:
-        """Return a change that replaces a voter that has been silent or stuck for 30 s with a learner (SAFETY 26)."""
+        """Return a change in which a learner replaces a voter that has been silent or stuck for 30 s (SAFETY 26)."""
         assert self._dead_voters is not None
         found = self._dead_voters.choose(now_ns, self._me, membership.voters, caught_up, self._domain_of)
         if found is None:

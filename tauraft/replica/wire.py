@@ -11,9 +11,9 @@
 - ``REPORT`` carries a member's own health, and ``VIEW`` the leader's assessment of all (``health_frames.py``).
 - ``HEARTBEATS`` carries the heartbeats of many idle namespaces, and ``REPLIES`` answers them (``coalescer.py``).
 
-A release ignores kinds that it does not know. The high four bits of the first byte are the format number, and
-tests/golden has reference encodings. Frames from peers are never assumed to be well formed, and any decoding problem
-raises ``WireError``.
+A replica ignores kinds of frame that it does not know. The high four bits of the first byte are the format number, and
+tests/golden has reference encodings. The decoder does not trust peers to send well-formed frames, and raises
+``WireError`` for any problem.
 
 A frame does not contain the sender's peer id, because the transport has already authenticated it.
 """
@@ -79,7 +79,8 @@ def _bool(value: Any) -> bool:
 _Head = tuple[Member, Member, int, bytes]  # sender, to, term, cluster id
 
 
-# The messages of every write and read avoid one function call per field, because those calls would dominate the cost.
+# The messages below are sent for every write and read. They are encoded and decoded inline, because one function call
+# per field would dominate the cost.
 
 
 def _pack_append(m: Append) -> list[Any]:

@@ -1,11 +1,12 @@
 """Decides when a leader sends deferred entries and commit indexes to its followers (docs/internals/loop.md).
 
 Sending a message to every follower for every write would cost more than the rest of the write. The Raft core therefore
-sends immediately only what a majority needs, and this module schedules the rest. Deferred messages go out with a later
-entry, or ``WITHHELD_NS`` after the last one. That is also the delay of a call if a member of the usual majority stalls.
+sends a new entry immediately only to enough followers to form a majority, and defers the other messages. This module
+sends the deferred messages together with a later entry, or after ``WITHHELD_NS`` if no entry follows. If one of the
+preferred followers stalls, a write is therefore delayed by ``WITHHELD_NS``.
 
-During a steady stream of writes, the other (*spare*) members are updated every ``WITHHELD_NS``. If all followers
-reported at the last heartbeat that no client is watching or waiting on them, the interval is ``UNATTENDED_NS``.
+During a steady stream of writes, the followers that the majority does not need are updated every ``WITHHELD_NS``. The
+interval grows to ``UNATTENDED_NS`` if all followers have reported that no client is watching or waiting on them.
 
 The replica reports each proposal, each heartbeat and the end of each turn, and calls ``send`` at ``due_ns``.
 """
@@ -30,7 +31,7 @@ class Withheld:
         self._lag_ns = WITHHELD_NS
         self._unattended: set[str] = set()  # the peers that reported no waiting clients since the last heartbeat
         self._is_attended = False  # a client has watched or waited on this replica since the last heartbeat
-        self._news_ns = applying.news_ns  # at the last heartbeat
+        self._news_ns = applying.news_ns  # the value of ``applying.news_ns`` at the last heartbeat
 
     # On a follower.
 

@@ -1,12 +1,15 @@
 """The candidate and pre-candidate roles, which collect votes (Raft thesis 3.4, 4.3; pre-vote 9.6).
 
 A pre-candidate asks whether it *would* get votes in the next term, without increasing any term. A member that was
-partitioned therefore does not depose the leader when it returns. A candidate's own vote counts only once
-``Raft.persisted`` reports that it is on disk. In a joint configuration, both the old and the new voters are asked.
+partitioned therefore does not depose the leader when it returns.
 
-A member that has just started begins a pre-vote at once. It may not have heard from the leader yet, and neither may
-other members that started with it. For the first ``unanimous_ticks`` it therefore needs the vote of every voter. A live
-leader does not grant its vote, and its heartbeat arrives within that time.
+A candidate's own vote counts only once ``Raft.persisted`` reports that the vote is on disk. In a joint configuration,
+the candidate asks both the old and the new voters.
+
+A member that has just started begins a pre-vote at once. The cluster may have a live leader that this member, and
+others that started with it, have not heard from yet. To avoid deposing that leader, the pre-vote needs *every* voter's
+vote during the first ``unanimous_ticks``. A live leader never grants its vote, and its heartbeat arrives within that
+time.
 """
 
 from __future__ import annotations

@@ -45,9 +45,9 @@ class Follower:
             case Heartbeat():
                 raft.heard_from_leader(message.sender)
                 if message.commit > raft.log.last_index and raft.may_vote:
-                    # A heartbeat's commit index never exceeds what this member acknowledged in this term, so entries
-                    # were lost. A member that may not vote is exempt: it already knows that it lost the end of its log,
-                    # and the leader sends it again (SAFETY 23).
+                    # A heartbeat's commit index never exceeds what this member acknowledged in this term, so this
+                    # member has lost entries. If ``may_vote`` is False, this is no error: the member already knows that
+                    # it lost the end of its log, and the leader resends those entries (SAFETY 23).
                     raise AcknowledgedEntriesLost(message.commit, raft.log.last_index)
                 raft.log.commit_to(message.commit)
                 # The leader counts this reply towards a quorum, so the term must survive a crash of this member.

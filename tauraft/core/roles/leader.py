@@ -1,8 +1,8 @@
 """The leader role, which replicates the log, advances the commit index, confirms reads and transfers leadership.
 
-Proposals and acknowledgements do not send entries themselves. They only update what each member needs next. ``flush``,
-which runs when a Ready is built, sends that in as few Appends as flow control allows. Any number of proposals between
-two Readies therefore become one Append per member.
+Proposals and acknowledgements do not send entries themselves. They only record what each member needs next. When a
+``Ready`` is built, ``flush`` sends those entries in as few Appends as flow control allows. All proposals since the
+previous ``Ready`` therefore become one Append per member.
 
 If the driver enables it (``Raft.withhold_from_all_but``), small entries and read confirmations are sent immediately
 only to the members that formed the last majority. The other members are *spare*: they get these messages from
@@ -81,7 +81,7 @@ class Leader:
         self.reads = PendingReads(raft.me)
         self._is_round_withheld = False  # the newest read round is unconfirmed and was not sent to every member
         self.transferee: Member | None = None
-        self.is_leaving = False  # no longer a voter, but leads until a voter has the whole log
+        self.is_leaving = False  # this member is no longer a voter, but leads until a voter has the whole log
         self._transfer_elapsed = 0
         self._heartbeat_elapsed = 0
         self.heartbeat_payload = b""
@@ -212,8 +212,9 @@ class Leader:
     def leave_office(self) -> None:
         """Transfer leadership to a voter that has the whole log, because this leader is no longer a voter.
 
-        Do nothing until such a voter exists. A voter may not know yet that the membership change is committed. It then
-        still needs this member's vote to be elected, and this member would refuse a candidate with a shorter log.
+        If no voter has the whole log yet, do nothing. Stepping down earlier could block the election: a voter that does
+        not know that the membership change is committed still needs this member's vote, and this member would refuse a
+        candidate with a shorter log.
         """
         self.is_leaving = True
         raft = self._raft
@@ -263,7 +264,8 @@ class Leader:
         self._heartbeat_elapsed += ticks
         if self._heartbeat_elapsed >= raft.config.heartbeat_ticks:
             self._heartbeat_elapsed = 0
-            # The heartbeat wakes every member anyway, and the next majority shows which are fastest.
+            # The heartbeat wakes every member anyway, so send to all of them. The next majority then shows which
+            # members are currently the fastest.
             self._spare_nobody()
             if self.reads.has_waiting and self.has_own_commit:
                 self._start_round(self.heartbeat_payload)
@@ -357,8 +359,8 @@ class Leader:
             self.transferee = None
 
     def _heartbeat_answered(self, progress: Progress, read_context: int) -> None:
-        # Send one more message even if the window is full. If all messages in the window were lost, the reply reveals
-        # it.
+        # Send one more Append even if the window is full. If all Appends in the window were lost, the member's reply
+        # reveals the loss.
         progress.is_paused = False
         if progress.match < self._raft.log.last_index or progress.state is ProgressState.PROBE:
             progress.must_send = True
@@ -428,8 +430,8 @@ class Leader:
     def _find_spares(self, reached_by: Callable[[Member], int], reached: int) -> None:
         """Mark as *spare* the followers that the quorum does not currently need. Messages to them may be deferred.
 
-        ``reached`` is the log index or read round that a majority has acknowledged. A follower is spare if its own
-        value, ``reached_by(member)``, is lower.
+        ``reached`` is the log index or read round that a majority has acknowledged, and ``reached_by(member)`` is how
+        far that member has acknowledged. A follower is spare if it has not got as far as ``reached``.
         """
         prompt = self._raft.prompt_peers
         if prompt is None:
@@ -575,7 +577,7 @@ class Leader:
             return False  # the member does not answer
         meta = raft.log.snapshot_meta()
         if meta.index + 1 < raft.log.first_index or meta.index <= progress.match:
-            return False  # the newest snapshot ends before the log begins, or has nothing that the member lacks
+            return False  # the newest snapshot leaves a gap before the log, or has nothing that the member lacks
         progress.become_snapshot(meta.index)
         progress.offered = meta
         progress.must_send = False
