@@ -100,7 +100,7 @@ from tauraft.protocol.system import (
 )
 
 _changes_of = attrgetter("changes")
-_ACTIVATES = Activate.tag.encode()  # an ``Activate`` has these bytes in its payload, and hardly any other command does
+_ACTIVATES = Activate.tag.encode()  # every ``Activate`` payload contains these bytes, and few other payloads do
 _DESCRIBES = Describe.tag.encode()
 
 
@@ -114,19 +114,21 @@ class Machine(DelegationRunner):
         nothing: tuple[bytes | None, Batch] = (None, Batch(0, 0, "", ()))
         self._kept_batches = nothing, nothing
         self.generation = 0  # changes whenever a snapshot replaces the state
-        # Called after each entry that changed rows.
+        # Callbacks that are called after each entry that changed rows.
         self.on_changes: list[Callable[[Sequence[RevisionChanges]], object]] = []
-        self.on_trial: Callable[[TryVersion], object] = lambda command: None  # called when its entry is applied
-        self._reshaped: list[str] = []  # the plugins upgraded or retired in this entry, whose older rows no longer fit
-        self.warnings: list[str] = []  # about this process's plugins, for the status; not replicated
+        # Called when a ``TryVersion`` command is applied.
+        self.on_trial: Callable[[TryVersion], object] = lambda command: None
+        # The plugins that this entry upgraded or retired, whose older rows no longer fit their tables.
+        self._reshaped: list[str] = []
+        self.warnings: list[str] = []  # warnings about this process's plugins, for the status; not replicated
         self.watched_index = 0  # When this entry has been applied, ``on_watched_index`` is called.
         self.on_watched_index: Callable[[], object] = lambda: None
         self.applied_bytes = 0  # the total size of the applied entries, which estimates the size of their changes
-        self.changed_rows = 0  # by the applied entries, in total
+        self.changed_rows = 0  # the total number of rows that the applied entries have changed
         for message in (*MESSAGES, *delegation.MESSAGES):
             registry.add_message(message)
 
-    # For the replica.
+    # Properties and methods for the replica.
 
     def next_deadline_ns(self) -> int | None:
         return self.timers.next_deadline_ns()
@@ -146,8 +148,8 @@ class Machine(DelegationRunner):
     def is_pristine(self) -> bool:
         """Whether this cluster may automatically dissolve into another one with the same name.
 
-        This is allowed if nothing was written to this cluster and no operator has chosen which of the two to keep
-        (docs/internals/forming.md).
+        This is allowed only if nothing was ever written to this cluster, and no operator has decided which of the two
+        clusters to keep (docs/internals/forming.md).
         """
         return not self.has_data and self.system.decisions.get(0) is None
 
@@ -193,8 +195,10 @@ class Machine(DelegationRunner):
     ) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
         """Apply one BATCH entry, and return the results of its commands and its session events.
 
-        The leader may pass the entry's messages as ``decoded`` to avoid decoding them again. ``PluginMissing`` is
-        raised before any part of the entry takes effect, and the replica must then stop applying (SAFETY 27).
+        The leader may pass the entry's messages as ``decoded``, to avoid decoding them again.
+
+        If the entry needs a plugin that this process lacks, ``PluginMissing`` is raised before any part of the entry
+        takes effect. The replica must then stop applying entries (SAFETY 27).
         """
         if self.level < levels.KEEPS_SCHEMAS and not BELOW_LEVEL_3.get():
             with at_level(self.level):
@@ -298,8 +302,8 @@ class Machine(DelegationRunner):
             self._outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, lost))
             return
         if session.rest is not None:
-            # The command may acquire something, so the deadline must again be one that the client can rely on, and
-            # that frees it in time (SAFETY 48).
+            # A resting session has an extended deadline, but this command may acquire something, such as a lock. Go
+            # back to the normal deadline, so that the lock is released in time if the client dies (SAFETY 48).
             self._expire_in(session, session.ttl_ns)
         session.acknowledge(acked_below, kept)
         if sequence in session.acknowledged:
@@ -320,8 +324,9 @@ class Machine(DelegationRunner):
             return
         outstanding = len(session.answers) + len(session.tickets)
         if outstanding >= 2 * MAX_OUTSTANDING:
-            # Each refusal below is also stored as an answer, so a client that keeps sending gets no answer at all.
-            # Ending its session instead would give its locks to others while it still relies on them.
+            # The refusals below are stored as answers too, so they need a limit of their own. Beyond that limit, a
+            # client that keeps sending gets no answer at all. Its session is not ended, because that would give its
+            # locks to others while the client still relies on them.
             return
         if outstanding >= MAX_OUTSTANDING or session.kept_bytes >= MAX_SESSION_BYTES:
             too_many = TooManyOutstanding(
@@ -345,7 +350,8 @@ class Machine(DelegationRunner):
             return
         kind, data, undo = self._execute(message, session_id, sequence)
         if kind is None:
-            # Store the ticket's revision. The handler may have allocated later revisions since.
+            # Store the revision of the ticket, not the machine's current revision, which the handler may have advanced
+            # since.
             session.wait(sequence, OpenTicket(payload, hash_, self._context.revision))
             self._limit_wait(session_id, sequence, wait_ns)
         else:
@@ -358,9 +364,9 @@ class Machine(DelegationRunner):
     def _read(self, payload: bytes, depth: int = 0) -> Message[Any] | None:
         """Decode a command from the log. Return None if it is invalid, in which case every replica refuses it.
 
-        Raise ``PluginMissing`` if the command, or one nested in it, belongs to an active plugin but cannot be decoded
-        here. The leader could decode it (SAFETY 29), so this process must be running an older release. Answering with
-        an error would make this replica diverge permanently.
+        Raise ``PluginMissing`` if the command, or a command nested in it, belongs to an active plugin but cannot be
+        decoded here. The leader was able to decode the command (SAFETY 29), so this process must be running older code.
+        If this replica answered with an error while the others ran the command, its state would diverge permanently.
         """
         try:
             message = self.registry.decode(payload)
@@ -374,7 +380,7 @@ class Machine(DelegationRunner):
                     "Move that check to the handle or the handler, and start again"
                 ) from unknown
             raise PluginMissing(
-                f"this process cannot read a command in the log: {unknown}. If other members run a newer release of "
+                f"this process cannot read a command in the log: {unknown}. If other members run a newer version of "
                 "the plugin or of tauraft, install it here too. If the command's fields were edited here, put them "
                 "back. Then start again",
             ) from unknown
@@ -491,7 +497,8 @@ class Machine(DelegationRunner):
     def _set_quota(self, size_bytes: int, is_automatic: bool) -> None:
         """Store the quota.
 
-        If the state already exceeds the quota, the extra space reserved for locks starts at the state's current size.
+        The *reserve*, which is extra space for locks, normally starts at the quota. If the state is already larger than
+        the quota, the reserve starts at the state's current size instead.
         """
         row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
         self._in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
@@ -537,7 +544,7 @@ class Machine(DelegationRunner):
                 active = self.system.manifest[name]
                 if isinstance(fsm, Unknown):
                     self.system.manifest[name] = replace(active, suspended=AWAITED)
-                else:  # the first release had digests of another form
+                else:  # the first tauraft version stored digests in a different form
                     self.system.manifest[name] = replace(active, digest=self.registry.digest_of(name, fsm.version))
 
         self._in_own_scope(begin)
@@ -615,7 +622,7 @@ class Machine(DelegationRunner):
 
     def _raise_level(self, level: int) -> None:
         if level <= self.level:
-            return  # proposed twice
+            return  # a duplicate proposal
         self.revision += 1
         row = ActiveVersion(level, levels.DIGEST, "tauraft")
         self._in_own_scope(lambda: self.system.manifest.__setitem__(SYSTEM, row))
@@ -624,7 +631,8 @@ class Machine(DelegationRunner):
             BELOW_LEVEL_3.set(False)  # for the rest of this entry; ``apply`` restores it
             for fsm in self._fsms.values():
                 for name, table in own_tables(fsm).items():
-                    use_table(fsm, name, table)  # Below level 3, a handler could replace it.
+                    # Undo any replacement of a table, which handlers could do below level 3.
+                    use_table(fsm, name, table)
 
     def _note_failed(self, command: Activate, error: str) -> None:
         """Record that activating this version failed, so that the leader does not propose it again.
@@ -689,7 +697,7 @@ class Machine(DelegationRunner):
 
     def _begin_trial(self, command: TryVersion) -> None:
         active = self.system.manifest.get(command.fsm_name)
-        if active is None:  # there are no rows to try it on; the leader proposes an activation instead
+        if active is None:  # the plugin has no rows to migrate, so the leader activates it without a trial
             self._in_own_scope(lambda: self.system.trials.pop(command.fsm_name, None))
             return
         if active.version >= command.version:
@@ -730,10 +738,11 @@ class Machine(DelegationRunner):
         self.adopt(read_image(self, meta, extra, rows))
 
     def discard_rows(self) -> list[Any]:
-        """Drop the plugins, their rows, the timers and the request ids, to make room for a snapshot for ``adopt``.
+        """Drop the plugins, their rows, the timers and the request ids, to free memory for loading a snapshot.
 
-        Until then, no entry may be applied, and queries are refused. The small system tables stay, because they say
-        where the other members are. Return the old rows, which the caller should free in a worker thread.
+        Until ``adopt`` installs the snapshot, no entry may be applied, and queries are refused. The small system tables
+        are kept, because they hold the other members' addresses. Return the old rows, which the caller should free in a
+        worker thread.
         """
         dropped = [table for table in self.tables if table.owner != SYSTEM or table.name in TIMER_TABLES]
         before = [table.clear_unrecorded() for table in dropped]

@@ -31,7 +31,7 @@ class Item:
     wait_ns: int
     payload: bytes
     message: Message[Any] | None = None
-    kept: Sequence[int] = ()  # sequences below ``acked_below`` whose answers are still wanted
+    kept: Sequence[int] = ()  # sequence numbers below ``acked_below`` whose answers must still be kept
 
 
 class BatchError(Exception):

@@ -1,19 +1,21 @@
 """Keeps the most recent row changes in memory, to serve watches and reads at recent revisions.
 
 A *frame* (``RevisionChanges``) holds the changes of one executed command. A whole transaction, or the end of a session,
-is also one frame. The newest frames are kept, up to a total of ``max_bytes``. Frames up to the revision ``base`` have
-been dropped, and reading from an earlier revision raises ``Compacted``. Changes to system tables are not kept.
+is also one frame. The change log keeps the newest frames, up to a total of ``max_bytes``, and ignores changes to system
+tables. ``base`` is the revision of the newest dropped frame. Reading from an earlier revision raises ``Compacted``.
 
-The log is filled by applying entries, so after a restart it holds the changes since the snapshot. ``restart`` empties
-it when a snapshot is installed, because its frames no longer lead to the current state. When a plugin is upgraded, its
-older rows no longer fit its tables, so ``base_of`` rises for that plugin's tables alone.
+The change log is filled as entries are applied, so after a process restart it holds only the changes since the
+snapshot. When a snapshot is installed, ``restart`` empties the change log, because the old frames no longer lead to the
+current state. When a plugin is upgraded, its older rows no longer fit its tables, so only that plugin's past becomes
+unreadable (``base_of``).
 
-``at`` reads a past state. To find a key's row at revision r, it looks for the first change to that key after r, and
-takes the old row from it. If there is no such change, the current row applies. The replaced rows are collected once for
-each requested (table, revision), and the last few collections are cached for paginated reads.
+The method ``at`` reads a past state. To find a key's row at revision r, it looks for the first change to that key after
+r, and takes the old row from that change. If the key has not changed since r, it takes the current row. The old rows
+are collected once for each requested (table, revision), and the last few collections are cached for paginated reads.
 
-Rows are immutable and shared with the tables, so a frame uses little memory until its rows are replaced. Both old and
-new rows still count towards the limit, because eventually only the frames keep them alive.
+Rows are immutable and shared with the tables, so a frame uses little extra memory at first. Once later commands have
+replaced those rows in the tables, however, only the frame keeps them in memory. Both the old and the new rows of a
+frame therefore count towards ``max_bytes``.
 """
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ from tauraft.machine.weights import Weigh, weigher
 from tauraft.names import SYSTEM
 
 MAX_BYTES: Final = 24 << 20
-# The memory overhead of the Python objects, excluding the text and bytes in them. With both set to 150, 71,000 puts of
-# 100 bytes used 40 MB.
+# The memory overhead of the Python objects, excluding the text and bytes in them. (With both constants set to 150,
+# 71,000 puts of 100 bytes used 40 MB.)
 FRAME_BYTES: Final = 180
 CHANGE_BYTES: Final = 200
 KEPT_PASTS: Final = 4
@@ -61,9 +63,9 @@ class ChangeLog:
 
     def __init__(self, tables: TableSet, max_bytes: int = MAX_BYTES) -> None:
         self.base = 0  # frames up to this revision were dropped
-        self.revision = 0  # the revision of the state; frames up to it are here
+        self.revision = 0  # the current revision of the state, up to which frames are recorded
         self.now_ns = 0
-        self.total_bytes = 0  # recorded so far, dropped ones included
+        self.total_bytes = 0  # the size of all frames recorded so far, including dropped ones
         self.replaced_bytes = 0  # the part of ``total_bytes`` that is due to old rows
         self.restarts = 0
         # The numbers of the oldest retained frame and of the next frame. Frame numbers are never reused.
@@ -73,7 +75,7 @@ class ChangeLog:
         self._frames: list[RevisionChanges] = []
         self._entries: deque[tuple[int, int]] = deque()  # for each entry: how many frames, their size in bytes
         self._gone = 0  # how many frames at the front of the list are dropped but not deleted yet
-        self._cut = 0  # frames deleted from the front so far; the number of a frame is its place in the list plus this
+        self._cut = 0  # frames deleted from the list so far; add this to a list index to get a frame number
         self._bytes = 0
         self._weighers: dict[str, tuple[Weigh | None, Weigh | None] | None] = {}
         self._pasts: dict[tuple[str, int], _Past] = {}
@@ -86,7 +88,7 @@ class ChangeLog:
         weighers = self._weighers
         weight, replaced, count = FRAME_BYTES * len(frames), 0, 0
         for frame in frames:
-            foreign = 0  # changes of the system's tables
+            foreign = 0  # the number of changes to system tables
             for name, key, old, new in frame.changes:
                 try:
                     weigher = weighers[name]
@@ -182,11 +184,11 @@ class ChangeLog:
         return max(self.base, self._reshaped_at.get(table.partition("/")[0], 0))
 
     def number_after(self, revision: int) -> int:
-        """Return the number of the first change set that ends after ``revision``, which must be at least ``base``."""
+        """Return the number of the first frame that ends after ``revision``, which must be at least ``base``."""
         return self._cut + bisect_right(self._frames, revision, lo=self._gone, key=_last_revision)
 
     def frames(self, start: int, most: int | None = None) -> Sequence[RevisionChanges]:
-        """Return up to ``most`` change sets, beginning with number ``start``, which must still be in the log."""
+        """Return up to ``most`` frames, beginning with number ``start``, which must still be in the log."""
         place = start - self._cut
         return self._frames[place : None if most is None else place + most]
 
@@ -247,7 +249,7 @@ class _Past:
     """Collects the old row of each key that changed after a given revision (``ABSENT`` if the key was new)."""
 
     def __init__(self, first: int) -> None:
-        self.next = first  # number of the next frame to look at
+        self.next = first  # the number of the next frame to read
         self.rows: Any = SortedDict()
 
     def take_back(self, name: str, frames: Sequence[RevisionChanges]) -> None:
@@ -257,7 +259,7 @@ class _Past:
             for table, key, old, _ in frame.changes:
                 if table == name and key not in rows:
                     found.setdefault(key, old)
-        rows.update(found)  # sorts once
+        rows.update(found)  # a single update sorts the keys only once
         self.next += len(frames)
 
 

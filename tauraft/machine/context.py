@@ -80,11 +80,11 @@ class CommandContext:
         payload = self._machine.registry.encode(command)
         clock_ns = self.wall_ns if clock == "wall" else self.now_ns
         if at_ns <= clock_ns:
-            # Queue it behind the timers that are already due. Without the delay, a timer that keeps rescheduling itself
-            # in the past would starve all other timers.
+            # Queue the overdue timer behind the timers that are already due. If a timer's command scheduled it, also
+            # add a delay. Otherwise a timer that keeps rescheduling itself in the past would starve all other timers.
             at_ns = clock_ns + (AGAIN_NS if self.session is None else 0)
-        # In the scope of the running command, so that its timers are undone with it; but the table belongs to the
-        # system.
+        # The timer table belongs to the system, but is written in the running command's transaction. If the command is
+        # rolled back, its timers are too.
         self._in_timers(lambda: self._machine.timers.schedule(self.fsm, key, at_ns, payload, clock == "wall"))
 
     def cancel(self, key: str) -> None:
@@ -119,8 +119,8 @@ class CommandContext:
 class SessionlessContext(CommandContext):
     """The context of a command whose caller has no session (docs/internals/detached-sessions.md).
 
-    ``readers`` lists the plugins that have read ``session``. Only those plugins can have granted something to the
-    command's temporary session.
+    Such a command runs in a temporary session. ``readers`` lists the plugins that have read the ``session`` attribute.
+    Only those plugins can have granted something, such as a lock, to the temporary session.
     """
 
     __slots__ = ("_session", "readers")

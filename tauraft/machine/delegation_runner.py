@@ -1,9 +1,9 @@
 """Applies the commands that a gateway sends for its callers: detached sessions, request ids and shared waits.
 
-A *gateway* is a process, such as an HTTP server, that sends commands on behalf of callers. Each time that it sends one
-is an *attempt*, which is answered in the gateway's own session. The command itself runs in the caller's *detached*
-session, or without a session. One command may have several attempts, because its caller may retry it through any
-gateway. docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
+A *gateway* is a process, such as an HTTP server, that sends commands on behalf of callers. A caller may retry a command
+through any gateway, so one command may be sent several times. Each sending is an *attempt*, and is answered in the
+sending gateway's own session. The command itself runs without a session, or in the caller's *detached* session (a
+session that is not tied to a connection). docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class DelegationRunner(SessionRunner):
                 answer = self._run_for(command, gateway, sequence, hash_)
             else:
                 answer = AnswerKind.VALUE, encode_answer(command, self._change_session(command))
-        except TauraftError as error:  # the errors of handlers are answers already, and do not come here
+        except TauraftError as error:  # errors of handlers do not reach here, because they are returned as answers
             answer = AnswerKind.ERROR, errors.encode(error)
         if answer is not None:
             self._reply(gateway, sequence, hash_, answer)
@@ -87,11 +87,12 @@ class DelegationRunner(SessionRunner):
         return session.ttl_ns
 
     def _open_detached(self, command: OpenFor) -> int:
-        # The nonce is longer than a client's may be, so no attached session has it.
+        # This nonce is longer than a client's nonce may be, so it cannot match a client's session.
         nonce = bytes([command.rank.value]) + command.secret_hash * 2
         known = self.sessions.opened_by(nonce)
         if known is None:
-            # Sessions are limited by peer and by host. Each rank counts as one of both, apart from all real ones.
+            # The number of sessions is limited per peer and per host. For these limits, each rank counts as a separate
+            # peer and host.
             place = f"detached/{command.rank.word}"
             self._open(
                 Open(nonce, command.secret_hash, command.ttl_ns, place, place, 0, command.label, "", command.rank)
@@ -132,7 +133,7 @@ class DelegationRunner(SessionRunner):
                 f"this session was opened with the rank {session.rank.word}, but the caller has the rank "
                 f"{command.rank.word}; nothing changed",
             )
-        session.secret_hash = secret_hash  # the first use shuts out every other secret with the same prefix
+        session.secret_hash = secret_hash  # the first full secret that is used becomes the only valid one
         return session
 
     def _end(self, session_id: int) -> None:
@@ -148,7 +149,7 @@ class DelegationRunner(SessionRunner):
     # Commands.
 
     def _run_for(self, command: RunFor, gateway: Session, sequence: int, hash_: bytes) -> _Answer | None:
-        """Run a caller's command, unless an earlier try of the same request has already run it.
+        """Run a caller's command, unless an earlier attempt of the same request has already run it.
 
         Return None if the answer will be delivered separately, by ``_hand_over``.
         """
@@ -182,7 +183,7 @@ class DelegationRunner(SessionRunner):
                 f"this session has reached its limit of {MAX_DETACHED_WAITS} waiting commands or "
                 f"{MAX_SESSION_BYTES >> 20} MiB; nothing changed"
             )
-        own_sequence = self.revision + 1  # any command that waits takes this revision, so the number is unique
+        own_sequence = self.revision + 1  # a command that waits uses up this revision, so the number is unique
         session.shared_waits[own_sequence] = SharedWait(request, [])
         self._join(session, own_sequence, gateway, sequence, hash_)
         kind, data, may_withdraw = self._execute(message, session.id, own_sequence)
@@ -253,7 +254,7 @@ class DelegationRunner(SessionRunner):
         assert session.shared_waits is not None
         wait = session.shared_waits.pop(sequence, None)
         if wait is None:
-            return  # all its attempts were withdrawn, or the session is ending
+            return  # all attempts of this command were withdrawn, or the session is ending
         answer = stored.kind, stored.data
         if stored.kind is AnswerKind.WITHDRAWN:
             timed_out = Refused(WAIT_TIMED_OUT, "the wait timed out and was withdrawn; nothing is held")
@@ -275,9 +276,10 @@ class DelegationRunner(SessionRunner):
             self._reply(gateway, attempt[1], ticket.hash, answer, undo)
 
     def _reply(self, gateway: Session, sequence: int, hash_: bytes, answer: _Answer, undo: bytes | None = None) -> None:
-        """Store the answer to one try of a request in the gateway's session.
+        """Store the answer to one attempt of a request in the gateway's session.
 
-        Unlike ``_store``, this does not add it to the replicas' checksums, which already include the original answer.
+        Unlike ``_store``, this does not add the answer to the checksums that replicas compare, because they already
+        include the original answer.
         """
         gateway.answer(sequence, StoredAnswer(*answer, hash_, self.revision, undo))
         self._outcomes.append(Outcome(gateway.id, sequence, *answer))
@@ -293,25 +295,28 @@ class DelegationRunner(SessionRunner):
         assert isinstance(attempt, Attempt)
         session = self.sessions.to_change(attempt.session)
         if session is None or session.expires_ns <= self.now_ns:
-            return  # its end releases everything
+            return  # the session is ending, which releases everything that it holds
         if not attempt.granted:
             self._leave_wait(session, attempt.sequence, (session_id, sequence))
-        elif not has_ended:  # a gateway that died may have passed the grant on (SAFETY 51)
+        elif not has_ended:  # a gateway that died may already have told its caller of the grant (SAFETY 51)
             self._undo_sole_grant(attempt, (session_id, sequence))
 
     def _leave_wait(self, session: Session, own_sequence: int, leaving: tuple[int, int]) -> None:
-        """Remove one try of a waiting request, and cancel the request if no other try is left."""
+        """Remove one attempt of a waiting request, and cancel the request if no other attempt is left."""
         assert session.shared_waits is not None
         wait = session.shared_waits.get(own_sequence)
         if wait is None:
-            return  # it was answered while the gateway's session was ending
+            return  # the request was answered while the gateway's session was ending
         wait.attempts.remove(leaving)
         if not wait.attempts:
             del session.shared_waits[own_sequence]
             self._withdraw(Withdraw(session.id, own_sequence, 0, True))
 
     def _undo_sole_grant(self, attempt: Attempt, leaving: tuple[int, int]) -> None:
-        """Undo a grant whose caller has disconnected, unless a retry may have received it (SAFETY 51)."""
+        """Undo a grant, such as a lock, whose caller has disconnected (SAFETY 51).
+
+        The grant is kept if a retry of the request may have delivered it to the caller.
+        """
         if attempt.request:
             record = self.requests.get(attempt.request, self.now_ns)
             if record is None or record.sole_attempt != leaving:
@@ -321,7 +326,7 @@ class DelegationRunner(SessionRunner):
 
 
 def _is_unclaimed(session: Session, secret: bytes) -> bool:
-    """Return whether the session was opened with the prefix of ``secret``, and nobody has used it since."""
+    """Return whether the session was opened with only the prefix of ``secret``, and has not been used since."""
     return compare_digest(session.secret_hash, sha256(secret[:SECRET_PREFIX_BYTES]).digest())
 
 

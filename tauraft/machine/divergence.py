@@ -1,20 +1,23 @@
 """Detects replicas whose state has diverged, by comparing digests at the same log index (docs/internals/releases.md).
 
-All replicas take a *checkpoint* at the same entries: when the cluster clock enters a new second, or when a thousand
-rows have changed since the last checkpoint. A checkpoint has one *part* for each plugin (a digest of its rows and
-answers) and one for the system's own state. In each heartbeat reply, a member reports the combined digest of its newest
-checkpoint. The leader compares that with its own digest at the same index. If they differ, the ``Jury`` asks all
-members for the individual parts at that index.
+All replicas take a *checkpoint* at the same log entries: when the cluster clock enters a new second, or when a thousand
+rows have changed since the last checkpoint. A checkpoint consists of *parts*: one digest of each plugin's rows and
+answers, and one digest of the system's own state.
 
-For each part, the digest of a majority of the voters is taken to be correct. Heartbeats carry this verdict to the
-members.
+In each heartbeat reply, a member reports the combined digest of its newest checkpoint. The leader compares it with its
+own digest at the same index. If the two differ, the leader's ``Jury`` asks all members for the individual parts of that
+checkpoint.
 
-- A replica that differs in a plugin's part fetches the state from the majority, even if it is the leader.
-- If that plugin's part differs again within an hour, or has no majority, the plugin is a *suspect*. It is suspended,
-  and the other plugins continue. The rows of a suspended plugin do not change. If they had no majority, the leader's
-  rows are used.
-- A replica that differs only in the system's part halts permanently, because its disk or memory is damaged. If that
-  part has no majority and no plugin can be the cause, no replica can be trusted, and all stop serving.
+For each part of a checkpoint, the digest that a majority of the voters reports is taken to be correct. Heartbeats carry
+this verdict to the members, with these consequences:
+
+- A replica whose digest for a plugin differs from the majority's fetches the majority's state, even if it is the
+  leader.
+- A plugin is suspended if its digests differ again within an hour, or if no majority agrees on one. Its rows then stop
+  changing, while the other plugins continue. If there was no majority, all members adopt the leader's rows.
+- A replica that differs only in the system's digest halts permanently, because its disk or memory must be damaged. If
+  no majority agrees on the system's digest and no plugin can be the cause, no replica can be trusted, so all of them
+  stop serving.
 
 This module does no I/O: the replica passes in reports and acts on the verdicts. Digests are sums over rows
 (``fsm.tables``), so a checkpoint only has to hash the rows that changed since the last one.
@@ -39,9 +42,9 @@ from tauraft.records import dataclass
 Parts: TypeAlias = Mapping[str, bytes]
 DIGEST_BYTES: Final = 16
 JURY_TIMEOUT_NS: Final = 3_000_000_000  # how long to wait for voters whose answers could decide
-# If a plugin's rows differ a second time within an hour, its code is the cause, not an accident.
+# If a plugin's rows diverge a second time within an hour, assume that its code is the cause, not a hardware fault.
 AGAIN_NS: Final = 3_600_000_000_000
-MAX_CHECKPOINTS = 256  # a few seconds' worth under load; a follower further behind is compared once it catches up
+MAX_CHECKPOINTS = 256  # a few seconds' worth under load; a follower that is further behind is compared later
 ROWS_BETWEEN = 1_000
 
 
@@ -81,7 +84,8 @@ class Checkpoints:
     def restart(self, now_ns: int) -> None:
         """Reset after a snapshot was loaded. Checkpoints resume once the cluster clock enters a new second.
 
-        Until then, this replica cannot know how many rows have changed since the others' last checkpoint.
+        Until then, this replica cannot know how many rows have changed since the other replicas' last checkpoint, so it
+        would take checkpoints at different entries than they do.
         """
         self._taken.clear()
         self._second, self._rows, self._is_aligned = now_ns // SECOND_NS, 0, False
@@ -154,7 +158,8 @@ class Jury:
         self._asked_ns = 0
         self._me = me
         self._said: dict[Member, Parts] = {}
-        self._differed: dict[str, tuple[Index, int]] = {}  # where and when a plugin's part last differed on any member
+        # By plugin: the log index and time at which its digest last differed on any member.
+        self._differed: dict[str, tuple[Index, int]] = {}
 
     def heard(
         self,
@@ -175,13 +180,13 @@ class Jury:
         has_parts = len(digest) > DIGEST_BYTES
         verdict = self.verdict
         if has_parts and verdict is not None and verdict.parts and index == verdict.index:
-            # A majority has answered before this member, which may be the one that differs.
+            # This member answered after the verdict was reached. It may still be the member that differs.
             self._note_differing([unpack_parts(digest)], verdict, suspended(), now_ns)
         if not self.asked and (has_parts or digest == own.get(index)):
             return  # the usual case
         mine = own.parts(index)
         if mine is None:
-            return  # not applied yet, or no longer here: wait for another report
+            return  # this leader has not reached that checkpoint yet, or has dropped it; wait for another report
         if not self.asked:
             self.asked, self._asked_ns, self._said = index, now_ns, {self._me: mine}
         elif index == self.asked and has_parts:
@@ -203,7 +208,7 @@ class Jury:
                 contested.add(name)
         plugins = contested - {SYSTEM}
         for name in plugins - set(suspended):
-            self.suspects[name] = "its rows or answers differ on the members, and no majority agrees"
+            self.suspects[name] = "its rows or answers differ between members, and no majority agrees"
         if plugins <= set(suspended) and (plugins or suspended or SYSTEM not in contested):
             # The rows of suspended plugins do not change, so any member's copy will do. Use the leader's.
             counts |= {name: self._said[self._me].get(name, b"") for name in contested}
@@ -222,6 +227,6 @@ class Jury:
             index, at_ns = self._differed.get(name, (0, -AGAIN_NS))
             if index != verdict.index and now_ns - at_ns < AGAIN_NS:
                 self.suspects[name] = (
-                    "its rows or answers differed on a member again, soon after they had been made equal"
+                    "its rows or answers differed between members again, soon after they had been repaired"
                 )
             self._differed[name] = verdict.index, now_ns

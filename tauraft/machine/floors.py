@@ -1,14 +1,16 @@
 """Chooses the revision at which a cluster continues after it has replaced another one, by restore, recover or heal.
 
-The replaced cluster may have issued revisions, and therefore fencing tokens and ids, that the remaining state does not
-know about. The same is true of any other cluster that was restored from the same backup. The only thing that all these
-clusters share is the time, so the new cluster continues at the current time in microseconds. No cluster runs a million
-commands a second, so its revision never overtakes the clock, and every later replacement continues above it.
+The replaced cluster may have issued revisions, and therefore fencing tokens and ids, that the restored state does not
+know about. So may any other cluster that was restored from the same backup. The new cluster must continue above all of
+them, so it uses the current time in microseconds as its revision. No cluster runs a million commands a second, so no
+cluster's revision ever overtakes the clock. The current time is therefore higher than every revision that was issued
+earlier.
 
-Adding a constant would not work: restoring one backup twice would give the same revisions twice. Adding a margin to the
-time would not work either, because the revision would then be ahead of the clock.
+Two simpler rules would not work. Adding a constant to the backup's revision would give the same revisions twice if one
+backup is restored twice. Adding a safety margin to the time would put the revision ahead of the clock, so a later
+restore could choose a lower revision.
 
-Until the year 2255 the result stays below 2^53, so JSON and JavaScript represent it exactly.
+The chosen revision stays below 2^53 until the year 2255, so JSON and JavaScript represent it exactly.
 """
 
 from __future__ import annotations
@@ -18,8 +20,8 @@ from typing import Final
 from tauraft.limits import SECOND_NS
 from tauraft.records import dataclass
 
-BLIND_STEP: Final = 1 << 40  # used when the clock is of no help; no cluster runs this many commands after a backup
-MAX_SKEW_NS: Final = 5 * SECOND_NS  # a clock that is further behind the state's last write is wrong
+BLIND_STEP: Final = 1 << 40  # added if the clock cannot be trusted; no cluster runs this many commands after a backup
+MAX_SKEW_NS: Final = 5 * SECOND_NS  # a clock is considered wrong if it is more than this behind the state's last write
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,12 @@ from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 
 R = TypeVar("R")
-# The plugin, and the tag of a command or query, or a word such as "session_ended".
+# Identifies a handler: (plugin name, tag of a command or query). Other handlers use a name such as "session_ended" as
+# the tag.
 Handler: TypeAlias = tuple[str, str]
 
-SLOW_NS: Final = SECOND_NS // 4  # far above a garbage collection, and well below an election timeout
-LOG_EVERY_NS: Final = 60 * SECOND_NS  # per handler
+SLOW_NS: Final = SECOND_NS // 4  # far longer than a garbage collection, and well below an election timeout
+LOG_EVERY_NS: Final = 60 * SECOND_NS  # the minimum time between two warnings about the same handler
 RECENT_NS: Final = 3_600 * SECOND_NS
 _HANDLER: Final = "tauraft_handler"
 _log = get_logger("tauraft.plugins")
@@ -28,7 +29,10 @@ class HandlerObserver(Protocol):
     """An object that is notified before and after each handler call, in the thread that runs the handler."""
 
     def entering(self, handler: Handler) -> None:
-        """Note that ``handler`` is about to run. If this raises, the handler is skipped and counts as having raised."""
+        """Note that ``handler`` is about to run.
+
+        If this method raises, the handler is skipped, and the exception is treated as the handler's own.
+        """
 
     def left(self, outer: Handler | None) -> None:
         """Note that a handler has finished. If the call was nested, ``outer`` is the handler that now continues."""
@@ -56,10 +60,10 @@ class HandlerMonitor:
         self._blamed_ns = 0  # the total time that has been attributed to slow calls
 
     def call(self, plugin: str, name: str, run: Callable[..., R], *arguments: Any) -> R:
-        """Return ``run(*arguments)``, which is the handler ``name`` of ``plugin``."""
+        """Call ``run(*arguments)`` as the handler ``name`` of ``plugin``, and return its result."""
         outer, observer = self.running, self.observer
         self.running = handler = (plugin, name)
-        # Time that is attributed to a slow part does not count again for the command that runs it.
+        # Exclude the time of slow nested calls, so that it does not count again for the command that made them.
         began_ns = self._clock_ns() - self._blamed_ns
         try:
             if observer is not None:
@@ -104,6 +108,6 @@ def blame(error: MemoryError, handler: Handler) -> None:
 
 
 def handler_that_raised(error: MemoryError) -> Handler | None:
-    """Return the innermost handler that ran out of memory, or None if the error came from other code."""
+    """Return the innermost handler that raised this ``MemoryError``, or None if the error came from other code."""
     handler: Handler | None = vars(error).get(_HANDLER)
     return handler

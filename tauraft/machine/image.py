@@ -32,7 +32,8 @@ if TYPE_CHECKING:
     from tauraft.machine.apply import Machine
 
 SNAPSHOT_FORMAT = 1
-# The table name of sessions and request ids among the rows of a snapshot. The lengths of their keys differ.
+# The table name under which a snapshot stores sessions and request ids. The two are told apart by the length of their
+# keys.
 SESSIONS = "tauraft.system/sessions"
 
 
@@ -69,7 +70,7 @@ class PreparedState:
 
     meta: SnapshotMeta
     fsms: dict[str, FSM]
-    tables: list[Table[Any, Any]]  # the plugins'
+    tables: list[Table[Any, Any]]  # the plugins' tables
     loaded: LoadedRows
     sessions: list[Session]
     revision: int
@@ -114,7 +115,7 @@ class MachineView:
             yield [(SESSIONS, key, blob) for key, blob in records]
 
     def encode(self, part: Iterable[tuple[str, Any, Any]]) -> Iterator[list[tuple[str, bytes, bytes]]]:
-        """Yield the rows encoded, in batches of about ``SNAPSHOT_WRITE_BYTES`` at most.
+        """Encode the rows, and yield them in batches of up to about ``SNAPSHOT_WRITE_BYTES``.
 
         Any thread may call this, because rows are immutable.
         """
@@ -216,7 +217,10 @@ class ImageReader:
         return [table for fsm in self._fsms.values() for table in fsm.tables()]
 
     def _check_schemas(self, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
-        """Check the plugins' stored schemas. The system's tables come first, so no row of a plugin is decoded yet."""
+        """Check that this process's plugins match the schemas in the snapshot.
+
+        The system's tables come first in a snapshot, so this check runs before any row of a plugin is decoded.
+        """
         schemas = self._system.schemas
         for key, row in zip(keys, rows, strict=True):
             name = schemas.key_codec.decode(key)

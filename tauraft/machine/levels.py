@@ -1,14 +1,17 @@
 """Defines the cluster level, a version number for the meaning of log entries, timers and system rows.
 
-Members of different releases apply the same entries and must reach the same state. A release that changes what an entry
-does therefore keeps the old behaviour, and chooses by level: ``if machine.level >= 3``, or ``context.level`` in a
-plugin's handler. Each release supports the levels from ``OLDEST`` to ``NEWEST``, and each member announces the levels
-it supports. When all members support a higher level, the leader raises the cluster to it with a log entry (``Upkeep``,
-``Machine``). From that entry on, a release without that level stops applying the log and reports what to install.
+During a rolling upgrade, members that run different tauraft versions apply the same entries and must reach the same
+state. A tauraft version that changes what an entry does therefore keeps the old behaviour too, and chooses between the
+two by cluster level: ``if machine.level >= 3``, or ``context.level`` in a plugin's handler.
 
-The replicated state stores the level as the active version of ``tauraft.system``, next to the plugins' versions. The
-first release has no notion of levels and runs level 1. It announces no level, and refuses a higher one as if it were a
-missing plugin.
+Each tauraft version supports the levels from ``OLDEST`` to ``NEWEST``, and each member announces the levels that it
+supports. When all members support a higher level, the leader raises the cluster's level with a log entry (``Upkeep``,
+``Machine``). A member that does not support the new level stops applying the log at that entry, and reports what to
+install.
+
+The replicated state stores the cluster level as if it were the active version of a plugin named ``tauraft.system``. The
+first tauraft version knows nothing about levels, and behaves as level 1. It announces no level, and treats a higher
+level like a missing plugin.
 """
 
 from __future__ import annotations
@@ -20,16 +23,16 @@ from tauraft.names import SYSTEM
 
 OLDEST: Final = 1
 RETIRES_PLUGINS: Final = 2  # the command ``Retire``
-SPREADS_TIMERS: Final = 2  # ``Timers.schedule``
-HAS_LABELS: Final = 2  # of members: ``Announce.label``
-ENDS_IN_PORTIONS: Final = 2  # what a plugin's handler of ``@session_ended`` returns
+SPREADS_TIMERS: Final = 2  # ``Timers.schedule`` limits how many timers share a deadline
+HAS_LABELS: Final = 2  # members have labels (``Announce.label``)
+ENDS_IN_PORTIONS: Final = 2  # a ``@session_ended`` handler can ask to be called again, to work in batches
 HAS_ID_FLOOR: Final = 3  # ``Context.id_floor``, which restore, recover and heal raise
 KEEPS_SCHEMAS: Final = 3  # the cluster stores the schema of each active plugin version
-FENCES_ANY_PLUGIN: Final = 3  # ``Context.is_held`` also asks third-party plugins, and no suspended ones
+FENCES_ANY_PLUGIN: Final = 3  # ``Context.is_held`` asks third-party plugins too, and skips suspended plugins
 DETAILED_ERRORS: Final = 3  # a stored refusal carries its class and all of its attributes
 KEEPS_OTHERS_HISTORY: Final = 3  # history files mark the upgrade of a plugin with a line instead of a gap
-KEEPS_TICKETS: Final = 3  # withdrawing an answer passes the original ticket, not one with the answer's revision
-SHARES_HEALTH: Final = 3  # a member that announces this level sends health frames, whatever the cluster's level
+KEEPS_TICKETS: Final = 3  # a withdrawal gets the command's original ticket, not one with the answer's revision
+SHARES_HEALTH: Final = 3  # a member that supports this level sends health frames, even in a lower-level cluster
 HAS_QUOTA: Final = 3  # the commands ``SetQuota``, ``AdaptQuota`` and ``ReportMemory``
 RESTS_SESSIONS: Final = 3  # the commands ``Rest`` and ``EndRest``
 DELEGATES: Final = 3  # the commands in ``protocol.delegation``: detached sessions and request ids
@@ -50,12 +53,10 @@ def newest_of(supported: tuple[tuple[str, int, bytes], ...]) -> int:
 
 
 def must_run(level: int, newest: int) -> None:
-    """Raise ``PluginMissing`` if the cluster's ``level`` is above ``newest``, the highest that this release
-    supports.
-    """
+    """Raise ``PluginMissing`` if the cluster's ``level`` is above ``newest``, the highest level supported here."""
     if level > newest:
         raise PluginMissing(
-            f"this cluster is at level {level}, but this release of tauraft only supports levels up to {newest}; "
-            "no data is lost: install the release that the other members run, and start again",
+            f"this cluster is at level {level}, but this version of tauraft only supports levels up to {newest}; "
+            "no data is lost: install the version that the other members run, and start again",
             package="tauraft",
         )

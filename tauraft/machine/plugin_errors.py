@@ -1,8 +1,8 @@
 """Logs the exceptions that a plugin's handlers raise.
 
-The client gets only the exception's class name, because that is the same on every replica. The message and traceback go
-to this replica's log. Each place in the code is logged once, because a start replays the commands and would repeat
-every failure.
+The client gets only the exception's class name, because only the name is certain to be the same on every replica. The
+message and traceback go to this replica's log. Each failing line of code is logged only once, because the commands are
+replayed at every start and would repeat all their failures.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ class PluginErrors:
         self._told: set[tuple[type, str, int | None]] = set()
 
     def tell(
-        self, error: BaseException, text: str = "a plugin's code failed; what it did is undone on every member"
+        self,
+        error: BaseException,
+        text: str = "a plugin's code raised an exception; its changes are rolled back on every member",
     ) -> None:
         frames = traceback.extract_tb(error.__traceback__, limit=-1)
         place = (type(error), frames[0].filename, frames[0].lineno) if frames else (type(error), "", None)
@@ -30,5 +32,5 @@ class PluginErrors:
         self._told.add(place)
         try:
             _log.error(text, exc_info=error)
-        except BaseException:  # printing it runs the plugin's code, too
+        except BaseException:  # formatting the exception also runs the plugin's code
             _log.error("%s: %s", text, type(error).__name__)

@@ -1,8 +1,9 @@
 """The schema of each active plugin version, as the cluster stores it from level 3 on.
 
-A plugin's digest leaves out defaults, enum members and the fields of commands, so that packages can add these without a
-new version. The stored schema does include them. It is the union of what every package of that version has declared. If
-a process's package contradicts the stored schema, the process stops before it applies or serves anything.
+A plugin's digest leaves out defaults, enum members and the fields of commands, so that a package can add these without
+a new plugin version. The stored schema does include them: it collects everything that any package has declared for that
+plugin version. If the package in a process contradicts the stored schema, that process stops before it applies or
+serves anything.
 
 A stored schema is a msgpack map from "table NAME", "key of table NAME" and "command TAG" to the descriptions that
 ``tauraft.fsm.compatibility`` defines.
@@ -20,7 +21,7 @@ from tauraft.fsm.packing import pack_bytes, unpack_bytes
 from tauraft.machine.tables import StoredSchema
 from tauraft.protocol.system import Describe
 
-MAX_SCHEMA_BYTES: Final = 4 << 20  # It must fit into a command and into a row.
+MAX_SCHEMA_BYTES: Final = 4 << 20  # a schema must fit into one command and into one row
 
 
 def schema_bytes(fsm: type[FSM]) -> bytes:

@@ -1,8 +1,8 @@
-"""Decides whether the quota on the state admits a command (docs/internals/quota.md).
+"""Decides whether a command fits within the quota on the size of the state (docs/internals/quota.md).
 
 The runner checks the quota after the command's handler has run, and rolls the command back if it is refused. The
-decision depends only on the replicated rows, so it is the same on every replica. Changing it, or the text of a refusal,
-needs a new cluster level.
+decision depends only on the replicated rows, so it is the same on every replica. Changing the rules, or the text of a
+refusal, therefore needs a new cluster level.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from tauraft.machine.tables import QuotaRow
 from tauraft.user_input import format_size
 
 MIN_RESERVE_BYTES: Final = 8 * MIB
-# Revisions, times and counters take more bytes as they rise, so a row that is merely updated may grow by this much.
+# Revisions, times and counters need more bytes as they increase. A row may therefore grow by this much and still count
+# as a mere update, which the quota allows.
 UPDATE_BYTES: Final = 8
 
 
@@ -33,14 +34,16 @@ def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answer
     """
     growth = tables.growth()
     used_bytes = tables.size_bytes()
-    # The bound must also hold if the command is rolled back. Until it passes the quota again, nothing is measured.
+    # ``size_bound`` is an upper bound on the size of the state, even if this command is rolled back. The size is not
+    # measured again until the bound exceeds the quota.
     tables.size_bound = used_bytes + max(0, growth.size_bytes)
     if growth.size_bytes <= 0 or tables.size_bound <= quota.size_bytes:
         return None
     adds_rows = growth.added_rows > 0
     if not uses_reserve and (adds_rows or growth.size_bytes > UPDATE_BYTES * growth.changed_rows):
         return _error(quota, "and this command would add to it")
-    # New holds and waits stop at half of the reserve, so that the existing ones can still be renewed and handed over.
+    # New holds and waits may use only half of the reserve. The other half lets existing holds be renewed, or passed to
+    # the next waiter.
     is_continuation = uses_reserve and (has_answered or not adds_rows)
     if tables.size_bound <= quota.base_bytes + reserve_bytes(quota) // (1 if is_continuation else 2):
         return None
@@ -48,8 +51,8 @@ def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answer
 
 
 def _error(quota: QuotaRow, why: str) -> QuotaExceeded:
-    # The text leaves out the size of the state: if one plugin's rows differ on a replica, that must not make the
-    # answers of the other plugins differ.
+    # The message must not include the size of the state. If one plugin's rows diverged on a replica, the size would
+    # differ there, and the answers of all other plugins would diverge too.
     return QuotaExceeded(
         f"the cluster's state has reached its quota of {format_size(quota.size_bytes)}, {why}; nothing changed. Delete "
         "data, or raise the quota with `tauraft set-quota`; `tauraft quota` shows which tables use the space",

@@ -1,7 +1,8 @@
-"""Holds the state machines of plugins by name and version, and their messages by tag, and checks that they fit together.
+"""Registers the plugins' state machines and messages, and checks that they do not conflict.
 
-The apply engine works with a ``Registry``. Nothing in it depends on the order in which this process loaded plugins, so ``supported`` is
-equal wherever the same packages are installed.
+``Machine`` uses a ``Registry`` to find state machines by name and version, and messages by tag. No result depends on
+the order in which this process loaded its plugins, so ``supported`` returns the same value wherever the same packages
+are installed.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from tauraft.plugin_finder import find_plugins
 from tauraft.protocol.system import Describe
 
 FIELD_BYTES = 8  # the length of a field's digest
-DIGEST_FORM = 4  # the digests of every release begin with it
+DIGEST_FORM = 4  # the format number that is hashed first into every state machine's digest
 
 
 def load_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) -> Registry:
@@ -108,12 +109,13 @@ class Registry:
             message_codec(cast(Any, kind))
         self._messages[kind.fsm, kind.tag] = kind
 
-    # What this process can read.
+    # The messages that this process can decode.
 
     def fields(self) -> dict[bytes, tuple[str, str, str]]:
         """Return the optional fields of all known messages, as a map from digest to (FSM, tag, field name).
 
-        Any field that a newer release adds is optional, so the result shows which new fields this process can decode.
+        Any field that a newer version adds to a message is optional. The result therefore shows which of the newer
+        fields this process can decode.
         """
         found = {}
         for (fsm, tag), kind in self._messages.items():
@@ -192,7 +194,7 @@ class Registry:
                 f"provide version {version} too, and start again. It is needed until the cluster has been upgraded",
                 package=package,
             )
-        # A plugin that a script gave by ``plugins=`` belongs to no package.
+        # A plugin that a script passes in ``plugins=`` belongs to no package.
         cure = "pass its class in plugins= or with `--plugin`"
         if package not in ("", "__main__"):
             cure = f"install {package}, or {cure}"
@@ -275,7 +277,7 @@ class Registry:
             raise InvalidCommand(worded("cannot decode {fsm}/{tag}: {error}", fsm=fsm, tag=tag, error=error)) from error
         except MemoryError:
             raise
-        except BaseException as error:  # ``__post_init__`` is code of the plugin
+        except BaseException as error:  # ``__post_init__`` is plugin code, and may raise anything
             raise InvalidCommand(
                 worded(
                     "cannot decode {fsm}/{tag}: its constructor raised {value}",
@@ -315,8 +317,8 @@ def _check_constructor(fsm: type[FSM]) -> None:
 def _decides_results(fsm: type[FSM]) -> bytes:
     """Return a digest of the declarations that replicas must share to get the same results from an FSM (SAFETY 13).
 
-    It covers the structure of tables and messages, not the source code. tauraft's own handling of entries is versioned
-    by the cluster level instead.
+    The digest covers the structure of the FSM's tables and messages, not its source code. Changes to tauraft's own
+    handling of log entries are not covered either, because the cluster level versions those.
     """
     story = [DIGEST_FORM, fsm.fsm_name, fsm.version]
     story += [f"{name}: {shape(key)} -> {shape(row)}" for name, (key, row) in fsm.table_schemas.items()]

@@ -1,4 +1,4 @@
-"""Stores the answers to requests by their ids, so that a retry at any member does not run again (SAFETY 50).
+"""Stores answers by request id, so that a request does not run again when it is retried at any member (SAFETY 50).
 
 The ledger is replicated state. A record is removed only when it expires, or when its request is withdrawn and leaves no
 effect. If the ledger is full, the caller must refuse the request. See docs/internals/detached-sessions.md.
@@ -25,7 +25,7 @@ from tauraft.limits import (
 from tauraft.protocol import AnswerKind
 
 KEY_BYTES: Final = 16
-EXPIRED_AT_ONCE: Final = 2_048  # more than one log entry can add
+EXPIRED_AT_ONCE: Final = 2_048  # more records than one log entry can add, so expiry keeps up
 
 
 class Request(NamedTuple):
@@ -45,9 +45,9 @@ class Request(NamedTuple):
 class Record(NamedTuple):
     """The stored answer to a request. ``data`` is None if there was no space to keep the answer.
 
-    ``sole_attempt`` is the (session, sequence) of the only attempt that has received the answer. Cancelling that
-    attempt undoes the command. The field is None if several attempts have received the answer, or if the command cannot
-    be undone.
+    If only one attempt (the first try or a retry) has received the answer, ``sole_attempt`` is that attempt's (session,
+    sequence). Cancelling that attempt undoes the command. The field is None if several attempts have received the
+    answer, or if the command cannot be undone.
     """
 
     key: bytes
@@ -73,7 +73,7 @@ class RequestLedger:
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.records: OrderedDict[bytes, Record] = OrderedDict()
-        self._counts: Counter[int] = Counter()  # by share
+        self._counts: Counter[int] = Counter()  # the number of records of each session or rank
         self._large_bytes = 0
         for record in records:
             self._insert(record)
@@ -97,7 +97,8 @@ class RequestLedger:
     ) -> None:
         self.remove(request.key)  # an expired record may still be here
         size = _large_bytes(data)
-        # A small answer is kept even if the large ones exceed their limit, as they may after the quota was lowered.
+        # Always keep a small answer, even if the large answers exceed their limit, as they may after the quota was
+        # lowered.
         fits = not size or self._large_bytes + size <= _scaled(MAX_KEPT_ANSWER_BYTES, quota_bytes)
         self._insert(Record(*request, now_ns + REQUEST_ID_NS, kind, data if fits else None, sole_attempt))
 
@@ -128,7 +129,7 @@ class RequestLedger:
 
 
 def most_ids(quota_bytes: int) -> int:
-    """Return how many request ids a cluster with this quota on its state may store."""
+    """Return how many request ids a cluster may store, given the quota on the size of its state."""
     return _scaled(MAX_REQUEST_IDS, quota_bytes)
 
 
@@ -146,7 +147,7 @@ def in_batches(records: Iterable[Record], max_rows: int) -> Iterator[list[tuple[
 
 
 def _scaled(limit: int, quota_bytes: int) -> int:
-    """Reduce a limit in proportion to a small quota, which shows that some member has little memory."""
+    """Scale a limit down if the quota is small, because a small quota suggests that some member has little memory."""
     return max(limit // 8, min(limit, limit * quota_bytes // FULL_LEDGER_QUOTA_BYTES))
 
 

@@ -5,9 +5,9 @@ Each command runs in a *scope*: a transaction on the tables, which is committed 
 ``Runner`` runs one command, query, transaction part or plugin upgrade, and tracks the active version of each plugin.
 ``Machine`` (apply.py) builds on it: it decides what runs in which order, and stores the answers in the sessions.
 
-If a plugin's code raises anything, even ``SystemExit``, its scope is rolled back identically on every replica. Only
-``MemoryError`` is not caught. It stops this replica, because other replicas may have enough memory and get a different
-result.
+If a plugin's code raises any exception, even ``SystemExit``, its changes are rolled back identically on every replica.
+The one exception that is not caught is ``MemoryError``. It stops this replica, because other replicas may have enough
+memory and get a different result.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ from tauraft.types import Sample
 NO_QUOTA: Final = INT_MAX
 R = TypeVar("R")
 F = TypeVar("F", bound=FSM)
-# The result of a command: (None: it waits | kind, encoded answer, may be withdrawn).
+# The result of a command: (kind of answer, encoded answer, whether it can be withdrawn). The kind is None if the
+# command waits.
 Result: TypeAlias = tuple[AnswerKind | None, bytes, bool]
 # What a rollback restores besides the tables: the number of open scopes, the number of pending answers, the revision,
 # the timer counter and the count of user commands.
@@ -65,32 +66,34 @@ class Runner:
         self.revision = 0
         self.now_ns = 0
         self.wall_ns = 0
-        self.level = levels.OLDEST  # of the cluster
+        self.level = levels.OLDEST  # the cluster level
         # The number of plugin commands executed, excluding declarations. 0 means that nothing was written (SAFETY 9).
         self.user_commands = 0
-        self.is_discarded = False  # the rows were dropped to make room for those of a snapshot
+        self.is_discarded = False  # the rows were dropped to free memory for loading a snapshot
         self._fsms: dict[str, FSM] = {}
         self._context = CommandContext(self)
         self._effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
         self._changes: list[RevisionChanges] = []
         self._handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool, bool]] = {}
-        self._quota_bytes = NO_QUOTA  # a copy of the size in ``system.quota``, which every command compares with
+        self._quota_bytes = NO_QUOTA  # a cached copy of the size in ``system.quota``, because every command checks it
         self._uses_reserve = False  # whether the running command and all its parts may use the quota's reserve
         self.quota_refusals = 0  # counted by this process, for the metrics
         self.change_log = ChangeLog(self.tables)
         self._parts = self._depth = self._part_bytes = 0
-        self._read_parts: dict[bytes, Message[Any]] = {}  # the parts in the current entry that are already decoded
+        # The nested commands of the current entry that are already decoded.
+        self._read_parts: dict[bytes, Message[Any]] = {}
         self._has_whole_stack = False
         self.monitor = HandlerMonitor()
-        self._leaving: FSM | None = None  # the old version of a plugin while the new one takes over
+        self._leaving: FSM | None = None  # during an upgrade, the plugin's old version
         # Called with each exception from plugin code, after the rollback. It is only meant for logging.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
 
     def now_of_reads_ns(self, cluster_now_ns: int) -> int:
         """Return the time that a query should see when the cluster's clock shows ``cluster_now_ns``.
 
-        If a timer is overdue but has not fired on this replica, return the moment just before its deadline. The state
-        is correct for that moment, so the query never shows an expired row (docs/internals/sessions.md).
+        If a timer is overdue but has not fired on this replica yet, return the moment just before the timer's deadline.
+        The state is correct for that moment, so a query never shows a row that should have expired
+        (docs/internals/sessions.md).
         """
         return _unless_due(self.now_ns, cluster_now_ns, self.timers.next_deadlines_ns()[0])
 
@@ -115,10 +118,10 @@ class Runner:
         except Exception:
             raise
         except BaseException as error:  # SystemExit, for example, would stop the whole engine
-            raise RuntimeError(f"the handler left with {type(error).__name__}") from error
+            raise RuntimeError(f"the query's handler raised {type(error).__name__}") from error
 
     def must_have_rows(self) -> None:
-        """Raise ``Suspended`` if the rows have been discarded, and those of a snapshot are not loaded yet."""
+        """Raise ``Suspended`` if this member has no rows at the moment, because it is loading a snapshot."""
         if self.is_discarded:
             raise Suspended(
                 "this member is loading a snapshot, and nothing was read; try again, or ask another member",
@@ -171,7 +174,7 @@ class Runner:
                 if not name.startswith("tauraft."):
                     continue
             elif self._why_suspended(name) is not None:
-                continue  # its rows may differ between replicas, and that must not spread to the fenced write
+                continue  # a suspended plugin's rows may differ between replicas, so they must not affect this write
             answer = self._attempt(self.monitor.call, name, "is_held", _vouches, fsm, token)
             if isinstance(answer, Raised):
                 answer.release()
@@ -194,7 +197,7 @@ class Runner:
     ) -> InvalidCommand | PluginSuspended | None:
         """Return the error for a message whose plugin is inactive or suspended, or None if the message can run.
 
-        The result depends only on the manifest, not on what is installed in this process.
+        The result depends only on the cluster's table of active plugins, not on what is installed in this process.
         """
         fsm, tag = names_of(payload) if message is None else (message.fsm, message.tag)
         if fsm == SYSTEM:
@@ -215,7 +218,10 @@ class Runner:
         return None if row is None or not row.suspended else self._why_suspended(fsm)
 
     def _kept(self, payload: bytes) -> Message[Any] | None:
-        """Decode a message that a timer or a session stored. Return None if the active version no longer knows it."""
+        """Decode a message that a timer or a session stored.
+
+        Return None if the plugin's active version does not know its type.
+        """
         if self._why_inactive(payload) is not None:
             return None
         try:
@@ -231,19 +237,20 @@ class Runner:
         """Run one command in its own scope, which is committed on success and rolled back if the handler raises.
 
         A session's command is also rolled back if it exceeds the quota. A timer's command is exempt from the quota,
-        because nobody could send it again. If ``run`` is passed, it is called instead of ``_run_command``.
+        because no caller could retry it. If ``run`` is passed, it is called instead of ``_run_command``.
         """
         first, commands = self.revision + 1, self.user_commands
         effects, order = len(self._effects), self.timers.order
         try:
             result = self._attempt(run or self._run_command, message, session_id, sequence)
         except MemoryError as error:
-            blame(error, (message.fsm, message.tag))  # it may also come from encoding what the handler returned
+            blame(error, (message.fsm, message.tag))  # the error may also come from encoding the handler's result
             raise
         if self.tables.size_bound > self._quota_bytes and session_id is not None and not isinstance(result, Raised):
             result = self._check_quota((len(self.tables.marks) - 1, effects, first - 1, order, commands)) or result
         if isinstance(result, Raised):
-            # A failed command always uses one revision, so that where it failed does not affect later revisions.
+            # A failed command always uses exactly one revision, so that later revisions do not depend on how far it
+            # got.
             self.revision, self.user_commands = first, commands + (not message.declares)
             return AnswerKind.ERROR, _failure(message, result.release(), self.level), False
         self._finish_scope(first, session_id)
@@ -342,8 +349,8 @@ class Runner:
         if isinstance(message, Query):
             return self._counted(encode_answer(message, self.answer(message)))
         if self._withdraw_handler(message) is not None:
-            # Refuse it even if it would be granted at once. If the caller never learned of the grant, nothing could
-            # release it.
+            # Refuse the command even if it could be granted at once. Inside a transaction, a grant cannot be withdrawn,
+            # so nothing would release it if the caller never got the answer.
             raise InvalidCommand(
                 worded(
                     "{message_tag} cannot be part of a transaction, because it may have to wait; nothing changed",
@@ -375,7 +382,8 @@ class Runner:
 
     def _decode_part(self, payload: bytes) -> Message[Any]:
         """Return a message that is nested in a command, or raise the error that keeps it from running."""
-        message = self._read_parts.pop(payload, None)  # A handler may modify its lists, so it is used only once.
+        # Use the cached message only once, because a handler may modify its lists.
+        message = self._read_parts.pop(payload, None)
         inactive = self._why_inactive(payload, message)
         if inactive is not None:
             raise inactive
@@ -440,7 +448,7 @@ class Runner:
             opened = None if session is None else session.tickets.get(ticket.sequence)
             message = None if opened is None else self._kept(opened.payload)
         if message is None:
-            return  # it was withdrawn or its session ended, and the plugin was notified then
+            return  # the command was withdrawn or its session ended; the plugin has already been notified
         if isinstance(value, Refused):
             refusal = errors.encode(value, with_details=self.level >= levels.DETAILED_ERRORS)
             self._effects.append((ticket, message, AnswerKind.ERROR, refusal))
@@ -513,8 +521,8 @@ class Raised:
     def release(self) -> BaseException:
         """Return the exception, and drop this object's reference to it to break a reference cycle.
 
-        The traceback refers to stack frames that hold this object. The cycle would keep the log entry and the handler's
-        local variables, perhaps a list of all rows, in memory until the next garbage collection.
+        The exception's traceback refers to stack frames that hold this object. Until the next garbage collection, that
+        cycle would keep the log entry and the handler's local variables in memory, and those may be large.
         """
         error = self.error
         del self.error
@@ -535,14 +543,15 @@ def _measure(fsm: FSM, context: AnswerContext) -> list[Sample]:
 def _failure(message: Message[Any], error: BaseException, level: int) -> bytes:
     """Encode the answer to a command whose handler raised.
 
-    The answer must be equal on every replica, so the exception's message is included only for a refusal.
+    The answer must be equal on every replica, but the text of an arbitrary exception may not be. The text is therefore
+    included only if the handler deliberately refused the command.
     """
     if issubclass(type(error), (Refused, TooLarge, PluginSuspended)):
         try:
             return errors.encode(cast(errors.TauraftError, error), with_details=level >= levels.DETAILED_ERRORS)
         except MemoryError:
             raise
-        except BaseException as worse:  # encoding it runs code of the plugin
+        except BaseException as worse:  # encoding the exception runs plugin code
             error = worse
     return errors.encode(
         errors.CommandFailed(
@@ -552,7 +561,7 @@ def _failure(message: Message[Any], error: BaseException, level: int) -> bytes:
 
 
 def _vouches(issuer: IssuesTokens, token: int) -> bool:
-    return bool(issuer.is_held(token))  # bool() may run code of the plugin, too
+    return bool(issuer.is_held(token))  # bool() may also run plugin code
 
 
 def _unless_due(stamp_ns: int, clock_ns: int, deadline_ns: int | None) -> int:

@@ -32,11 +32,11 @@ from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.system import EndRest, ExpireSession, Open, Rest, Withdraw
 
-# A session with more waiting commands than this is ended in batches. One batch takes about 5 ms, and the next follows
-# after twice that time.
+# A session with more waiting commands than this is ended in batches. One batch takes about 5 ms, and the next batch
+# follows 10 ms later.
 MAX_WAITS_ENDED: Final = 25
 BETWEEN_WAITS_NS: Final = 10_000_000
-MAX_PORTIONS: Final = 10_000  # limits the calls of @session_ended for one session when a suspended plugin resumes
+MAX_PORTIONS: Final = 10_000  # the most calls of @session_ended for one session when a suspended plugin resumes
 
 
 class SessionRunner(Runner):
@@ -62,7 +62,7 @@ class SessionRunner(Runner):
     def has_grants(self, session_id: int, below: int, kept: Collection[int]) -> bool:
         """Return whether ending the session would undo an unacknowledged grant, such as a lock.
 
-        Only sequence numbers below ``below`` and not in ``kept`` are considered.
+        The check covers only the commands whose sequence number is less than ``below`` and is not listed in ``kept``.
         """
         session, unfinished = self.sessions.get(session_id), frozenset(kept)
         return session is not None and any(
@@ -73,8 +73,11 @@ class SessionRunner(Runner):
     def holds_nothing(self, session: Session) -> bool:
         """Return whether the end of ``session`` would change nothing for any plugin. Call this between entries.
 
-        Only the plugins know what a session holds, so their ``@session_ended`` handlers are run and rolled back. Never
-        call this while applying an entry: if a plugin's rows have diverged, replicas would get different results.
+        Only the plugins know what a session holds, so this method runs their ``@session_ended`` handlers and rolls the
+        changes back.
+
+        Never call this while applying an entry. If one plugin's rows had diverged, the result would differ between
+        replicas, and the divergence would spread.
         """
         if self.is_discarded:
             return False  # there are no plugins to ask
@@ -157,7 +160,7 @@ class SessionRunner(Runner):
             session = self.sessions.to_change(ticket.session)
             opened = None if session is None else session.end_wait(ticket.sequence)
             if session is None or opened is None:
-                continue  # one command answered it twice: the first answer counts
+                continue  # the same command was answered twice; the first answer counts
             message = answered if self._why_inactive(opened.payload, answered) is None else None
             self._in_own_scope(
                 lambda at=ticket: self.timers.cancel(SYSTEM, wait_timer_key(at.session, at.sequence))  # type: ignore[misc]
@@ -170,7 +173,8 @@ class SessionRunner(Runner):
     def _open(self, command: Open) -> None:
         session = self.sessions.opened_by(command.nonce)
         if session is None:
-            # A peer or host may only have as many sessions as remain free, so that others can always open one.
+            # A peer or host may open a session only if it has fewer sessions than remain free. Others can therefore
+            # always open one.
             if self.sessions.of_place(command.peer_id, command.host) >= MAX_SESSIONS - len(self.sessions):
                 self._events.append(SessionEvent("refused", 0, command.nonce))
                 return
@@ -203,7 +207,8 @@ class SessionRunner(Runner):
         if session.rest is None or serial > session.rest[1]:
             session.rest = None if rests_at is None else (rests_at, serial)
             self._expire_in(session, session.ttl_ns if rests_at is None else session.ttl_ns + REST_NS)
-        elif not session.is_resting(self.now_ns):  # a delayed keepalive must not end a later rest
+        # A delayed keepalive must not end a rest that began after it was sent.
+        elif not session.is_resting(self.now_ns):
             self._expire_in(session, session.ttl_ns)
         self._events.append(SessionEvent("renewed", session_id, serial=serial))
 
@@ -221,8 +226,9 @@ class SessionRunner(Runner):
     def _expire_in(self, session: Session, duration_ns: int) -> None:
         """Set the session's deadline.
 
-        Its timer is normally left alone, and reschedules itself when it fires. The timer is moved at once only if the
-        session starts or stops resting, which means that its keepalives bypass the log (docs/internals/idle.md).
+        The session's expiry timer is normally not moved. When it fires too early, it reschedules itself for the new
+        deadline. The timer is moved at once only if the session starts or stops *resting*, the state in which its
+        keepalives bypass the log (docs/internals/idle.md).
         """
         was_resting = session.is_resting(self.now_ns)
         session.expires_ns = min(self.now_ns + duration_ns, INT_MAX)
@@ -245,11 +251,12 @@ class SessionRunner(Runner):
         Later entries withdraw the rest, so that heartbeats can be sent in between.
         """
         self.revision += 1
-        # The latest first, so that no wait is granted something just before it is withdrawn.
+        # Withdraw the newest wait first. Withdrawing an older wait could grant something to a newer wait that is about
+        # to be withdrawn.
         for sequence in sorted(session.tickets, reverse=True)[:MAX_WAITS_ENDED]:
             ticket = session.end_wait(sequence)
             if ticket is None:
-                continue  # withdrawing another command has answered it
+                continue  # this command was answered when another one was withdrawn
             self._in_own_scope(partial(self.timers.cancel, SYSTEM, wait_timer_key(session.id, sequence)))
             self._undo_grant(session.id, sequence, ticket.payload, ticket.revision, has_ended=True)
         self._go_on_later(session)
@@ -273,7 +280,8 @@ class SessionRunner(Runner):
             return
         unlearned = sorted([(s, a.undo, a.revision) for s, a in session.answers.items() if a.undo is not None])
         has_many = self.level >= levels.ENDS_IN_PORTIONS and len(unlearned) > MAX_WAITS_ENDED
-        # Withdraw all waits before undoing any grant, or one of the session's own waits could receive it.
+        # Withdraw all waits before undoing any grant. Otherwise the released lock could be granted to another wait of
+        # the same session.
         if len(session.tickets) > MAX_WAITS_ENDED or (has_many and session.tickets):
             self._end_some_waits(session)
             return
@@ -289,7 +297,7 @@ class SessionRunner(Runner):
         wait_timers = [wait_timer_key(session_id, sequence) for sequence in session.tickets]
         self.sessions.remove(session_id)
         self._in_own_scope(lambda: [self.timers.cancel(SYSTEM, key) for key in [f"session/{session_id}", *wait_timers]])
-        for attempt in pending.get(SYSTEM, ()):  # if the session is a gateway's
+        for attempt in pending.get(SYSTEM, ()):  # only a gateway's session has these
             self._undo_grant(session_id, *attempt, has_ended=True)
         has_more = False
         for name in sorted(self._fsms, key=lambda name: (self._fsms[name].teardown, name)):
@@ -385,8 +393,7 @@ class SessionRunner(Runner):
             self._undo_grant(session.id, sequence, ticket.payload, ticket.revision)
         elif stored is not None:
             if stored.undo is None:
-                # There is nothing to undo: it was an error, an answer that cannot be withdrawn, or was withdrawn
-                # before.
+                # There is nothing to undo: the answer is an error, cannot be withdrawn, or has already been withdrawn.
                 kind = AnswerKind.STANDS if stored.kind is AnswerKind.VALUE else stored.kind
                 self._outcomes.append(Outcome(session.id, sequence, kind, stored.data))
                 return
@@ -430,9 +437,7 @@ class SessionRunner(Runner):
         return returned
 
     def _end_waits(self, fsm: str, tags: Collection[str], why: str) -> None:
-        """Fail the plugin's waiting commands whose tag is not in ``tags``, because no handler would ever answer
-        them.
-        """
+        """Fail the plugin's waiting commands whose tag is not in ``tags``, because no handler could answer them."""
         for session in list(self.sessions):
             for sequence, ticket in sorted(session.tickets.items()):
                 name, tag = names_of(ticket.payload)

@@ -1,14 +1,15 @@
 """Client sessions and their stored answers, which make each command take effect exactly once (SAFETY 3 to 5).
 
-A session stores, by sequence number, the answers that its client has not acknowledged and the tickets of commands that
-are still waiting. A number in ``acknowledged`` was answered or abandoned, so a late duplicate of its command is
-ignored. Answers are tracked individually rather than with a high-water mark, because a session's commands may commit in
-a different order than they were sent.
+A session stores two things by sequence number: the answers that its client has not acknowledged, and the tickets of
+commands that are still waiting. It also stores the set ``acknowledged`` of sequence numbers whose answer the client has
+received or given up on. A late duplicate of such a command is ignored. A single high-water mark would not be enough,
+because a session's commands may commit in a different order than they were sent.
 
 An answer is stored after the command was committed or rolled back, so a failed command has an answer too.
 
-A session is an object in memory, and one blob in a snapshot. ``freeze`` creates a copy-on-write view, which encodes a
-session just before it changes. The loop therefore does not have to encode all sessions when a snapshot starts.
+A session is an object in memory, and one blob in a snapshot. To take a snapshot, ``freeze`` creates a copy-on-write
+view, which encodes each session just before that session next changes. The event loop therefore does not have to encode
+all sessions at once when a snapshot starts.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Outcome(NamedTuple):
 
 class StoredState(IntEnum):
     UNKNOWN = 0  # never applied here
-    WAITING = 1  # its ticket is open
+    WAITING = 1  # the command is waiting, for example for a lock
     ACKNOWLEDGED = 2  # its client has received or abandoned the answer, so it must never run
 
 
@@ -57,11 +58,13 @@ class StoredState(IntEnum):
 class SessionEvent:
     """Reports what an applied log entry did to a session.
 
-    ``kind`` is ``opened``, ``refused`` (too many sessions; ``nonce`` identifies the request), ``renewed`` (``serial``
-    identifies the keepalive), ``rest-ended`` (it needs a keepalive soon) or ``ended``.
+    ``kind`` is one of the following: ``opened``; ``refused``, if there are too many sessions (``nonce`` identifies the
+    request); ``renewed`` (``serial`` identifies the keepalive); ``rest-ended``, if an idle session needs a keepalive in
+    the log again; or ``ended``.
 
-    Two more kinds are not about a session. ``announced`` means that a replica announced its addresses. ``replaced``
-    means that a snapshot replaced this replica's state, so the events of the skipped entries were never reported.
+    Two more values of ``kind`` are not about a session. ``announced`` means that a replica announced its addresses.
+    ``replaced`` means that a snapshot replaced this replica's state, so the events of the skipped entries were never
+    reported.
     """
 
     kind: str
@@ -76,7 +79,7 @@ class StoredAnswer:
     data: bytes
     hash: bytes
     revision: int
-    undo: bytes | None  # the payload, if a withdrawal can still undo what was granted
+    undo: bytes | None  # the command's payload, if a withdrawal can still undo what was granted
 
     @property
     def size_bytes(self) -> int:
@@ -92,9 +95,10 @@ class OpenTicket:
 
 @dataclass(slots=True)
 class SharedWait:
-    """A waiting command of a detached session, with the tries that wait for its answer.
+    """A waiting command of a detached session, with the attempts that wait for its answer.
 
-    Each try (*attempt*) is identified by the session and sequence number of the gateway that sent it.
+    An *attempt* is one sending of the command by a gateway, either the first or a retry. It is identified by the
+    gateway's session and sequence number.
     """
 
     request: Request | None
@@ -112,12 +116,14 @@ class Session:
     host: str
     pid: int
     label: str | None
-    presence: str = ""  # its process's presence in the data directory of ``peer_id``
+    presence: str = ""  # the presence id of the client's process, in the data directory of ``peer_id``
     rank: Rank = Rank.MEMBER
-    # The member that may have answered keepalives without the log, and the serial number of the keepalive that allowed
-    # it. This stays set after the rest has ended, until a later keepalive is applied (SAFETY 48).
+    # Set while a member may answer this session's keepalives without writing to the log. The value is that member's
+    # peer id, and the serial number of the keepalive that began the rest. It stays set after the rest has ended, until
+    # a later keepalive is applied (SAFETY 48).
     rest: tuple[str, int] | None = None
-    # By sequence number. It is None unless the session is detached (docs/internals/detached-sessions.md).
+    # The waiting commands by sequence number. This is None unless the session is detached
+    # (docs/internals/detached-sessions.md).
     shared_waits: dict[int, SharedWait] | None = None
     acknowledged: Acknowledged = field(default_factory=Acknowledged)
     answers: dict[int, StoredAnswer] = field(default_factory=dict)
@@ -155,7 +161,8 @@ class Session:
         if not acknowledged.add(acked_below, kept):
             return
         gone: Sequence[int] = range(floor, acknowledged.floor)
-        # ``add`` changes ``kept`` by replacing or shortening it. If it did neither, only the floor has moved.
+        # ``add`` changes ``kept`` only by replacing or shortening the list. If it did neither, only ``floor`` has
+        # moved.
         if acknowledged.kept is not kept_before or len(kept_before) != kept_count or len(gone) > len(answers):
             gone = [sequence for sequence in answers if sequence in acknowledged]
         for sequence in gone:
@@ -186,7 +193,10 @@ class Session:
         return packed
 
     def _optional_fields(self) -> list[Any]:
-        """Return the session's newer fields for a snapshot, omitting unused ones so that older releases can read it."""
+        """Return the session's newer fields for a snapshot.
+
+        Unused fields are omitted, so that older tauraft versions can read the snapshot.
+        """
         if self.shared_waits is not None:
             return [self.rank.value, [[s, w.request, w.attempts] for s, w in self.shared_waits.items()]]
         return [] if self.rank is Rank.MEMBER and self.rest is None else [self.rank.value, *(self.rest or ())]
@@ -222,7 +232,8 @@ class Sessions:
     def __init__(self) -> None:
         self._by_id: dict[int, Session] = {}
         self._by_nonce: dict[bytes, int] = {}
-        self._counts: Counter[tuple[str, str]] = Counter()  # ("peer", its id) and ("host", its name)
+        # Session counts by ("peer", peer id) and by ("host", host name).
+        self._counts: Counter[tuple[str, str]] = Counter()
         self._views: list[FrozenSessions] = []
 
     def __len__(self) -> int:
@@ -253,14 +264,17 @@ class Sessions:
         )
 
     def presences(self, peer_id: str) -> dict[int, str]:
-        """Map the id of each session opened through this peer's data directory to its presence marker.
+        """Return the presence id of each session that was opened through this peer's data directory, by session id.
 
-        The peer uses the marker to detect that the session's process has exited.
+        The peer uses the presence id to detect that the session's process has exited (``storage.presence``).
         """
         return {one.id: one.presence for one in self if one.presence and one.peer_id == peer_id}
 
     def resting(self, now_ns: int) -> list[tuple[Session, str, int]]:
-        """List the sessions whose keepalives a member answers locally, with that member and the keepalive serial."""
+        """List the resting sessions, whose keepalives a member answers without writing to the log.
+
+        Each session is listed with that member's peer id and the serial number of the keepalive that began the rest.
+        """
         return [(one, *one.rest) for one in self._by_id.values() if one.rest is not None and one.is_resting(now_ns)]
 
     def opened_by(self, nonce: bytes) -> Session | None:
@@ -275,7 +289,7 @@ class Sessions:
     def of_place(self, peer_id: str, host: str) -> int:
         """Return the number of sessions of this peer or of this host, whichever is greater.
 
-        Hosts count too, because each client on a host may have its own peer id.
+        Sessions are counted by host as well as by peer, because each client on a host may have its own peer id.
         """
         return max(self._counts[place] for place in _places(peer_id, host))
 

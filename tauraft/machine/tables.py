@@ -18,8 +18,9 @@ from tauraft.records import dataclass
 
 MAX_WALL_STEPS: Final = 100  # how many backward steps of the wall clock are kept for operators to see
 TOKENS_KEPT_S: Final = 86_400  # how long after expiry a join token is kept, since leaders' clocks differ
-# The floor of ids is a row of ``decisions`` because `restore` must be able to store it at any level. Older releases
-# carry an extra row along, whereas they would refuse a snapshot with a new table.
+# The key in ``decisions`` under which the lowest id for id generators is stored. It has no table of its own, because
+# `restore` must be able to store it at any cluster level. Older tauraft versions tolerate an extra row, but would
+# refuse a snapshot with a new table.
 ID_FLOOR: Final = 1
 
 
@@ -165,8 +166,8 @@ class TokenRow:
 class QuotaRow:
     """The size limit of the state (``machine.quota``). ``size_bytes`` is 0 if an operator has turned it off.
 
-    The extra space reserved for locks begins at ``base_bytes``. That is the quota, or the size of the state if the
-    quota was set below it.
+    ``base_bytes`` is the size at which the *reserve*, the extra space for locks, begins. It normally equals the quota.
+    If the quota was set below the size of the state, it is that size instead.
     """
 
     size_bytes: int
@@ -186,20 +187,21 @@ class System(FSM, name=SYSTEM, version=1):
     timers: Table[tuple[int, int], TimerRow]
     wall_timers: Table[tuple[int, int], TimerRow]
     timer_places: Table[tuple[str, str], TimerPlace]
-    manifest: Table[str, ActiveVersion]  # by the plugin's name; that of ``SYSTEM`` is the cluster's level (``levels``)
+    manifest: Table[str, ActiveVersion]  # by plugin name; the version of ``SYSTEM`` is the cluster level (``levels``)
     trials: Table[str, Trial]  # by the plugin's name
-    missed_calls: Table[int, MissedCall]  # in their order
+    missed_calls: Table[int, MissedCall]  # in the order in which they were queued
     replicas: Table[str, ReplicaRow]
     wall_steps: Table[int, WallStep]  # by revision; only the last hundred are kept
-    decisions: Table[int, Decision]  # the newest one, at 0; the floor of ids, at ``ID_FLOOR``
-    endings: Table[int, Ending]  # at 0, once this cluster is dissolved
+    decisions: Table[int, Decision]  # key 0 is the newest decision; key ``ID_FLOOR`` holds the lowest id
+    endings: Table[int, Ending]  # one row with key 0, once this cluster is dissolved
     tokens: Table[str, TokenRow]  # join tokens, by number
     # Retired plugins with their last version. They are not activated again until an operator resumes them, or until
     # they have been uninstalled from all members.
     retired: Table[str, int]
     lasting_learners: Table[str, str]  # peers that are never promoted automatically, with their join token
     schemas: Table[str, StoredSchema]  # by the plugin's name; empty below level 3
-    quotas: Table[int, QuotaRow]  # at 0; empty below level 3, and in an upgraded cluster until an operator sets one
+    # One row with key 0. It is absent below level 3, and in an upgraded cluster until an operator sets a quota.
+    quotas: Table[int, QuotaRow]
     memory: Table[str, MemoryRow]  # by peer id; empty below level 3
 
     @property
@@ -225,7 +227,7 @@ class System(FSM, name=SYSTEM, version=1):
             del self.wall_steps[next(iter(self.wall_steps))]
 
     def forget_member(self, peer_id: str) -> None:
-        """Delete a former member's rows. Its entry in ``lasting_learners`` stays, because it applies if it returns."""
+        """Delete a former member's rows, except in ``lasting_learners``, which still applies if the member returns."""
         self.replicas.pop(peer_id, None)
         self.memory.pop(peer_id, None)
         self.forget_retired()

@@ -1,13 +1,16 @@
 """The timers of all plugins, in two replicated queues: one for cluster time (`now`) and one for the wall clock.
 
-Due timers fire in (deadline, order) order, where ``order`` is the sequence in which they were scheduled. A timer's row
-is deleted in a separate scope before its command runs, so a command that raises and is rolled back does not make the
-timer fire again (SAFETY 21).
+Due timers fire in the order of their deadlines, and timers with equal deadlines in the order in which they were
+scheduled. A timer's row is deleted in a separate transaction before its command runs. If the command raises and is
+rolled back, the timer therefore does not fire again (SAFETY 21).
 
-All timers that are due at an entry's timestamp fire before its commands. To keep commands and keepalives from waiting
-behind thousands of timers, the leader gives entries earlier timestamps than its clock shows (``hold_back``). At most
-``AT_ONCE`` timers are then due per entry, or a few times as many if the backlog persists. From level 2 on, at most
-``AT_ONCE`` timers share a deadline, and further ones are moved a few nanoseconds later.
+All timers that are due at an entry's timestamp fire before the entry's commands run. Thousands of due timers would
+therefore delay commands and keepalives. To prevent this, the leader gives entries earlier timestamps than its clock
+shows (``hold_back``), so that at most ``AT_ONCE`` timers are due per entry. The limit is a few times higher if the
+backlog persists.
+
+An earlier timestamp cannot separate timers that have the same deadline. From cluster level 2 on, at most ``AT_ONCE``
+timers therefore share a deadline, and further timers are moved a few nanoseconds later.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from tauraft.machine.tables import System, TimerPlace, TimerRow
 from tauraft.names import SYSTEM
 
 MAX_FIRED_PER_ENTRY = 500
-AT_ONCE = 50  # takes some milliseconds
+AT_ONCE = 50  # firing this many timers takes a few milliseconds
 TIMER_TABLES = frozenset(f"{SYSTEM}/{table}" for table in ("timers", "wall_timers", "timer_places"))
 END = (1 << 63) - 1
 
@@ -31,8 +34,8 @@ class Timers:
 
     def __init__(self, system: System) -> None:
         self._system = system
-        self.order = 0  # of the timer scheduled last; replicated, and in the snapshot's header
-        self._deadlines: tuple[int | None, int | None] = (None, None)  # cached until either table's shape changes
+        self.order = 0  # the number of the last scheduled timer; replicated, and stored in the snapshot's header
+        self._deadlines: tuple[int | None, int | None] = (None, None)  # cached until a timer is added or removed
         self._shapes = (-1, -1)
 
     def schedule(self, fsm: str, key: str, at_ns: int, payload: bytes, is_wall: bool) -> None:
@@ -104,8 +107,8 @@ class Timers:
     def hold_back(self, now_ns: int, wall_ns: int, at_once: int = AT_ONCE) -> tuple[int, int]:
         """Return timestamps for the next entry that limit how many timers it fires.
 
-        They are the latest times, up to ``now_ns`` and ``wall_ns``, at which at most ``at_once`` timers are due. They
-        are never before the earliest deadline, so timers always make progress.
+        The results are the latest times, no later than ``now_ns`` and ``wall_ns``, at which at most ``at_once`` timers
+        are due. They are never moved before the earliest deadline, so that at least one due timer fires.
         """
         system = self._system
         return _held_back(system.timers, now_ns, at_once), _held_back(system.wall_timers, wall_ns, at_once)
@@ -113,8 +116,9 @@ class Timers:
     def whose_never_end(self, order: int, now_ns: int, wall_ns: int) -> str | None:
         """Return the name of the plugin whose timers seem to keep scheduling new ones, or None.
 
-        ``order`` is the number of an earlier timer. If even the oldest due timer was scheduled after that one, the
-        backlog is renewing itself, and the plugin with the most due timers is returned.
+        ``order`` is the number of the last timer that was scheduled before the backlog was noticed. If all timers that
+        are due now were scheduled after that timer, the backlog is renewing itself. The result is then the plugin with
+        the most due timers.
         """
         for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
             first = table.first()
@@ -157,7 +161,7 @@ def _first_with_room(table: Table[tuple[int, int], TimerRow], at_ns: int) -> int
     step = 1
     while is_full_until(at_ns + step):
         step *= 2
-    low, high = at_ns + step // 2, at_ns + step  # the first is full
+    low, high = at_ns + step // 2, at_ns + step  # no deadline up to ``low`` has capacity left
     while high - low > 1:
         middle = (low + high) // 2
         low, high = (middle, high) if is_full_until(middle) else (low, middle)

@@ -1,9 +1,10 @@
 """Tries a plugin's next version on a copy of the state, before the cluster activates it (docs/internals/releases.md).
 
-The entry that begins a trial creates a copy-on-write view of everything the upgrade may touch: the plugin's tables and
-timers, and the tables that it reads. A task reads that view in batches, as for a snapshot. A worker thread puts the
-rows, by reference, into a separate machine and runs the upgrade there. Heartbeats and commands continue in the
-meantime. The replica then proposes the result, a digest or an error, until it is committed.
+The log entry that begins a trial creates a copy-on-write view of everything that the upgrade may touch: the plugin's
+tables and timers, and the tables that the plugin reads. A background task reads that view in batches. A worker thread
+puts the rows into a separate state machine, without copying them, and runs the upgrade there. Heartbeats and commands
+continue in the meantime. Finally, the replica proposes its result, which is a digest or an error, and repeats the
+proposal until it is committed.
 
 ``judge`` combines the results of all voters. ``replica.upkeep`` decides when a version is tried or activated, and
 ``machine.apply`` records trials in the replicated state.
@@ -28,7 +29,7 @@ from tauraft.machine.upgrades import why_not_after
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import TryVersion, VersionTried
 
-ROWS_A_SLICE: Final = 500  # walked in about 0.5 ms
+ROWS_A_SLICE: Final = 500  # reading this many rows takes about 0.5 ms
 ROWS_A_LOAD: Final = 4_000
 MAX_ERROR_CHARS: Final = 300
 RunInWorker = Callable[[Callable[[], Any]], Coroutine[Any, Any, Any]]
@@ -91,7 +92,8 @@ class Trials:
                     try:
                         state, error = await self._try(copy)
                     except MemoryError as too_much:
-                        # The trial would be repeated at each start, so it must fail instead of the replica.
+                        # Fail the trial, not the replica. Otherwise the trial would stop the replica again at every
+                        # start.
                         _log.warning("%s version %d cannot be tried: out of memory", copy.name, copy.version)
                         state, error = b"", _said(too_much)
                     if copy not in self._begun:
@@ -108,7 +110,7 @@ class Trials:
     async def _try(self, copy: _Copy) -> tuple[bytes, str]:
         trial = self._machine.system.trials.get(copy.name)
         if trial is None or trial.number != copy.number or copy.generation != self._machine.generation:
-            copy.close()  # it had ended before this replica caught up with it
+            copy.close()  # the trial had ended before this replica reached its log entry
             return b"", ""
         gathered: list[tuple[str, Any, Any]] = []
         try:
@@ -119,7 +121,8 @@ class Trials:
                     await self.run_in_worker(lambda batch=batch: copy.add(batch))  # type: ignore[misc]
                 else:
                     await trio.lowlevel.checkpoint()
-                if copy.is_closed or copy.generation != self._machine.generation:  # its rows are being freed
+                # The rows of the copy are being freed.
+                if copy.is_closed or copy.generation != self._machine.generation:
                     return b"", ""
         finally:
             copy.close()
@@ -157,7 +160,8 @@ class _Copy:
         """
         self.add(rows)
         machine = self._machine
-        # This uses the newest rules at every level, because the result of a trial is proposed and never replayed.
+        # Use the newest rules at every cluster level. That is safe, because a trial's result is proposed as a command
+        # and is never recomputed in a replay.
         why_not = why_not_after(machine.registry.class_of(self.name, self.version), type(machine.active_fsms()[0]))
         try:
             with at_level(machine.level):
@@ -178,7 +182,7 @@ class _Copy:
 
 
 def _said(error: BaseException) -> str:
-    """Format an exception as one short line, even if its ``__str__``, which is plugin code, raises."""
+    """Format an exception as one short line. This works even if the exception's ``__str__`` (plugin code) raises."""
     name = type(error).__name__
     try:
         text = " ".join(str(error).encode(errors="replace").decode().split())

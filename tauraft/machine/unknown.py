@@ -1,9 +1,9 @@
 """A placeholder for a plugin that is not installed, used while a state is restored into a new cluster.
 
-The command line may restore the backup of a program that passes its plugins in ``plugins=[...]``, without having their
-code (``node.new_cluster``). The rows of such a plugin are kept as undecoded bytes, and its commands cannot run. The
-plugin is marked as suspended, so notifications such as the end of a session are queued for it. The new cluster's first
-leader resumes it (``Upkeep``).
+An application may pass its plugins in ``plugins=[...]``, so the command line may have to restore a backup without
+having the plugins' code (``node.new_cluster``). The rows of such a plugin are kept as undecoded bytes, and its commands
+cannot run. The plugin is marked as suspended, so that notifications such as the end of a session are queued for it. The
+new cluster's first leader resumes the plugin (``Upkeep``).
 """
 
 from __future__ import annotations

@@ -14,7 +14,10 @@ Weigh: TypeAlias = Callable[[Any], int]
 
 
 def weigher(schema: Schema) -> Weigh | None:
-    """Return a function that estimates the size of such values in bytes, or None if they are always small."""
+    """Return a function that estimates the size in bytes of values of the given type.
+
+    Return None if all values of that type are small.
+    """
     match schema:
         case Scalar(name="str" | "bytes"):
             return len

@@ -97,16 +97,16 @@ class BackupFile:
             raise self._refused(f"is not a tauraft backup: its {_ABOUT} is invalid") from error
         if form != FORMAT:
             raise self._refused(
-                f"has backup format {form!r}, but this release reads format {FORMAT}; restore it with the release "
-                "that wrote it"
+                f"has backup format {form!r}, but this version reads format {FORMAT}; restore it with the tauraft "
+                "version that wrote it"
             )
         self.about: dict[str, Any] = about
 
     def copy_into(self, store: SnapshotStore, on_progress: Callable[[int, int], object] | None = None) -> SnapshotMeta:
         """Copy the backup's snapshot into ``store``. The snapshot is verified and durable when this method returns.
 
-        ``on_progress`` is called with the number of bytes that are copied so far, and their total.
-        Raise ``InvalidArgument`` if the backup is damaged or incomplete, and ``StorageFull`` if there is no space.
+        ``on_progress`` is called with the number of bytes copied so far, and the total number to copy. Raise
+        ``InvalidArgument`` if the backup is damaged or incomplete, and ``StorageFull`` if there is no space.
         """
         with self._opened() as tar:
             self._read(tar, _ABOUT, _MAX_ABOUT_BYTES)

@@ -10,8 +10,9 @@
                           <encoded namespace>/{log,snapshots,projection}, and the node's ``member`` record
 
 ``DataDirectory.prepare`` creates or validates a directory, and any process on the host may call it. ``try_lock`` then
-decides which process runs the node. A directory is rejected with ``DataDirectoryError``, and left untouched, if it is
-not a tauraft directory, has another format, belongs to another machine, or may contain another user's files.
+decides which process runs the node. ``prepare`` raises ``DataDirectoryError``, and leaves the directory untouched, if
+the directory is not a tauraft directory, has another format, belongs to another machine, or may contain another user's
+files.
 
 The lock is released when its process exits, for whatever reason. A forked child closes its copy of the descriptor, so
 that it does not prevent a takeover after the parent exits.
@@ -122,8 +123,8 @@ def newest_archive(data_dir: str, namespace: str) -> str | None:
 def make_state_directory(instead: str, environment: Mapping[str, str] = os.environ) -> str:
     """Create the per-user state directory if necessary, check its owner and permissions, and return its path.
 
-    Raise ``DataDirectoryError`` on failure, which is common for service accounts without a home directory. ``instead``
-    is advice for the error message on how to do without the directory.
+    Raise ``DataDirectoryError`` on failure, which is common for service accounts without a home directory. The error
+    message includes ``instead``, which should tell the user how to work without the directory.
     """
     try:
         root = state_directory(environment)
@@ -334,7 +335,7 @@ class DataDirectory:
 
         Several processes may do this concurrently. Each writes its own temporary file, and the first to link it wins.
         """
-        # Random rather than the pid, which two containers may share.
+        # Use a random name rather than the pid, because processes in two containers may have the same pid.
         temporary = os.path.join(path, f".format.{os.urandom(8).hex()}")
         write_atomically(_files, temporary, _MARKER)
         with suppress(FileExistsError):
@@ -469,7 +470,7 @@ def is_held(path: str) -> bool:
 
 
 def why_holder_is_away(path: str) -> str:
-    """Return text for an error message if the process that has locked the data directory ``path`` is stopped.
+    """If the process that has locked the data directory ``path`` is stopped, return a hint for an error message.
 
     Return "" if the process is not stopped (by SIGSTOP or a debugger), or if its state cannot be determined.
     """
@@ -483,7 +484,7 @@ def why_holder_is_away(path: str) -> str:
 
 
 def why_halted(path: str, namespace: str) -> str:
-    """Return text for an error message if the replica of ``namespace`` under ``path`` has halted permanently.
+    """If the replica of ``namespace`` under ``path`` has halted permanently, return a hint for an error message.
 
     Return "" if the replica has not halted, or if the directory is unreadable.
     """

@@ -1,9 +1,9 @@
 """The in-memory index and cache of the on-disk log.
 
 ``EntryIndex`` maps each index in ``first..last`` to the entry's position on disk and its term. It uses 8 bytes per
-entry, plus one record for each change of term. If a needed segment is missing from the disk, ``first`` is higher than
-the log expects, and the store reports the missing segment. ``RecentEntries`` caches the newest entries up to a size
-limit, so that reading them needs no I/O.
+entry, plus one record for each change of term. If a segment file is missing, ``first`` ends up higher than expected,
+which is how the log store detects the loss. ``RecentEntries`` caches the newest entries up to a size limit, so that
+reading them needs no I/O.
 
 Both are plain data structures. The log store keeps them consistent with the disk.
 """
@@ -133,8 +133,8 @@ class RecentEntries:
     def read(self, low: Index, high: Index, max_bytes: int) -> list[Entry] | None:
         """Return the cached entries with ``low <= index < high`` that fit in ``max_bytes``, but at least one.
 
-        Return None if ``low`` is not cached. The cost depends only on the number of entries returned, which matters
-        because a leader requests everything up to the end of the log for each follower.
+        Return None if ``low`` is not cached. The cost depends on the number of entries returned, not on the size of the
+        range. This matters because a leader always requests everything up to the end of the log.
         """
         if not self._entries or low < (first := self._entries[0].index):
             return None

@@ -1,8 +1,8 @@
 """The file operations that storage uses, with a real implementation and an in-memory one that simulates power cuts.
 
 All durable writes in tauraft go through these few operations, so that tests can simulate the disk. ``RealFileSystem``
-calls the operating system, and ``MemoryFileSystem`` keeps what a real disk would have kept. Both give only these
-guarantees:
+calls the operating system, and ``MemoryFileSystem`` simulates which data a real disk would keep in a crash. Both give
+only these guarantees:
 
 - Written bytes are durable only after ``File.sync_data`` has returned. Until then, a crash may lose any part of a
   write.
@@ -10,9 +10,9 @@ guarantees:
 - A rename within one directory is atomic: a crash leaves either the old state or the new one.
 - After ``sync_data`` has raised, it is permanently unknown what is durable. A later successful sync proves nothing.
 
-``MemoryFileSystem`` is as hostile as these guarantees allow. A power cut loses or tears unsynced data sector by sector,
-and undoes unsynced directory changes. A failed sync loses its data, although the file still reads as if the data were
-there. Neither implementation adds locking, so use a file from one thread at a time.
+``MemoryFileSystem`` simulates the worst behaviour that a real disk is allowed to have. A power cut loses or tears
+unsynced data sector by sector, and undoes unsynced directory changes. A failed sync loses its data, although the file
+still reads as if the data were there. Neither implementation adds locking, so use a file from one thread at a time.
 """
 
 from __future__ import annotations
@@ -283,7 +283,8 @@ class RealFileSystem:
 class PowerLost(Exception):
     """The simulated machine has lost power.
 
-    The interrupted operation raises this, as do all others until ``reboot``.
+    The operation that the power cut interrupts raises this error. So does every later operation, until ``reboot`` is
+    called.
     """
 
 
@@ -355,8 +356,8 @@ class MemoryFileSystem:
                   disk.write_back(sector)
               disk.reboot()
 
-    All three also work after ``lose_power_after`` has taken effect. ``fail_syncs``, ``slow_syncs``,
-    ``fill_up_after``, ``set_capacity`` and ``flip`` simulate other faults.
+    All three ways of choosing the surviving writes also work after ``lose_power_after`` has cut the power.
+    ``fail_syncs``, ``slow_syncs``, ``fill_up_after``, ``set_capacity`` and ``flip`` simulate other faults.
     """
 
     def __init__(self, capacity_bytes: int = 1 << 40) -> None:
@@ -408,7 +409,7 @@ class MemoryFileSystem:
     def write_back(self, sector: Sector, size: int = SECTOR_BYTES) -> None:
         """Make one sector durable without a sync, as a real disk may.
 
-        A smaller ``size`` saves only the sector's first bytes.
+        If ``size`` is less than a sector, only the first ``size`` bytes of the sector become durable.
         """
         start = sector.number * SECTOR_BYTES
         self._look_up(sector.path).write_back(start, start + size)
@@ -428,7 +429,7 @@ class MemoryFileSystem:
     def reboot(self, random: Random | None = None) -> None:
         """Simulate a power cut and a restart.
 
-        Unsynced data is lost, or with ``random``, a random part of it survives.
+        All unsynced data is lost. If ``random`` is passed, a random part of that data survives instead.
         """
         self._boot += 1
         self._is_off = False
@@ -458,8 +459,8 @@ class MemoryFileSystem:
     def fill_up_after(self, operations: int, written: int = 0) -> None:
         """Simulate a full disk after ``operations`` more modifying operations, until ``make_room`` is called.
 
-        Every modifying operation except a sync then fails with ENOSPC. Copy-on-write file systems behave this way,
-        because even overwriting and deleting need space. The first failing write leaves ``written`` bytes in the file.
+        Every modifying operation except a sync then fails with ENOSPC. This includes overwriting and deleting, which
+        also need space on a copy-on-write file system. The first failing write leaves ``written`` bytes in the file.
         """
         self._full_from = self._operations + operations
         self._written_when_full = written

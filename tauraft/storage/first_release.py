@@ -2,8 +2,9 @@
 
 The conversion itself is in ``tauraft.node.first_release``.
 
-That release's small records have no checksums and its log segments have no sector marks, so the current code must not
-run from them. The node's identity file is left unchanged, so that both releases can read it.
+The current code must not run on data from version 0.1.0, because its small records have no checksums and its log
+segments have no sector marks. The conversion leaves the node's identity file unchanged, so that both versions can read
+it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tauraft.errors import DataDirectoryError
 from tauraft.storage.file_system import FileSystem, read_checked, read_whole
 
 IDENTITY_BYTES: Final = 32
-INCARNATION_BYTES: Final = 8  # 12 with a checksum
+INCARNATION_BYTES: Final = 8  # the size of the ``incarnation`` file without a checksum; with one, it is 12
 
 
 def read_identity(files: FileSystem, path: str) -> bytes:
@@ -38,7 +39,8 @@ def read_identity(files: FileSystem, path: str) -> bytes:
 def has_written(files: FileSystem, folder: str) -> bool:
     """Return whether a namespace's folder was written by the first release of tauraft.
 
-    Every release writes the ``incarnation`` file first, and only the first release wrote it without a checksum.
+    The check uses the ``incarnation`` file. Every tauraft version writes that file before any other, and only the first
+    version wrote it without a checksum.
     """
     path = f"{folder}/incarnation"
     return files.exists(path) and len(read_whole(files, path)) == INCARNATION_BYTES

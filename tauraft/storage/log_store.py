@@ -7,9 +7,9 @@ call had succeeded. Both outcomes are correct, because the write was never ackno
 A log consists of a *base* and the consecutive entries after it. The base is the index and term of a snapshot or of the
 last compacted entry, or 0 for a new log. ``tauraft.testing.check_log_store`` tests a store against this contract.
 
-Three safety rules apply. The hard state is written in the same sync as the entries (SAFETY 25). A half-written last
-record is dropped silently, but one that may have been damaged later makes the tail of the log *suspect* (SAFETY 23). A
-failed sync is fatal (SAFETY 32).
+Three safety rules apply to a log store. First, Raft's hard state is written in the same sync as the entries (SAFETY
+25). Second, a last record that was only half written is dropped silently, but a last record that may have been damaged
+after it was written is reported as a *suspect tail* (SAFETY 23). Third, a failed sync is fatal (SAFETY 32).
 """
 
 from __future__ import annotations
@@ -116,9 +116,9 @@ class Recovered:
     The entries are ``first_index`` to ``last_index``. In an empty log, ``first_index`` is ``last_index + 1``.
     ``snapshot`` is the snapshot at which the log was last reset, or None if the log has been compacted since.
 
-    ``is_tail_suspect`` means that the last record was lost and may have been acknowledged (SAFETY 23). The replica must
-    not vote until a leader has sent the record again, and then calls ``confirm_tail``. Until then the flag survives
-    restarts.
+    ``is_tail_suspect`` means that the log's last record was lost, and may have been acknowledged (SAFETY 23). The
+    replica must not vote until a leader has sent that record again. The replica then calls ``confirm_tail`` to clear
+    the flag. Until that call, the flag survives restarts.
     """
 
     first_index: Index
@@ -161,7 +161,7 @@ class LogStore(Protocol):
         """
 
     def term(self, index: Index) -> Term:
-        """Return the term of the entry at ``index``, which may also be ``first_index - 1``.
+        """Return the term of the entry at ``index``. The lowest valid index is ``first_index - 1``.
 
         Raise ``Compacted`` for a lower index, and ``ValueError`` for an index beyond the end of the log.
         """

@@ -1,14 +1,16 @@
 """Distinguishes a copied data directory from one whose machine id has merely changed (SAFETY 7).
 
 A node's identity is bound to the id of the machine that created it, so that a cloned disk is detected. A container,
-however, gets its machine id from its image, so the id changes with each deployment. The directory therefore has a
-second record, ``machine``. It holds the machine id to which the identity is bound, the kernel's boot id at the last
-use, and the inode of the ``format`` file.
+however, gets its machine id from its image, so the id changes with each deployment. To recognize this case, the data
+directory has a second record, the file ``machine``. That file holds three values: the machine id to which the identity
+is bound, the kernel's boot id at the last use, and the inode of the ``format`` file.
 
-``has_stayed`` accepts a new machine id if the inode is the same, and either the boot id is the same or the process runs
-in a container, whose volume may move between hosts. A copy of the files has a different inode and is rejected. A
-block-level clone of a container's disk is not detected here, but the leader notices that two processes answer as one
-member (SAFETY 14).
+``has_stayed`` accepts a new machine id only if the ``format`` file still has the same inode. A copy of the files has a
+different inode, and is therefore rejected. Outside a container, the boot id must be the same too. In a container it may
+differ, because a volume may move between hosts.
+
+This module cannot detect a block-level clone of a container's disk. In that case, the leader notices that two processes
+answer as one member (SAFETY 14).
 """
 
 from __future__ import annotations
@@ -47,9 +49,10 @@ def is_container(environment: Mapping[str, str] = os.environ, root: str = "/") -
         return True
     within, kind = _root_mount(f"{root}proc/self/mountinfo")
     if any(os.path.exists(root + mark[1:]) for mark in _MARKS):
-        # If the root is a whole disk, the marker file is only a leftover of the image from which a machine was built.
+        # If the root is a whole disk, this is a real machine that was built from a container image, and the marker file
+        # is only a leftover.
         return within != "/" or kind not in ("ext2", "ext3", "ext4", "xfs")
-    # Some engines leave no marker file, but they still mount the image as layers.
+    # Some container engines create no marker file, but they still mount the image with a layered file system.
     return kind in ("overlay", "fuse-overlayfs", "aufs") and not os.path.exists(f"{root}run/systemd/system")
 
 
@@ -62,7 +65,7 @@ def _root_mount(mounts: str) -> tuple[str, str]:
         lines = [line.split(" ") for line in Path(mounts).read_text(errors="replace").splitlines()]
     except (FileNotFoundError, PermissionError):
         return "", ""
-    # 28 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
+    # An example line: 28 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
     roots = [(line[3], line[line.index("-") + 1]) for line in lines if line[4:5] == ["/"] and "-" in line[:-1]]
     return roots[-1] if roots else ("", "")
 
@@ -94,7 +97,9 @@ def has_stayed(path: str, machine_id: str) -> bool:
     ``machine_id`` is the old id, to which the directory's identity is bound.
     """
     lines = _read(path).decode(errors="replace").splitlines()
-    if not lines:  # last used by a release without this record; an identity without data is not worth keeping
+    # An older tauraft version last used this directory, and wrote no such record. Accept the directory in a container,
+    # but only if it has data, because an identity alone is not worth keeping.
+    if not lines:
         return is_container() and any(os.path.isdir(os.path.join(path, name)) for name in os.listdir(path))
     if len(lines) != 3 or lines[0] != machine_id or lines[2] != str(_inode(path)):
         return False

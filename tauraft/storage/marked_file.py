@@ -1,22 +1,22 @@
 """A file with a marker byte at the end of each sector, to tell a torn write from later corruption (SAFETY 23, 45).
 
-A disk writes whole sectors, in any order. If the power fails before a sync, only some sectors of a write may reach the
-disk, and one may be half written, with a new beginning and an old end. In a marked file, each position is written only
-once, over zeros, and each sector ends in a non-zero byte. A torn write therefore leaves a sector that ends in zero.
-Later corruption changes other bytes and usually leaves the mark, and a checksum detects it. NTFS and SQL Server detect
-torn pages in a similar way.
+A disk writes whole sectors, in any order. If the power fails before a sync, some sectors of a write may not reach the
+disk, and one sector may get only its beginning. This is a *torn write*. In a marked file, each position is written only
+once, over zeros, and each sector ends in a non-zero byte (the *mark*). A torn write therefore leaves a sector that ends
+in zero. Later corruption usually leaves the mark intact, and is detected by a checksum. NTFS and SQL Server detect torn
+pages in a similar way.
 
-The offsets that callers use count only the 511 data bytes of each sector; only ``marks`` exposes the marks. Callers
-must not write a position twice, except with the same bytes. They must also end each write with a non-zero byte, because
-the last sector of a write may not be full and so has no mark yet.
+Callers do not see the marks, except through the method ``marks``. Their offsets count only the 511 data bytes of each
+sector. Callers must follow two rules. They must not write a position twice, except with the same bytes. They must also
+end each write with a non-zero byte, because the last sector of a write may not be full, and then has no mark yet.
 """
 
 from __future__ import annotations
 
 from tauraft.storage.file_system import SECTOR_BYTES, File
 
-MARK = b"\x9f"  # differs from zero in five bits
-DATA_BYTES = SECTOR_BYTES - 1  # in each sector
+MARK = b"\x9f"  # differs from zero in six bits
+DATA_BYTES = SECTOR_BYTES - 1  # the data bytes in each sector
 
 
 def room_in(file_bytes: int) -> int:

@@ -1,15 +1,18 @@
 """A minimal Parquet writer and reader, for snapshots and history files that other tools can read too.
 
-The writer keeps only one *row group* in memory: ``ROW_GROUP_BYTES``, or a single larger row. DuckDB's COPY buffers at
-least 2,048 rows whatever their size, and needed 750 MB for 150 rows of 1 MiB. Only the simplest parts of the format are
-used: one page per column in each row group, length-prefixed values, and gzip where it saves space.
+The writer keeps only one *row group* in memory, which has about ``ROW_GROUP_BYTES`` (or more, if a single row is
+larger). DuckDB is not used for writing, because its COPY buffers at least 2,048 rows whatever their size; it needed 750
+MB for 150 rows of 1 MiB. The writer uses only the simplest parts of the format: one page per column in each row group,
+length-prefixed values, and gzip where it saves space.
 
 A snapshot has the columns ``"table"`` VARCHAR, ``key`` BLOB and ``value`` BLOB. The reader understands only snapshots
-that this module wrote. DuckDB can read any Parquet file, but would add 0.2 s and 40 MB to each start.
+that this module wrote. DuckDB could read any Parquet file, but loading it would add 0.2 s and 40 MB to each start of a
+node.
 
-All functions are synchronous and meant for a worker thread. Other threads then wait at most a few milliseconds for the
-GIL. They would wait longer with larger row groups, and also with much smaller ones: a call shorter than the switch
-interval releases the GIL and reacquires it before another thread wakes up.
+All functions are synchronous and meant for a worker thread. The size of a row group is chosen so that other threads
+wait at most a few milliseconds for the GIL. Larger row groups would hold the GIL for longer. Much smaller row groups
+would also starve other threads, because the worker would release the GIL and reacquire it before a waiting thread could
+wake up.
 
 Parquet encodes its metadata with Thrift's compact protocol (https://parquet.apache.org/docs/file-format/metadata/).
 """
@@ -267,7 +270,8 @@ def _read_column(read: Callable[[int, int], bytes], described: dict[int, Any], c
     if described[4] == _GZIP:
         page = zlib.decompress(page, wbits=31, bufsize=head[2])
     first = page[: 4 + _length_at(page)[0]]
-    if count > 1 and len(first) * count == len(page) and first * count == page:  # as in the column of table names
+    # All values are equal, as in the table column.
+    if count > 1 and len(first) * count == len(page) and first * count == page:
         return [first[4:]] * count
     values, at, length_at = [], 0, _length_at
     for _ in range(count):

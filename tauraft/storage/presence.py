@@ -1,14 +1,17 @@
 """Tracks which processes are using a data directory, by means of byte-range locks (docs/internals/sessions.md).
 
-Each process locks one random byte of the ``format`` file, far beyond the file's end, for as long as it lives. The
-byte's offset and the file's inode form the ``name`` of the process's *presence*. The sessions that the process opens
-carry that name, so the process that later runs the node can ask the kernel whether their owner is still alive.
+Each process locks one random byte of the ``format`` file, far beyond the file's end, and keeps the lock for as long as
+it lives. This lock is the process's *presence*. Its ``name`` consists of the byte's offset and the file's inode. Each
+session stores the presence name of the process that opened it, so whichever process runs the node can ask the kernel
+whether the session's owner is still alive.
 
-A pid would not work, because pids are reused after a container restart or a reboot. The locks belong to an open file
-(``F_OFD_SETLK``), so they are released when their process exits, for whatever reason, and never earlier.
+A pid could not identify a process reliably, because pids are reused after a container restart or a reboot. The
+byte-range locks belong to an open file (``F_OFD_SETLK``), so the kernel releases them when their process exits, for
+whatever reason, and never earlier.
 
-``has_ended`` returns True only with proof. A different inode, as after a restore from a copy, proves nothing. Only
-Linux has such locks; on other systems, sessions end when their ttl expires.
+``has_ended`` returns True only if it can prove that the process has exited. It returns False if the ``format`` file now
+has a different inode, as after a restore from a copy. Only Linux has these locks. On other systems, a dead process's
+sessions end when their ttl expires.
 """
 
 from __future__ import annotations

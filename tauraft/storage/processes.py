@@ -1,8 +1,9 @@
 """Queries about a process by pid: when it started, whether it is stopped, and whether it has locked a file.
 
-A pid is meaningful only within its pid namespace. Two containers of one pod share files and the network, yet both have
-a process 1. A pid read from a file therefore needs further proof: either the result of ``name_of_space`` is stored with
-it, or ``locks`` confirms that it is the right process.
+A pid is meaningful only within its pid namespace. For example, two containers of one pod share files and the network,
+yet each has its own process 1. A pid that is read from a file may therefore refer to a different process. To rule that
+out, either store the result of ``name_of_space`` with the pid, or use ``locks`` to confirm that the process holds the
+expected lock.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def locks(pid: int, path: str) -> bool:
         inode = os.stat(path).st_ino
     except OSError:
         return sys.platform != "linux"
-    # 1: FLOCK  ADVISORY  WRITE 4711 fe:00:123456 0 EOF
+    # An example line: 1: FLOCK  ADVISORY  WRITE 4711 fe:00:123456 0 EOF
     return any(
         part[1:2] == ["FLOCK"] and part[4] == str(pid) and part[5].rpartition(":")[2] == str(inode)
         for part in map(str.split, lines)

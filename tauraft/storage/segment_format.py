@@ -8,18 +8,19 @@ offsets here exclude. All numbers are little-endian::
     trailer = crc:u32 payload_length:u32 "\\x9fEND"
     entry   = data_length:u32 index:u64 term:u64 kind:u8 crc:u32 data
 
-``chain`` is the CRC32C of all earlier bytes of the segment, so a frame is valid only after the exact frames that
-preceded it when it was written. The trailer's crc covers the header and the payload. ``synced_up_to`` is a position
+In a frame's header, ``chain`` is the CRC32C of all earlier bytes of the segment. A frame is therefore valid only if the
+frames before it are unchanged. The trailer's crc covers the header and the payload. ``synced_up_to`` is a position
 (``segment << 32 | offset``); everything before it was durable when this frame was written.
 
-Each position of a segment is written once, over zeros. If a frame is invalid and no later frame records it as synced,
-it was the last write, and there are two cases:
+Each position of a segment is written once, over zeros. An invalid frame belongs to the last write, unless the
+``synced_up_to`` of a later frame covers it. An invalid last write is one of two kinds:
 
 - *Torn*: a sector's mark or the frame's last byte is missing. The sync never returned, so the frame was never
   acknowledged and is dropped.
 - *Suspect*: the frame was written completely, but its bytes have changed since. It may have been acknowledged.
 
-If a later frame records the invalid frame as synced, the segment is corrupt, whatever the invalid frame looks like.
+If the ``synced_up_to`` of a later frame covers an invalid frame, the invalid frame was once durable. The segment is
+then reported as corrupt, even if the frame looks torn.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Tail(Enum):
 
 
 class LaterFrameClaims(Exception):
-    """The segment is corrupt: the frame at ``offset`` records that an earlier frame, now invalid, had been synced."""
+    """The segment is corrupt: a frame is invalid, although the later frame at ``offset`` says that it was synced."""
 
     def __init__(self, offset: int) -> None:
         super().__init__(offset)

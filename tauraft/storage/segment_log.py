@@ -1,22 +1,26 @@
 """The default log store: preallocated segment files, with one write and one ``fdatasync`` per append.
 
-``segment_format`` defines the bytes. The directory holds files named ``<number>.segment``. Frames are appended to the
-highest-numbered segment with a valid first frame, and the others are *sealed*. Every change is a frame: ``APPEND``
-holds entries and the hard state, and ``STATE`` records a truncation, reset or compaction. Replaying the frames of all
-segments in order rebuilds the log. An entry replaces any earlier entry with the same index, and all entries after it.
+The log's directory holds files named ``<number>.segment``, whose format is defined in ``segment_format``. New frames
+are appended to the highest-numbered segment that has a valid first frame. The earlier segments are *sealed*.
 
-The first frame of a segment records where the previous segment ended (its offset and chain CRC), and any bytes after
-that point are ignored. This is how an invalid tail is dropped: nothing is erased, and the next write goes to a new
-segment. The same happens after a write fails on a full disk. The bytes that it left are never overwritten, and once a
-new segment may have its first frame, nothing more is written to the old one.
+Every change to the log is a frame. An ``APPEND`` frame holds entries and Raft's hard state, and a ``STATE`` frame
+records a truncation, reset or compaction. Replaying the frames of all segments in order rebuilds the log. During the
+replay, an entry replaces any earlier entry with the same index, and all entries after that index.
+
+Invalid bytes at the end of a segment, such as those of a torn write or of a write to a full disk, are never erased or
+overwritten. Instead, the next write starts a new segment. The first frame of that segment records where the previous
+segment's valid data ends (its offset and chain CRC), and any bytes after that point are ignored. Once a write of that
+first frame has been attempted, nothing more is written to the previous segment.
 
 A sealed segment ends with an ``INDEX`` frame, which lets ``open`` verify the whole file with one CRC instead of reading
-the frames one by one. ``open`` writes and syncs the last frame again. Each older frame is known to be durable, because
-the frame after it says so.
+the frames one by one.
 
-The next segment is prepared in advance. After each append, a part of it is filled with zeros, either when the replica
-is idle (``prepare``) or before the next append. The store uses 8 bytes of memory for the position of each entry, and
-caches recent entries up to ``cache_bytes``.
+The previous process may not have synced its last frame, so ``open`` writes and syncs that frame again. All older frames
+are known to be durable, because each frame records how far the log had been synced when it was written.
+
+The next segment file is preallocated in steps. After each append, one more part of it is filled with zeros, either when
+the replica is idle (``prepare``) or before the next append. The store uses 8 bytes of memory for the position of each
+entry, and caches recent entries up to ``cache_bytes``.
 
 ``replica.disk_trust`` decides what a suspect tail means for voting, and the caller decides which thread uses the store.
 """
@@ -108,9 +112,9 @@ class _Segment:
 class _Final:
     """A context manager for disk access that marks the log as permanently failed after an ``OSError``.
 
-    With ``unless_full``, a shortage of disk space, file descriptors or memory only raises ``StorageFull``, and can be
-    retried. That suits reads and writes but not syncs, because after a failed sync the contents of the disk are
-    unknown.
+    With ``unless_full``, a shortage of disk space, file descriptors or memory does not mark the log as failed. It
+    raises ``StorageFull``, and the caller may retry. Use this option for reads and writes, but never for syncs, because
+    the contents of the disk are unknown after a failed sync.
     """
 
     __slots__ = ("_log", "_unless_full")
@@ -133,8 +137,10 @@ class SegmentLog:
     """A ``LogStore`` that keeps segment files in ``directory``, which must exist. Use it from one thread at a time.
 
     Segments double in size from ``first_segment_bytes`` to ``segment_bytes``, so that a thousand idle logs on one disk
-    stay small. Pass ``must_exist`` if the directory is known to have held a log. An empty directory is then reported as
-    corrupt instead of starting a new log, because the member's votes would be lost.
+    stay small.
+
+    Pass ``must_exist`` if the directory is known to have held a log. If the directory is then empty, ``open`` reports
+    corruption instead of starting a new log, because the member has lost the record of its votes.
     """
 
     def __init__(
@@ -320,8 +326,8 @@ class SegmentLog:
         usable.
         """
         reported = failure(self._directory, error)
-        # Only a failed open has a filename. If a directory could not be opened, its sync never started and can be
-        # retried.
+        # Only the error of a failed ``open`` call has a filename. If a directory could not even be opened, its sync
+        # never started, so it is safe to retry.
         if isinstance(reported, StorageFull) and (unless_full or (error.filename and is_transient(error))):
             return reported
         self._failure = failure_of(self._directory, error)
@@ -408,9 +414,9 @@ class SegmentLog:
     def _write_again(self, segment: _Segment, start: int) -> None:
         """Rewrite and sync the segment from offset ``start``, to make sure that its last frame is durable.
 
-        The previous process may have exited, or its sync may have failed, after the write. The frame then exists only
-        in the page cache. A sync alone would not be enough, because the kernel marks pages as clean even if their sync
-        failed.
+        The previous process may have written that frame and then exited, or failed to sync it. The frame would then
+        exist only in the page cache. Syncing without rewriting would not be enough, because the kernel marks pages as
+        clean even if their sync has failed.
         """
         with self._final:
             data = segment.file.read(start, segment.end - start)
@@ -525,7 +531,7 @@ class SegmentLog:
     def _drop_unneeded(self) -> None:
         """Delete the segments that hold only compacted entries.
 
-        If a crash leaves some, the next ``open`` deletes them.
+        If a crash interrupts the deletion, the next ``open`` deletes the remaining segments.
         """
         first = self._index.first
         oldest = self._index.place(first) >> 32 if first <= self._index.last else self._number + 1
@@ -590,7 +596,8 @@ def _first_frame(payload: bytes, number: int, synced_up_to: int) -> bytes:
 def _index_bytes(entry_count: int) -> int:
     """Return the number of bytes to reserve for a segment's INDEX frame.
 
-    If a segment has entries of very many terms, the frame exceeds this reserve, and the segment gets no index.
+    If a segment has entries from very many terms, its INDEX frame does not fit into the reserved bytes. That segment
+    then gets no index.
     """
     return FRAME_OVERHEAD + 256 + 4 * entry_count
 
@@ -616,7 +623,7 @@ class _Recovery:
         self._index = index
         self.state = LogState()
         self.highest = 0
-        self.current: tuple[int, int, int] | None = None  # number, end, chain
+        self.current: tuple[int, int, int] | None = None  # the current segment's (number, end offset, chain CRC)
         self.unsynced_from = 0  # no frame confirms that the current segment was synced beyond this offset
         self.tail = Tail.CLEAN
         self.chain: list[int] = []
@@ -797,9 +804,9 @@ class _Recovery:
 
 
 def _chain_of(last: int, firsts: dict[int, list[Any] | None]) -> list[int]:
-    """Return the numbers of segment ``last`` and its existing predecessors, oldest first.
+    """Return the numbers of segment ``last`` and of all its predecessors that still exist, oldest first.
 
-    Each segment's first frame, given in ``firsts``, names its predecessor.
+    ``firsts`` holds the first frame of each segment, which names that segment's predecessor.
     """
     chain = [last]
     while (first := firsts[chain[0]]) is not None and firsts.get(first[1]) is not None:

@@ -1,13 +1,13 @@
 """Stores snapshots on disk. Each snapshot is a directory that appears atomically and has a manifest of checksums.
 
-The directory is named ``<index>-<term>-<id prefix>``. Its ``manifest`` holds the format number, index, term and
-membership, the name, size and SHA-256 of each data file, and ``extra`` bytes for the caller (revision, clocks, digests
-and so on). The snapshot's id is the SHA-256 of the manifest, so the id is enough to verify every byte. This module does
-not interpret the data files.
+A snapshot's directory is named ``<index>-<term>-<id prefix>``. Its ``manifest`` file holds the format number and the
+snapshot's index, term and membership. The manifest also lists the name, size and SHA-256 of each data file, and has
+``extra`` bytes for the caller (revision, clocks, digests and so on). The snapshot's id is the SHA-256 of the manifest,
+so the id is enough to verify every byte. This module does not interpret the data files.
 
-The directory also has a ``seal``, which is an HMAC of the manifest under this node's secret. With ``snapshot_dir``,
-snapshots may be stored where others can write, and they could change a row and recompute all checksums. A node
-therefore reads only snapshots that it has sealed itself.
+A snapshot's directory also has a ``seal`` file, which holds an HMAC of the manifest under this node's secret. A node
+reads only snapshots that it has sealed itself. Checksums alone are not enough, because the ``snapshot_dir`` option may
+put snapshots where other users can write. Such a user could change a row and recompute all checksums.
 
 A snapshot is written to a ``tmp-*`` directory. The files, the manifest and the directory are synced, the directory is
 renamed, and its parent is synced (SAFETY 24). A crash leaves either a complete snapshot or a ``tmp-*`` directory, which

@@ -1,4 +1,6 @@
-"""The default encryption key, which one user's nodes and clients on a host share if none is configured (SAFETY 43).
+"""The default encryption key, used if no key is configured.
+
+One user's nodes and clients on a host share it (SAFETY 43).
 
 Any user on the host can connect to a loopback port. To keep other users from joining or eavesdropping, the first
 process that needs a key writes 32 random bytes to ``<state directory>/key`` with mode 0600. The file is never replaced.

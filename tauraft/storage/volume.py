@@ -2,10 +2,11 @@
 
 At each mount, Kubernetes' ``fsGroup`` makes everything in a volume readable and writable for the volume's group, and
 sets the setgid bit on its directories. The node's private files then look exposed, although only the pod has that
-group. ``take_back`` removes the group's access again.
+group. The function ``take_back`` removes the group's access again.
 
-Only directories that match this pattern are changed: owned by this user, setgid, fully open to the group and closed to
-others. Any other open directory was opened by a person, so it is left for the caller's own permission checks.
+``take_back`` changes only directories that look like the result of such a mount: owned by this user, setgid, fully
+accessible to the group, and inaccessible to others. If a directory has any other loose permissions, a person has set
+them, so it is left for the caller's own permission checks.
 """
 
 from __future__ import annotations

@@ -82,6 +82,6 @@ def test_who_cannot_read_what_the_others_could_stops_before_it_and_goes_on_with_
     session.run(OldAdd("a"))
     before = old.machine.revision, old.machine.applied_index, old.machine.tables.digest()
     command: Command[object] = NewAdd("a", "new")
-    with pytest.raises(PluginMissing, match="newer release"):
+    with pytest.raises(PluginMissing, match="newer version"):
         session.run(Transaction((encode_message(OldAdd("b")), encode_message(command))) if is_part else command)
     assert (old.machine.revision, old.machine.applied_index, old.machine.tables.digest()) == before

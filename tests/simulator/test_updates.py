@@ -98,7 +98,7 @@ def test_members_are_set_back_until_all_were_updated_and_not_afterwards(seed: in
         await world.wait_until(lambda: first.replica is not None and first.replica.stopped.is_set())
         assert first.replica is not None
         said = str(first.replica.missing_plugin)
-        assert f"at level {NEXT.newest_level}" in said and "install the release that the other members run" in said
+        assert f"at level {NEXT.newest_level}" in said and "install the version that the other members run" in said
         await restart(world, first, 2)
 
     at_work(seed, act)
