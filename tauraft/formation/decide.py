@@ -7,15 +7,16 @@ reads no clocks and does no I/O.
 The *genesis* is the record that founds a cluster. These are the rules in order of priority (docs/internals/forming.md):
 
 - A node with a membership on disk never founds a cluster. It keeps searching for its members indefinitely.
-- A node whose cluster was dissolved into another one joins only that cluster, or that cluster's own successor.
+- If a node's cluster was dissolved into another cluster, the node joins only that other cluster, or a successor of it.
 - If a peer is already in a cluster, the node asks to join that cluster. A node with a join token does nothing else.
-- With ``expect=N``, the node waits for N nodes, refuses to continue if there are more, and then uses Paxos to choose
-  one genesis. If it meets an undecided node without ``expect``, it lets that node found the cluster, just as it would
-  have joined if that node had started a moment earlier.
-- Otherwise the node with the lowest peer id, among those that did not start late, writes the genesis. It does so only
-  after *every* reachable undecided peer has reported that it defers to this node. A peer keeps deferring until the
-  chosen node falls silent or defers to a third one. Of two nodes that can reach each other, at most one therefore
-  writes a genesis, even if they disagree about which other nodes exist.
+- With ``expect=N``, the node waits for N nodes, and then uses Paxos to choose one genesis. It refuses to continue if it
+  finds more than N. If it meets an undecided node that runs without ``expect``, it lets that node found the cluster,
+  and then joins it.
+- Without ``expect``, the founder is the node with the lowest peer id, not counting nodes that started late. The other
+  nodes *defer* to it, which means that they promise not to found a cluster themselves. The founder writes the genesis
+  only after *every* reachable undecided peer has reported that it defers. A peer keeps deferring until the founder
+  falls silent or defers to a third node. Two nodes that can reach each other therefore never both write a genesis, even
+  if they disagree about which other nodes exist.
 """
 
 from __future__ import annotations
@@ -52,22 +53,25 @@ class DiscovererView:
 class PeerView:
     """What this node knows about one peer. ``report`` is None if the peer has never answered.
 
-    ``is_awaited`` means that formation keeps waiting for the peer even after the bootstrap window, because the peer has
-    not been contacted yet or its process was seen running. ``was_met`` is True if the peer certainly exists, and False
-    if only a discoverer has reported it.
+    ``is_awaited`` means that formation keeps waiting for the peer even after the bootstrap timeout. That happens if the
+    peer has not been contacted yet, or if its process was seen running. ``was_met`` is True if the peer certainly
+    exists, and False if only a discovery plugin has reported it.
     """
 
     peer_id: str
     report: PeerReport | None = None
     since_answer_s: float = 0.0
-    agreed_rounds: int = 0  # consecutive answers that listed the same undecided peers as this node knows
+    agreed_rounds: int = 0  # consecutive answers in which the peer listed the same undecided peers as this node
     is_awaited: bool = False
     was_met: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class SilentAddress:
-    """An address without a peer id at which no node has answered. ``is_awaited`` is True until it has been tried."""
+    """A configured address, without a peer id, at which no node has answered yet.
+
+    ``is_awaited`` is True until the first attempt to contact the address has finished.
+    """
 
     address: str
     is_awaited: bool = False
@@ -128,8 +132,8 @@ class JoinCluster:
 class WriteGenesis:
     """The step that founds the cluster by writing its first record, the genesis.
 
-    ``learners`` are the other founding nodes, which do not vote at first. Nothing is sent to them, because they will
-    ask to join.
+    ``learners`` are the other founding nodes, which do not vote at first. The founder need not notify them, because
+    they will ask to join.
     """
 
     voters: tuple[Voter, ...]
@@ -221,8 +225,8 @@ def _is_member(peer: PeerView) -> bool:
 
 
 def _cluster_to_join(situation: Situation) -> JoinCluster | None:
-    # Prefer members that answer, and among those the ones that have a leader. If two clusters have met, the one with
-    # the higher id may dissolve, so join the other one (SAFETY 9).
+    # Prefer members that answer, and among them the members that have a leader. If there are two clusters, prefer the
+    # one with the lower id, because the other may be dissolved into it (SAFETY 9).
     reports = [peer.report for peer in situation.peers if peer.report is not None]
     followed = successors(situation.dissolved, reports)
     found = [
@@ -280,7 +284,8 @@ def _with_expect(situation: Situation, expect: int, own: Voter) -> Step:
     if len(reports) + 1 <= expect // 2:
         return Wait(None, f"{len(reports) + 1} of {expect} expected nodes can be reached; more than half are needed")
     if reports and reports[0].peer_id < situation.peer_id:
-        # This only keeps proposers from outbidding each other; Paxos makes the result safe.
+        # Deferring only keeps proposers from outbidding each other. Safety does not depend on it, because Paxos ensures
+        # a single result.
         return DeferTo(reports[0].peer_id, "waiting for another node to form the cluster")
     up = [own, *(Voter(report.peer_id, report.incarnation) for report in reports)]
     acceptors = tuple(sorted([situation.peer_id, *(peer.peer_id for peer in situation.peers)]))
@@ -344,8 +349,8 @@ def _author(situation: Situation, reports: list[PeerReport]) -> str:
     limit_s = situation.options.bootstrap_threshold * situation.options.bootstrap_timeout_s
     oldest = max(ages.values())
     author = min(peer_id for peer_id, age in ages.items() if oldest - age <= limit_s)
-    # Near the threshold, two nodes may disagree about which of them started late. So if the chosen author defers to
-    # another node, follow that choice.
+    # Two nodes may disagree about whether one of them started late. If the node that was chosen as the founder defers
+    # to another node, follow its choice.
     chain: list[str] = []
     while author not in chain:
         chain.append(author)
@@ -357,13 +362,14 @@ def _author(situation: Situation, reports: list[PeerReport]) -> str:
 
 
 def _rival(situation: Situation, reports: list[PeerReport]) -> str | None:
-    """Return another node that also intends to found the cluster and to which this node should defer, or None.
+    """If another node also intends to found the cluster, and this node should defer to it, return that node.
 
-    Without this rule, two such nodes would wait for each other's agreement forever. That can happen if their bootstrap
-    timeouts differ, so that they disagree about whether one of them started too late to be the founder.
+    Two nodes may both intend to found the cluster if they have different bootstrap timeouts, because they may then
+    disagree about whether one of them started too late to be the founder. Without this function, each would wait
+    forever for the other to defer.
 
-    The node to which more peers defer founds the cluster. In a tie, the lower peer id wins once the bootstrap timeout
-    has passed.
+    Of two such nodes, the one to which more peers defer becomes the founder. In a tie, the lower peer id wins once the
+    bootstrap timeout has passed. Return None if this node need not defer.
     """
     words = Counter(report.defers_to for report in reports)
     own = words[situation.peer_id]

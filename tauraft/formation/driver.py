@@ -5,8 +5,9 @@ and has its genesis, the record that founded it. ``handle`` answers Hello, Join 
 after that. These messages use their own protocol (``formation_protocol(namespace)``), separate from the namespace's
 commands.
 
-Two ordering rules must hold. A record is durable before any answer that depends on it is sent, and the node reports the
-state ``member`` only once the genesis is on disk. The clock, the random numbers and the store are passed in.
+The driver keeps two ordering rules. First, it writes a record to disk before it sends any answer that depends on that
+record. Second, it reports the state ``member`` only after the genesis is on disk. The caller passes in the clock, the
+random generator and the store.
 """
 
 from __future__ import annotations
@@ -45,15 +46,16 @@ log = get_logger("tauraft.formation")
 ROUND_S = 0.05
 SLOWEST_ROUND_S = 1.0
 # A Hello costs a few milliseconds of CPU time. In each round, n nodes exchange Hellos in n * n / 2 pairs, possibly all
-# on one machine. Rounds must grow with n, or twenty nodes would have no time for anything else.
+# on one machine. Each pair therefore lengthens the round by this much. Otherwise twenty nodes would have no time for
+# anything else.
 ROUND_PER_PAIR_S = 0.005
 LONGEST_ROUND_S = 5.0
 ANSWER_TIMEOUT_S = 2.0
 # How long a founder spends notifying the other voters of the chosen genesis. A voter that misses the notification
 # learns the result from its next Hello.
 TELL_FOUNDERS_S = 0.25
-# A handshake costs each side about 10 ms of CPU time. If all handshakes ran at once, none would finish in time. So only
-# a few run concurrently, and timeouts reduce that number and lengthen the pauses.
+# A handshake costs each side about 10 ms of CPU time. If all handshakes ran at once, none would finish in time, so at
+# most this many run concurrently. After a timeout, fewer run at once and the pauses between them grow.
 GREETINGS_AT_ONCE = 4
 LONGEST_PAUSE_S = 5.0
 LOWER_CALLS_AFTER_S = 0.5
@@ -110,7 +112,7 @@ class _Peer:
     asked_at_s: float | None = None
     told: object = None  # the content of the last report that this node sent to the peer
     has_refused: bool = False  # the peer rejects this node or is incompatible with it, so it will not answer
-    was_met: bool = False  # met by this node or by a node that this node has met; a discoverer alone may be wrong
+    was_met: bool = False  # this node, or a node that it has met, has talked to the peer; discovery alone may be wrong
 
 
 _FORMATION: Final = "/~formation"  # a namespace cannot contain "~", so this name cannot clash with one
@@ -154,8 +156,8 @@ class Formation:
         - ``age_s`` returns the time since the process started.
         - ``waiting`` is called with a description of what the node is waiting for.
         - ``dissolved`` lists the clusters that the node was in before. It joins the successor of the last one.
-        - ``admits`` returns whether a peer may belong to the cluster. Once it is a member, this node sends no Hello to
-          other peers, because they would conclude that they can join.
+        - ``admits`` returns whether a peer may belong to the cluster. Once this node is a member, it sends no Hello to
+          a peer that is not admitted, because that peer would conclude that it can join.
         - ``keep_keys`` is called with the member keys after a join token has admitted this node.
         """
         self._transport = transport
@@ -303,8 +305,8 @@ class Formation:
     async def _note_lag(self) -> None:
         """Measure the time during which this process was not scheduled.
 
-        The node could not receive anything then, so that time counts neither as silence of its peers nor towards the
-        bootstrap window.
+        The node cannot receive anything while it is not scheduled. That time therefore does not count as silence of its
+        peers, and does not count towards the bootstrap timeout.
         """
         while True:
             before_s = self._age_s()
@@ -356,8 +358,8 @@ class Formation:
     def _is_alone_for_good(self) -> bool:
         """Return whether the bootstrap timeout has passed without an answer from any node with the same shared key.
 
-        The node does not give up just because one address leads to a node with a different key. As long as other peers
-        exist or may still appear, that address only counts as unresponsive.
+        A single address that leads to a node with a different key is no reason to give up. As long as other peers exist
+        or may still appear, that address is only treated as unresponsive.
         """
         return (
             self._searches
@@ -427,8 +429,9 @@ class Formation:
                         if voter.peer_id != self._transport.peer_id:
                             tasks.start_soon(self._call, voter.peer_id, messages.Chosen(chosen))
             return formed
-        # Other nodes chose this genesis, and their proposer may be gone. One of its voters may be deferring to this
-        # node and would wait forever. So notify the voters in each round until they report the state "member".
+        # Other nodes chose this genesis, and the node that proposed it may be gone. One of the chosen voters may be
+        # deferring to this node, and would wait forever. Notify the voters in each round, until they report the state
+        # "member".
         for voter in chosen.voters:
             await self._call(voter.peer_id, messages.Chosen(chosen))
         return None
@@ -457,8 +460,9 @@ class Formation:
         return None
 
     async def _propose(self, acceptors: tuple[str, ...], own: Genesis) -> Genesis | None:
-        # A ballot must carry only one genesis, even if this node restarts and proposes another. So the new ballot is
-        # higher than any that this node has promised, and its own promise is on disk before any peer sees the ballot.
+        # A ballot must never be used for two different geneses, even across a restart of this node. The new ballot is
+        # therefore higher than any that this node has promised, and this node writes its own promise to disk before any
+        # peer sees the ballot.
         promised = self._acceptor.record.promised
         self._round = max(self._round, 0 if promised is None else promised.round) + 1
         proposer = Proposer(Ballot(self._round, self._transport.peer_id), own, self._options.expect or len(acceptors))
@@ -514,8 +518,8 @@ class Formation:
     async def _exchange(self, pause_s: float) -> None:
         """Exchange reports with all peers that have answered before.
 
-        Skip a peer that was heard from within ``pause_s``, unless this node's report has changed since. If there is a
-        cluster to join, contact only two of its members.
+        A peer that was heard from within the last ``pause_s`` is skipped, but only if this node's report is unchanged.
+        If there is a cluster to join, only two of its members are contacted.
         """
         saying, now_s = self._saying(), self._active_age_s()
         members = self._live_members()
@@ -553,8 +557,8 @@ class Formation:
     async def _greet_new(self) -> None:
         """Keep sending Hellos to the peers that have never answered.
 
-        This runs in its own task. Waiting for these peers would otherwise delay the regular exchange with the
-        responsive peers, which would then appear to have gone silent.
+        This runs in its own task, so that waiting for silent peers does not delay the regular exchange of reports. Such
+        a delay would make the responsive peers appear to have gone silent too.
         """
         pause_s, at_once = ROUND_S, GREETINGS_AT_ONCE
         while True:
@@ -704,8 +708,8 @@ class Formation:
                     and not message.token
                     and Voter(message.peer_id, message.incarnation) in founders
                 ):
-                    # The sender is a founder but does not know that yet. Do not ask a leader, because there may be none
-                    # until this founder starts.
+                    # The sender is a founding member, but does not know that yet. Accept it without asking a leader,
+                    # because no leader may be elected until this founder has started.
                     return messages.JoinAccepted(self._genesis, self._founders(self._genesis))
                 if self._membership is None:
                     contacts = self._dissolved[-1].contacts if self._dissolved else ()
@@ -743,7 +747,7 @@ class Formation:
             self._heard.set()
         is_same_process = last is not None and last.incarnation == report.incarnation
         if last is not None and is_same_process and 0 < last.age_s - report.age_s <= ANSWER_TIMEOUT_S * 2:
-            return  # a newer report has already arrived (a much lower age would mean a restart)
+            return  # a newer report has already arrived (a much lower age would mean that the peer restarted)
         peer.report, peer.answered_at_s, peer.was_met = report, self._active_age_s(), True
         if report.addresses:
             peer.addresses = _bounded(report.addresses)
@@ -759,8 +763,8 @@ class Formation:
     def _may_know(self, peer_id: str) -> bool:
         """Return whether ``peer_id`` is already tracked, or may be added to the peers that this node tracks.
 
-        The number of tracked peers is limited. None is added once a cluster exists, because new peers then simply join
-        it.
+        The number of tracked peers is limited. No peer is added once a cluster exists, because new peers then simply
+        join that cluster.
         """
         return peer_id in self._peers or (self._genesis is None and len(self._peers) < MAX_MET)
 

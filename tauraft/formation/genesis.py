@@ -4,10 +4,13 @@ A ``Genesis`` holds the cluster's id and its first voters. It is written once an
 format number, and unknown formats are rejected, because a node must never misread which cluster it belongs to.
 
 ``Acceptor`` and ``Proposer`` do no I/O. An acceptor updates its ``AcceptorRecord`` as it answers, and **the record must
-be on disk before the answer is sent**. A ballot is a pair (round, peer id), so two proposers never use the same one. A
-proposer that restarts uses a higher round than its own record has promised. If a proposer learns of accepted geneses,
-it proposes the one with the highest ballot instead of its own. A choice needs more than N/2 promises and more than N/2
-acceptances, so any two choices share an acceptor. The invariant is that every genesis ever chosen is the same.
+be on disk before the answer is sent**.
+
+A Paxos ballot is a pair (round, peer id), so two proposers never use the same ballot. After a restart, a proposer uses
+a higher round than any that it has promised. If acceptors report that they have already accepted a genesis, the
+proposer proposes the genesis with the highest ballot instead of its own. Choosing a genesis needs promises and
+acceptances from more than half of the N nodes, so any two choices share an acceptor. Together, these rules ensure that
+only one genesis is ever chosen.
 
 ``decide`` determines which node proposes and when, and ``driver`` handles the files and messages.
 """

@@ -1,9 +1,9 @@
 """Decides which of two clusters with the same namespace dissolves into the other when they meet (SAFETY 9).
 
-Only a *pristine* cluster, which has never been written to, dissolves automatically. Both sides use the same function.
-One side may have an outdated view of the other, but a cluster never becomes pristine again, so at worst both wait for
-their next meeting. The condition is checked again when the ``Dissolve`` log entry is applied. See
-docs/internals/forming.md.
+Only a *pristine* cluster, which has never been written to, dissolves automatically. Both clusters decide with the same
+function. One cluster may have outdated information about the other, but a cluster never becomes pristine again. At
+worst, both clusters therefore wait and decide at their next meeting. The dissolving cluster checks again that it is
+pristine when it applies the ``Dissolve`` log entry. See docs/internals/forming.md.
 """
 
 from __future__ import annotations

@@ -6,9 +6,9 @@ the objects are passed directly. Over a Unix socket or a libp2p stream, each mes
 golden bytes), so a new field needs a new tag.
 
 **Versions.** Two processes agree on a protocol version when they connect (docs/internals/connections.md). ``PROTOCOLS``
-lists the versions that this release supports. A new form of a message, or of anything else sent over a connection, may
-be used only if the connection's version (``Link.protocol``, ``MessageStream.protocol``, ``Carrier.protocol``) is at
-least the one that introduced it.
+lists the protocol versions that this tauraft version supports. Before sending anything that a newer protocol version
+introduced, check that the connection has at least that version (``Link.protocol``, ``MessageStream.protocol``,
+``Carrier.protocol``).
 
 ``decode_to_replica`` and ``decode_to_client`` treat their input as untrusted. They check a frame's size before decoding
 it, and then the type and bounds of every field. Any violation raises ``MalformedFrame``, after which the link is
@@ -38,7 +38,8 @@ from tauraft.limits import (
 )
 from tauraft.records import dataclass, transient
 
-# The newest first. A release adds its own and drops none, so that it works with every earlier one.
+# The supported protocol versions, newest first. Versions are only ever added, so that each tauraft version can talk to
+# all earlier ones.
 PROTOCOLS: Final = (1,)
 MAX_TEXT_BYTES: Final = 4096
 MAX_SECRET_BYTES: Final = 64
@@ -146,8 +147,8 @@ class Withdraw:
 class KeepAlive:
     """Renews a session.
 
-    The ``Alive`` reply repeats ``serial``, so the client can count the session's lifetime from when it sent this
-    message.
+    The ``Alive`` reply repeats ``serial``. The client can thus match the reply to its keepalive, and count the
+    session's TTL from the moment at which it sent that keepalive.
     """
 
     session: int
@@ -190,9 +191,9 @@ class Call:
 class Watch:
     """Starts a watch on the rows of ``table`` whose keys satisfy ``low <= key < high``.
 
-    The bounds are encoded keys. An empty bound is unlimited, and equal bounds select that one key. ``watch`` is the
-    client's id for the watch. If ``start`` is ``REVISION`` or ``CURSOR``, events begin after the revision ``since``.
-    ``credit`` is the number of bytes of events that the replica may send.
+    The bounds are encoded keys. An empty bound means no limit. If both bounds are equal, the watch covers exactly that
+    key. ``watch`` is the client's id for the watch. If ``start`` is ``REVISION`` or ``CURSOR``, events begin after the
+    revision ``since``. ``credit`` is the number of bytes of events that the replica may send.
     """
 
     watch: int
@@ -207,7 +208,7 @@ class Watch:
 
 @dataclass(frozen=True, slots=True)
 class Credit:
-    """Flow control for a watch: how many bytes the replica may send (``credit``), and how many have arrived.
+    """Flow control for a watch: how many bytes of events the replica may send, and how many the client has received.
 
     Both are totals since the ``Watch`` message on this connection.
     """
@@ -246,8 +247,9 @@ class Welcome:
 class Moved:
     """Tells a client that the cluster ``cluster_id`` was dissolved, and that the replica's node joins another one.
 
-    ``had_data`` is False if no command had taken effect in the dissolved cluster. The message is sent when the cluster
-    dissolves, and again before each later ``Welcome`` for clients that were disconnected at the time.
+    ``had_data`` is False if no command had taken effect in the dissolved cluster. The replica sends this message when
+    the cluster dissolves. It also sends it before each later ``Welcome``, so that clients that were disconnected at the
+    time learn of it too.
     """
 
     cluster_id: bytes
@@ -385,7 +387,7 @@ ToClient: TypeAlias = (
 class LinkUser(Protocol):
     """The callbacks through which a client receives from a link.
 
-    They run in the engine's event loop, and never from inside the client's own call of ``send``.
+    The callbacks run in the engine's event loop. They are never called from inside the client's own call of ``send``.
     """
 
     def received(self, message: ToClient) -> None: ...
@@ -414,7 +416,7 @@ class Link(Protocol):
 
     @property
     def is_of_host(self) -> bool:
-        """Whether the replica belongs to this host's own node, which runs in this process or behind the Unix socket."""
+        """Whether the replica belongs to this host's own node, either in this process or reached by the Unix socket."""
 
     def send(self, message: ToReplica) -> None: ...
 
@@ -529,7 +531,8 @@ _ANSWER = _bounded_bytes(MAX_ANSWER_BYTES)
 _EVENTS = _bounded_bytes(MAX_EVENTS_BYTES)
 _KEY = _bounded_bytes(MAX_KEY_BYTES)
 
-# tag -> the class, and a check for each field in order. A tag is never given to another message.
+# Maps each tag to its message class and to a validator for each field, in order. A tag is never reused for another
+# message.
 _TO_REPLICA: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
     1: (Hello, (_unsigned, _text, _text, _unsigned)),
     2: (Open, (_NONCE, _NONCE, _unsigned)),

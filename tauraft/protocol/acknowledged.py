@@ -1,9 +1,11 @@
 """Tracks which commands of a session the client has acknowledged, by their sequence numbers.
 
-The answer to an acknowledged command may be discarded, and the command never runs again. The client keeps the set that
-it has sent, and the cluster the set that it has received. The set only grows, so messages may be delayed, duplicated or
-reordered. It is stored as "every number below ``floor`` except those in ``kept``", because nearly all commands are
-answered in order and only a few waiting ones lag behind (docs/internals/sessions.md).
+Once a client has acknowledged a command, the cluster may discard the command's answer, and never runs the command
+again. Both the client and the cluster keep the set of acknowledged sequence numbers. The set only grows, so it does not
+matter if messages are delayed, duplicated or reordered.
+
+The set is stored as "every number below ``floor``, except those in ``kept``". This is compact, because nearly all
+commands are answered in order, and only a few waiting commands lag behind (docs/internals/sessions.md).
 """
 
 from __future__ import annotations
@@ -16,8 +18,8 @@ import msgpack
 
 from tauraft.names import SYSTEM
 
-# The payload of a command that only carries acknowledgements: an empty ``system.Transaction``. Every release applies it
-# at every level, and it changes no row and takes no revision.
+# The payload of a command that only carries acknowledgements: an empty ``system.Transaction``. Every tauraft version
+# can apply it at every cluster level, and it changes no row and takes no revision.
 ACKNOWLEDGEMENT: Final[bytes] = msgpack.packb([SYSTEM, "Transaction", {"commands": []}])
 ACKNOWLEDGEMENT_ANSWER: Final[bytes] = msgpack.packb([])
 
@@ -42,12 +44,12 @@ class Acknowledged:
         """Add every sequence number below ``below``, except those in ``but``. Return whether the set grew."""
         if below <= (self.kept[0] if self.kept else self.floor):
             return False
-        if but == self.kept and below >= self.floor:  # the usual case while one command waits for long
+        if but == self.kept and below >= self.floor:  # the usual case while one command waits for a long time
             is_news, self.floor = below > self.floor, below
             return is_news
         if but:
             theirs, known = frozenset(but), len(self.kept)
-            # Still wanted: what neither the old nor the new message acknowledges.
+            # A number stays in ``kept`` only if neither the existing set nor the new message acknowledges it.
             mine = [sequence for sequence in self.kept if sequence >= below or sequence in theirs]
             new = [sequence for sequence in theirs if self.floor <= sequence < below]
             self.kept = mine + sorted(new)

@@ -1,9 +1,9 @@
 """The messages with which a gateway, such as the HTTP server, acts on behalf of its callers.
 
-The gateway sends them in its own session, which must have a member's key. Each message has the caller's peer id and
-rank (privilege level), and all permission checks use those instead of the gateway's. A caller's own session is
-*detached*, which means that it is not tied to a connection (docs/internals/detached-sessions.md). The commands need
-cluster level 3.
+The gateway sends these messages in its own session, which must have been opened with a member's key. Each message
+includes the caller's peer id and rank (privilege level), and all permission checks use the caller's identity instead of
+the gateway's. A caller's own session is *detached*, which means that it is not tied to a connection
+(docs/internals/detached-sessions.md). The commands need cluster level 3.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class RunFor(Command[bytes], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class OpenFor(Command[int], fsm=SYSTEM):
-    """Opens a session for a gateway's caller, and returns its id. A repeat with the same hash renews that session.
+    """Opens a session for a gateway's caller, and returns its id. Repeating the command renews that session.
 
-    ``secret_hash`` is the hash of the session's secret, or of only the secret's first ``SECRET_PREFIX_BYTES``. In the
-    second case, the first full secret that is used with that prefix becomes the session's secret. After that, repeating
-    this command is refused.
+    ``secret_hash`` is the hash of the session's secret. It may instead be the hash of only the secret's first
+    ``SECRET_PREFIX_BYTES`` bytes. In that case, the first full secret with that prefix that a caller presents becomes
+    the session's secret, and any later repetition of this command is refused.
     """
 
     peer_id: str
@@ -91,7 +91,7 @@ class AskFor(Query[bytes], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class AuthorizeFor(Query[None], fsm=SYSTEM):
-    """Does nothing, but is refused unless the caller may perform ``action``."""
+    """Checks that a gateway's caller may perform ``action``. It is refused if not, and otherwise has no effect."""
 
     peer_id: str
     rank: Rank
@@ -102,9 +102,9 @@ class AuthorizeFor(Query[None], fsm=SYSTEM):
 class Attempt(Command[None], fsm=SYSTEM):
     """The record that a gateway's session keeps for a ``RunFor`` command that can be cancelled. It is never sent.
 
-    ``session`` and ``sequence`` identify the command in the caller's detached session. Once the command has acquired
-    something, ``granted`` is its payload, ``revision`` is its ticket's revision, and ``request`` is its stored request
-    id.
+    ``session`` and ``sequence`` identify the command in the caller's detached session. The other fields are set once
+    the command has acquired something, such as a lock: ``granted`` is the command's payload, ``revision`` is the
+    revision of its ticket, and ``request`` is its stored request id.
     """
 
     session: int
@@ -121,9 +121,9 @@ MESSAGES: Final = (RunFor, OpenFor, KeepAliveFor, CloseFor, AskFor, AuthorizeFor
 
 
 def actions_of(message: Delegated) -> tuple[str, ...]:
-    """Return the actions for which a gateway's caller needs permission from ``tauraft_authorize`` to send ``message``.
+    """Return the actions that ``tauraft_authorize`` must allow before a gateway's caller may send ``message``.
 
-    The actions of a command or query that ``message`` wraps are not included.
+    If ``message`` wraps a command or query, the actions of that wrapped message are not included.
     """
     match message:
         case OpenFor():
@@ -143,7 +143,10 @@ def watcher_suffix(peer_id: str, rank: Rank) -> str:
 
 
 def split_watcher(text: str) -> tuple[str, tuple[str, Rank] | None]:
-    """Split ``Watch.table`` into the table's name and the (peer id, rank) that ``watcher_suffix`` appended, or None."""
+    """Split ``Watch.table`` into the table's name and the caller's (peer id, rank).
+
+    The second item is None if ``watcher_suffix`` has not appended a caller.
+    """
     match text.split(_SEPARATOR, 2):
         case [table, word, peer_id] if word.upper() in Rank.__members__:
             return table, (peer_id, Rank[word.upper()])

@@ -1,11 +1,11 @@
 """Defines the request that checks whether a replica can reach its leader and is up to date.
 
-The request asks to resume a session that cannot exist, and names a log index far in the future. To answer it, a replica
-must first confirm with a majority that it is up to date, so even the reply that the session does not exist means
-success.
+The request asks to resume a session that cannot exist, and names a log index far in the future. Before a replica can
+answer, it must confirm with a majority that it is up to date. The expected answer, that the session does not exist,
+therefore proves that the replica is healthy.
 
-Because this uses existing messages, it works with every release. It writes no log entry, and needs no plugin or
-permission.
+The request uses only existing messages, so it works with every tauraft version. It writes no log entry, and needs no
+plugin or permission.
 """
 
 from __future__ import annotations

@@ -49,8 +49,9 @@ class Rest(Command[None], fsm=SYSTEM):
     """Renews idle sessions, and lets the member ``peer_id`` answer their later keepalives without writing to the log.
 
     This is allowed only for sessions that hold no locks or other resources. Each session is given as (session id,
-    keepalive serial number, revision at which it held nothing). If the cluster's revision has changed since, the
-    session may have acquired something, so it is only renewed (docs/internals/idle.md).
+    keepalive serial number, revision at which it held nothing). If the cluster's revision has changed since then, the
+    session may have acquired something. It is then renewed as usual, and its keepalives still go through the log
+    (docs/internals/idle.md).
     """
 
     peer_id: str
@@ -59,9 +60,7 @@ class Rest(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class EndRest(Command[None], fsm=SYSTEM):
-    """Restores normal expiry for idle sessions whose keepalives a ``Rest`` command had exempted from the log.
-
-    Such a session again expires one TTL after its last keepalive.
+    """Ends the effect of a ``Rest`` command, so that the listed sessions expire one TTL after their last keepalive.
 
     Each session is given as (session id, serial number from its ``Rest`` command, nanoseconds since its last
     keepalive).
@@ -88,8 +87,9 @@ class ExpireSession(Command[None], fsm=SYSTEM):
 class Withdraw(Command[None], fsm=SYSTEM):
     """Cancels a waiting command because its caller has given up (SAFETY 4).
 
-    Normally this also undoes a grant that the caller has not received. With ``only_waiting``, which the wait's timeout
-    timer sets, a command that has already been answered is left alone.
+    If the command has already been granted something, such as a lock, that the caller has not received, the grant is
+    undone too. With ``only_waiting``, a command that has already been answered is left alone instead. The timer that
+    enforces a wait's timeout sets this flag.
     """
 
     session: int
@@ -193,8 +193,10 @@ class Keep(Command[None], fsm=SYSTEM):
     """Records an operator's decision on a split brain: ``cluster_id`` is the cluster to keep.
 
     Both clusters commit this command before the discarded one dissolves (docs/internals/forming.md). If there are
-    several decisions, the highest ``number`` wins. Revisions and fencing tokens are raised to at least ``floor``, which
-    is above any that the discarded cluster issued. With ``raises_ids``, id generators are raised too.
+    several decisions, the highest ``number`` wins.
+
+    The kept cluster raises its revisions and fencing tokens to at least ``floor``, which is above any that the
+    discarded cluster issued. With ``raises_ids``, it raises its id generators too.
     """
 
     number: int
@@ -207,9 +209,9 @@ class Keep(Command[None], fsm=SYSTEM):
 class Dissolve(Command[None], fsm=SYSTEM):
     """Shuts this cluster down for good, and makes its members join the cluster ``into`` (SAFETY 9).
 
-    Later log entries have no effect. If an operator ordered this, ``decision`` is the number of the ``Keep`` command.
-    It is 0 for an automatic merge, which is ignored if this cluster has any data. ``contacts`` lists members of the
-    other cluster with their addresses.
+    Later log entries have no effect. If an operator ordered the dissolution, ``decision`` is the number of the ``Keep``
+    command. For an automatic dissolution, ``decision`` is 0, and the command is ignored if this cluster has any data.
+    ``contacts`` lists members of the other cluster with their addresses.
     """
 
     into: bytes
@@ -239,7 +241,7 @@ class Announce(Command[None], fsm=SYSTEM):
 class ForgetMember(Command[None], fsm=SYSTEM):
     """Deletes the stored addresses, plugin versions and memory size of a former member. Requires cluster level 3.
 
-    If that peer joins again, it notices that they are missing, and sends ``Announce`` and ``ReportMemory`` again.
+    If that peer joins again, it notices that its rows are missing, and sends ``Announce`` and ``ReportMemory`` again.
     """
 
     peer_id: str
@@ -249,9 +251,10 @@ class ForgetMember(Command[None], fsm=SYSTEM):
 class UseToken(Command[None], fsm=SYSTEM):
     """Records that ``peer_id`` has used a join token, unless ``uses`` other peers have already done so (SAFETY 35).
 
-    An empty ``peer_id`` revokes the token. The fields have defaults only for compatibility. The leader treats such
-    fields as additions, and keeps the command out of the log until all members can read them
-    (docs/internals/releases.md).
+    An empty ``peer_id`` revokes the token.
+
+    The fields have defaults so that the leader treats them as newly added fields. The leader then keeps this command
+    out of the log until all members can read it (docs/internals/releases.md).
     """
 
     number: str = ""

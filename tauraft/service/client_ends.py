@@ -1,4 +1,4 @@
-"""The server side of client connections, either within this process (``LocalConnection``) or over a stream (``StreamConnection``).
+"""The server side of client connections: ``LocalConnection`` within this process, ``StreamConnection`` over a stream.
 
 These classes deliver the service's messages to a client, and close the connection when the service asks them to. If a
 client stops reading, its messages are buffered for a while and then the connection is closed.
@@ -36,7 +36,7 @@ class Host(Protocol):
 class ClientConnection(Protocol):
     """The interface through which the service talks to one client connection."""
 
-    hello: Hello  # until the client sends Hello, a default that every release understands
+    hello: Hello  # until the client sends Hello, a default that every tauraft version understands
     peer_id: str
     rank: Rank
     presence: str  # the presence id of the client's process (``storage.presence``), if it runs on this host
@@ -49,11 +49,14 @@ class ClientConnection(Protocol):
     def deliver(self, message: ToClient, *, is_followed: bool = False) -> None:
         """Send a message to the client.
 
-        ``is_followed`` means that another follows at once, so both can share a write.
+        Pass ``is_followed`` if another message follows immediately, so that both can be sent in one write.
         """
 
     def postpone(self, serve: Callable[[], object], size: int) -> bool:
-        """Call ``serve`` once the connection has capacity for its answer. Return False if too many queries wait."""
+        """Call ``serve`` once the connection has capacity for an answer.
+
+        Return False if too many queries are queued.
+        """
 
     def fail(self, why: str) -> None:
         """Close the connection because the client violated the protocol or reads too slowly."""
@@ -150,11 +153,11 @@ class StreamConnection:
         self._start = start
         self._peer_log = peer_log
         self._held: deque[ToClient] = deque()
-        self._refused = b""  # the first held message, encoded
+        self._refused = b""  # the first buffered message, already encoded
         self._postponed: deque[tuple[Callable[[], object], int]] = deque()
         self._postponed_bytes = 0
         self._is_sending = False
-        self._sent_bytes = 0  # since other tasks last ran
+        self._sent_bytes = 0  # bytes sent since other tasks last ran
 
     def slice_begins(self) -> None:
         """Reset the count of bytes sent since other tasks last ran.

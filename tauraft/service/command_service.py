@@ -1,19 +1,23 @@
 """Accepts clients' commands, proposes them to Raft, and sends back the answers (docs/internals/sessions.md).
 
-Each replica has one service, which runs entirely in the engine's event loop. Connections, whether in-process or over a
-stream, only append to ``_incoming``. The service handles all queued messages together, so everything that arrives in
-one turn of the loop needs a single ``propose`` and a single ``read_index``. When the replica applies an entry
-(``applied``), each answer goes to the connection that asked. The service stores no answers: if one is lost, the client
-asks again and the answer is read from the applied state.
+Each replica has one command service, which runs entirely in the engine's event loop. Connections only append their
+messages to the queue ``_incoming``. The service handles all queued messages together, so everything that arrives in one
+turn of the loop needs a single ``propose`` and a single ``read_index``.
 
-The service tracks four kinds of work, all bounded. Unanswered commands are in ``_pending``, or in ``_tickets`` once
-they wait for something such as a lock. Pending commands are proposed again when a leader is elected, and also
-periodically. The other three kinds are sessions being opened or closed, keepalives (which ``keepalives``
-batches), and queries that no leader has confirmed yet. When a limit is reached, the client gets ``Overloaded``; a
-request is never accepted and then dropped.
+When the replica applies an entry (``applied``), each answer goes to the connection that sent the command. The service
+stores no answers. If an answer is lost, the client asks again, and the service reads the answer from the replicated
+state.
+
+The service tracks four kinds of unfinished work: unanswered commands, sessions that are being opened or closed,
+keepalives, and queries that no leader has confirmed yet. Each kind has a limit. At the limit, the client gets
+``Overloaded``; a request is never accepted and then dropped.
+
+An unanswered command is kept in ``_pending``. It is proposed again periodically, and whenever a leader is elected. Once
+the command waits for something, such as a lock, it moves to ``_tickets``.
 
 When a client on this host disconnects and its process is proven to have exited, its sessions are closed at once (see
-``dead_processes``). While this replica cannot serve, ``relay`` takes the messages of this host's clients to another one.
+``dead_processes``). While this replica cannot serve requests, ``relay`` forwards the messages of this host's clients to
+another member.
 """
 
 from __future__ import annotations
@@ -104,7 +108,7 @@ RETRY_NS: Final = 2000 * MILLISECOND_NS  # a forwarded command may have been los
 # client's own task.
 FRAMES_AT_ONCE: Final = 16
 BYTES_AT_ONCE: Final = 64 << 10
-ALONE_AFTER: Final = 8  # after this many consecutive sends by one client, stop waiting to batch them with others
+ALONE_AFTER: Final = 8  # after this many consecutive sends by one client, stop waiting for other clients to batch with
 MAX_SESSIONS_OF_A_LINK: Final = 1024
 MAX_OPENING: Final = 4_096
 ROOM_PAUSE_S: Final = 0.02
@@ -143,19 +147,22 @@ class _Changing:
 class CommandService:
     """Serves the clients of one replica. It works only while ``run`` is running.
 
-    ``clock`` returns monotonic nanoseconds. ``call`` is ``Administration.call``. ``at_end_of_turn`` is
-    ``Engine.at_end_of_turn``, which lets messages from in-process clients be handled without another pass of the loop.
+    ``clock`` returns monotonic nanoseconds. ``call`` performs administrative calls (``Administration.call``).
+    ``at_end_of_turn`` is ``Engine.at_end_of_turn``, which lets messages from in-process clients be handled without
+    another pass of the loop.
 
-    ``authority`` is called with (peer id, rank, action) for each request, and returns the refusal if it is not allowed.
+    ``authority`` is called with (peer id, rank, action) for each request. It returns an error if the action is not
+    allowed.
 
     ``before`` lists the clusters that this node belonged to earlier, as pairs of a cluster id and whether it had data.
-    The service needs them because the clients of those clusters now connect here.
+    The service tells the clients of those clusters, which now connect here, that their cluster was dissolved.
 
     ``has_ended`` reports whether the process with a given presence id (``storage.presence``) has exited. It is None if
     there is no data directory.
 
-    ``rests`` answers the keepalives of idle sessions that hold nothing. Without it, every keepalive enters the log.
-    Without a ``relay``, the clients on this host wait for as long as this replica cannot serve them.
+    ``rests`` answers the keepalives of idle sessions that hold nothing. If it is None, every keepalive is written to
+    the log. ``relay`` forwards the requests of this host's clients to another member while this replica cannot serve
+    them. If it is None, those clients wait.
     """
 
     def __init__(
@@ -184,10 +191,10 @@ class CommandService:
         # Connections in order of arrival, each with an increasing number. The order keeps seeded runs reproducible.
         self._ends: dict[ClientConnection, int] = {}
         self._last_end = 0
-        self._by_session: dict[int, ClientConnection] = {}  # the newest link of each session
+        self._by_session: dict[int, ClientConnection] = {}  # the newest connection of each session
         self._last_ended: dict[
             ClientConnection, int
-        ] = {}  # the last session that ended while it was attached to each link
+        ] = {}  # for each connection, the last session that ended while attached to it
         self._pending: dict[Key, _Pending] = {}
         self._tickets: dict[Key, _Pending] = {}
         self._opens: dict[bytes, _Changing] = {}
@@ -270,7 +277,8 @@ class CommandService:
                         if count >= MESSAGES_A_SLICE or size >= BYTES_A_SLICE:
                             count = size = 0
                             self._wake.set()
-                            await trio.lowlevel.checkpoint()  # let these messages be handled, and other clients be read
+                            # Let the service handle these messages, and read from other clients.
+                            await trio.lowlevel.checkpoint()
                             await self._wait_for_capacity(end)
                             end.slice_begins()
                     self._heard(end)
@@ -419,7 +427,7 @@ class CommandService:
     async def _watch_sessions(self) -> None:
         """Run the tasks that close the sessions of dead or silent clients.
 
-        They are stopped once the replica no longer applies entries, because they would retry forever.
+        The tasks are stopped if the replica stops applying entries, because they would otherwise retry forever.
         """
         with self._watching_sessions:
             async with trio.open_nursery() as nursery:
@@ -487,10 +495,10 @@ class CommandService:
                     pending.is_proposed = False
             self._sweep_soon()
         except (errors.NoLeader, errors.Suspended):
-            self._sweep_soon()  # still in the tables, and proposed again later
+            self._sweep_soon()  # the commands stay pending, and are proposed again later
         except errors.Refused as error:
             if len(items) > 1:
-                for item in items:  # find which one is refused
+                for item in items:  # propose them one by one, to find the refused command
                     self._propose([item])
                 return
             key = (items[0].session, items[0].sequence)
@@ -503,7 +511,8 @@ class CommandService:
                         outcome="unknown",
                     )
                 pending.end.deliver(failure(0, *key, error=told))
-            # An older member may not understand the command yet; the open is retried later.
+            # If the refused command opens a session, tell its client. The cause may be an older member that cannot read
+            # the command yet, so the request is retried later.
             for opening in self._opens.values():
                 if opening.item is items[0] and opening.end is not None:
                     self._refuse_session(opening.end, error)
@@ -542,7 +551,7 @@ class CommandService:
         is_overdue = self._requests.sweep()
         due = [(key, pending) for key, pending in self._pending.items() if pending.next_try_ns <= now]
         for key, pending in due[:SWEPT_AT_ONCE]:
-            # Answering one submission can close its link, which drops the link's other submissions.
+            # Answering one command can close its connection, which drops that connection's other commands.
             if self._pending.get(key) is not pending or not self._look(key, pending):
                 continue
             pending.tries += 1
@@ -587,7 +596,7 @@ class CommandService:
                     MemberAddress(m["peer_id"], tuple(m["addresses"])[:MAX_ADDRESSES]) for m in map(plain, told)
                 )
             except errors.TauraftError as error:
-                logger.debug("members are not known: %s", error)
+                logger.debug("the list of members is not available: %s", error)
         leader = self._replica.leader
         if self.relay is not None and end in self._relayed:
             leader = LeaderInfo(self.relay.route.leader, ())
@@ -617,7 +626,7 @@ class CommandService:
     def _open(self, end: ClientConnection, message: Open) -> None:
         asked = self._opens.get(message.nonce)
         if asked is not None and asked.end is not None and self._ends[asked.end] >= self._ends[end]:
-            return  # it is being opened
+            return  # the session is already being opened
         if not MIN_SESSION_TTL_S <= message.ttl_ns / 1e9 <= MAX_SESSION_TTL_S:
             wrong = errors.InvalidArgument(
                 f"session_ttl must be from {MIN_SESSION_TTL_S:g} to {MAX_SESSION_TTL_S:g} s, got "
@@ -627,7 +636,7 @@ class CommandService:
             self._refuse_session(end, wrong)
             return
         if len(end.sessions) >= MAX_SESSIONS_OF_A_LINK or not self._opening.try_acquire(end):
-            end.fail("it opens too many sessions")
+            end.fail("the client has opened too many sessions")
             return
         self._stop_opening(message.nonce)  # the client has abandoned the connection of its earlier request
         hello = end.hello
@@ -654,14 +663,14 @@ class CommandService:
         return opening.end
 
     def _propose_open(self, nonce: bytes, opening: _Changing) -> None:
-        if self._opens.get(nonce) is opening:  # its client still waits
+        if self._opens.get(nonce) is opening:  # its client is still waiting
             self._propose_change(opening)
 
     def _attach(self, end: ClientConnection, message: Attach) -> None:
         if message.seen_index <= self._replica.applied_index:
             self._attach_now(end, message)
         elif not self._requests.when_caught_up(end, lambda: self._attach_now(end, message)):
-            end.fail("too many of its requests wait for this replica to catch up")
+            end.fail("too many of the client's requests are waiting for this replica to catch up")
 
     def _attach_now(self, end: ClientConnection, message: Attach) -> None:
         is_possible = message.seen_index <= self._replica.applied_index
@@ -677,10 +686,11 @@ class CommandService:
         end.deliver(Attached(message.session, self._replica.applied_index))
 
     def _is_attached(self, end: ClientConnection, session: int) -> bool:
-        """Return whether ``end`` is the session's current connection.
+        """Return whether the connection ``end`` is the session's current connection.
 
-        If the session was not attached to ``end``, the client has violated the protocol, and ``end`` is closed. The
-        exception is a session that has just ended, because the client may not have known that yet.
+        If the session was never attached to this connection, the client has violated the protocol, and the connection
+        is closed. The connection stays open if the session has just ended, because the client may not have known that
+        yet.
 
         Callers ignore messages that arrive late on an older connection, because the client sends them again on the
         newer one and expects the answers there.
@@ -698,7 +708,7 @@ class CommandService:
         if message.payload == ACKNOWLEDGEMENT and not self._replica.has_grants(
             message.session, message.acked_below, message.kept
         ):
-            # Nothing depends on this acknowledgement, so it needs no log entry. The next command repeats it.
+            # This acknowledgement covers no grant, so it needs no log entry. The client's next command repeats it.
             index = self._replica.applied_index
             end.deliver(Answer(message.session, message.sequence, index, AnswerKind.VALUE, ACKNOWLEDGEMENT_ANSWER))
             return
@@ -807,7 +817,7 @@ class CommandService:
         self._sweep_soon()
         self._wake.set()
 
-    # ---- their watches and other requests ----
+    # ---- watches and other requests of clients ----
 
     def _watch(self, end: ClientConnection, watch: Watch) -> None:
         refusal = watch_refusal(self._authority, end.peer_id, end.rank, watch.table)
@@ -838,7 +848,7 @@ class CommandService:
             if pending is None:
                 continue
             if pending.kind is Withdraw and outcome.kind is AnswerKind.VALUE:
-                continue  # the grant came first; the withdrawal, which is still to be applied, undoes it
+                continue  # the grant was applied first; the pending withdrawal will undo it
             self._drop(key)
             if last is not None:
                 last[0].deliver(last[1], is_followed=last[0] is pending.end)
@@ -887,11 +897,11 @@ class CommandService:
             if asker is not None:
                 asker.deliver(Opened(event.nonce, event.session, index))
         elif event.kind == "refused":
-            opening = self._opens.get(event.nonce)  # repeated until other sessions have ended
+            opening = self._opens.get(event.nonce)  # the request is repeated until other sessions have ended
             if opening is not None and opening.end is not None:
                 full = errors.Overloaded(
-                    f"too many sessions: the cluster allows {MAX_SESSIONS}, and one peer or host may have only as "
-                    "many as remain free; this client waits until a session ends"
+                    f"too many sessions: the cluster allows {MAX_SESSIONS}, and one peer or host may use at most "
+                    "half of those that others leave free; this client waits until a session ends"
                 )
                 self._refuse_session(opening.end, full)
         else:
@@ -935,8 +945,8 @@ class CommandService:
 def _is_served(message: ToReplica, suspension: Suspension) -> bool:
     """Return whether a suspended replica still handles this message from a client on another host.
 
-    For any other message, the client must switch to another replica. The reply to ``Hello`` lists the replicas, so
-    ``Hello`` is always handled.
+    For any message that is not handled, the client must switch to another replica. ``Hello`` is always handled, because
+    the reply to it lists the other replicas.
     """
     match message:
         case Hello():

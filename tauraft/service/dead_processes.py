@@ -1,16 +1,19 @@
 """Closes the sessions of processes that are proven to have exited (SAFETY 44, docs/internals/sessions.md).
 
 Each process that uses this replica's data directory holds a byte-range lock on a file there for as long as it lives
-(``storage.presence``). Its sessions carry the *presence id* that names this lock. A session without a connection is a
-*suspect*. At startup all sessions are suspects, because the process that ran the replica before has exited or handed it
-over. Later, a session becomes one when its connection closes. Suspects are polled with exponential backoff until they
-reconnect, the cluster ends them, or their process is proven to have exited. In the last case, a command in the log
-closes them.
+(``storage.presence``). The process's sessions store a *presence id*, which names that lock. If the lock is free, the
+process has exited.
 
-New sessions from this host wait until the first check is done and the dead sessions that it found are closed
-(``when_over``). A restarted program therefore never blocks on the locks that it held when it was killed. The first
-check follows a linearizable read, so it sees every session that a dead process knew to be open. The check may miss a
-session whose process died before learning that it was open, but such a session holds nothing.
+This module checks every session that has no connection. At startup, that includes all sessions of this host. Later, it
+includes each session whose connection closes. The check is repeated with exponential backoff until the session
+reconnects, the cluster ends it, or its process is found to have exited. In the last case, the module proposes a command
+that closes the session.
+
+At startup, new sessions from this host wait until the sessions of dead processes have been found and closed
+(``when_over``). A restarted program therefore never blocks on the locks that it held when it was killed.
+
+The check at startup follows a linearizable read, so it sees every session whose opening was confirmed to a process. It
+may miss a session whose process died before getting that confirmation, but such a session holds nothing.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ class DeadProcesses:
         self._is_linked = is_linked
         self._close = close
         self._suspects: dict[int, str] = {}
-        # Found by the first check, and not closed yet.
+        # The dead sessions that the check at startup has found, and that are not closed yet.
         self._left: set[int] | None = None if has_ended else set()
         self._waiting: list[Callable[[], object]] = []
         self._new_suspects = trio.Event()
@@ -67,7 +70,8 @@ class DeadProcesses:
     def suspect_all(self) -> None:
         """Check every session of this host again.
 
-        Called when relaying ends, because some of these sessions may have been connected to another member.
+        Call this when this member stops forwarding its clients' requests to another member. Some sessions may have
+        been connected only to that other member.
         """
         if self._has_ended is not None:
             self._suspects.update(self._replica.presences())

@@ -26,7 +26,8 @@ class KeepAlives:
     """Batches the keepalives of the sessions in ``attached``, which maps each session to its connection.
 
     The owner calls ``send`` at ``send_at_ns``, and ``ask_clients`` at ``ask_at_ns``. ``reschedule`` is called when
-    either time moves earlier. ``on_unanswered`` is called when a batch is sent although the previous one had no answer.
+    either time moves earlier. ``on_unanswered`` is called if a batch is sent while the previous batch is still
+    unanswered.
     """
 
     def __init__(
@@ -85,8 +86,8 @@ class KeepAlives:
     def _next_renewal_ns(self, now: int) -> int:
         """Return when to ask the clients for their next keepalives.
 
-        Namespaces whose sessions are all idle use the same moments, so that the node wakes once for all of them. Other
-        namespaces are spread out, because their disk syncs would otherwise come in bursts.
+        All namespaces whose sessions are idle ask at the same moments, so that the node wakes once for all of them.
+        Busy namespaces ask at different moments, because their disk syncs would otherwise come in bursts.
         """
         interval_ns, has_renewed, self._has_renewed = self._shortest_ttl_ns // 3, self._has_renewed, False
         return now + interval_ns if has_renewed or self._rests is None else (now // interval_ns + 1) * interval_ns

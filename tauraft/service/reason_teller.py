@@ -20,7 +20,7 @@ NEVER: Final = 1 << 62
 
 
 class ReasonTeller:
-    """Sends the reason for an outage to all client connections (``ends``). The owner calls ``look`` at ``due_ns``.
+    """Sends the reason for an outage to the client connections in ``ends``. Call ``look`` at the time ``due_ns``.
 
     The connections in ``relayed`` are left out, because another member serves them.
     """
@@ -47,9 +47,10 @@ class ReasonTeller:
                     end.deliver(not_served(reason))
         if reason and reason != self._logged and now_ns >= self._log_at_ns:
             self._logged, self._log_at_ns = reason, now_ns + SAY_AGAIN_NS
-            # A replica that is suspended or relays its clients hears of no leader, though there may be one.
+            # A replica that is suspended, or that forwards its clients' requests to another member, may not hear from a
+            # leader although the cluster has one.
             is_only_here = self._replica.suspension is not None or self._relayed
-            what = "is not served here" if is_only_here else "has no leader, so nothing is written"
+            what = "is unavailable on this member" if is_only_here else "has no leader, so nothing is written"
             _log.warning("%s %s: %s", self._replica.namespace, what, reason)
 
     def tell(self, end: ClientConnection) -> None:

@@ -4,9 +4,9 @@
 between the two members, and decides for each message whether it is relayed, refused or answered locally. See
 docs/internals/relaying.md.
 
-To switch a client, this module closes the client's connection. The client reconnects to this node and resends its
-unanswered requests, so each connection keeps one route for its whole life. Only requests from this host are relayed, so
-a request is never relayed twice.
+To switch a client to the other member or back, this module closes the client's connection. The client reconnects to
+this node and resends its unanswered requests, so each connection keeps one route for its whole life. Only requests from
+this host are relayed, so a request is never relayed twice.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from tauraft.service.relayed_link import RelayedLink
 from tauraft.service.requests import asked_by
 from tauraft.transport.transport import MessageStream, Transport
 
-# For this many election timeouts, requests wait for a relay instead of being refused. That is enough for the others to
-# elect a new leader if this member was the leader.
+# Requests wait this many election timeouts for a relay target before they are refused. If this member was the leader,
+# that is long enough for the other members to elect a new one.
 HOLD_FOR: Final = 3.0
 # The calls that need the leader or an up-to-date state. A backup's chunks are read from the member that began it.
 RELAYED_CALLS: Final = FOR_THE_LEADER | {"begin_backup"}
-HELD_OVERHEAD_BYTES: Final = 500  # The approximate memory of a held message, apart from its contents.
+HELD_OVERHEAD_BYTES: Final = 500  # the approximate memory overhead of one queued message
 
 
 class RelayHost(Protocol):
@@ -70,7 +70,7 @@ class Relay:
         self._replica, self._transport, self._authority = replica, transport, authority
         self.route = RelayRoute(replica, self._connect, has_ended)
         self.links: dict[ClientConnection, RelayedLink] = {}
-        self.is_engaged = False  # If this is False, ``takes`` would return False.
+        self.is_engaged = False  # a fast check: while this is False, ``takes`` need not be called
         self._host: RelayHost
         self._hold_until_s: float | None = None
         self._held: list[tuple[ClientConnection, ToReplica]] = []
@@ -97,7 +97,8 @@ class Relay:
 
         ``start`` is a function that starts a background task.
         """
-        # A relayed client acts with this node's identity, so it must have that identity here as well.
+        # Relay only clients that already have this node's identity. The other member sees every relayed client as this
+        # node, so any other client would gain its rights.
         is_own = end.is_of_host and end.rank is Rank.MEMBER and end.peer_id == self._replica.peer_id
         if is_own and self.route.through:
             link = self.links[end] = RelayedLink(end, self._replica, partial(self._connect, self.route.through))
@@ -133,7 +134,7 @@ class Relay:
         link = self.links.pop(end, None)
         if link is not None:
             link.close()
-            self.route.suspect()  # The client's process or the other member may have died.
+            self.route.suspect()  # the client's process, or the relay target, may have died
 
     def dead_sessions_are_closed(self) -> None:
         """Allow new sessions to open, now that the sessions of this host's dead processes have been closed."""
@@ -154,7 +155,7 @@ class Relay:
         return any(link.calls_in_flight for link in self.links.values())
 
     def route_changed(self) -> None:
-        self._host.disconnect_host_clients("this member is moving its clients, which reconnect at once")
+        self._host.disconnect_host_clients("the member that serves this host's clients is changing; reconnect now")
         self._stop_holding()
         if not self.route.through:
             self._host.relay_ended()
@@ -216,8 +217,9 @@ class Relay:
     def _refusal_of(
         self, authority: Authority, end: ClientConnection, verb: str, payload: bytes
     ) -> errors.TauraftError | None:
-        # ``refusal`` lets a message pass if it cannot be decoded, because this member would reject it later. The other
-        # member may have its plugin and run it, so such a message must be rejected now.
+        # ``refusal`` allows a message that it cannot decode, because this member would normally reject it later. The
+        # relay target, however, may have the message's plugin and run it without authorization. Such a message must
+        # therefore be rejected now.
         undecodable: list[errors.InvalidCommand] = []
 
         def decode(data: bytes) -> Message[Any]:
@@ -234,9 +236,9 @@ class Relay:
     def _may_open(self, end: ClientConnection) -> bool:
         """Return whether a new session may be opened through the relay now.
 
-        Every new session waits until the sessions of dead processes are closed (SAFETY 44). A session in the node's own
-        process also waits for the local member to catch up after startup, because programs expect an up-to-date member
-        when ``start()`` returns.
+        Every new session waits until the sessions of dead processes are closed (SAFETY 44). After startup, a session in
+        the node's own process also waits until the local member has caught up, because programs expect an up-to-date
+        member when ``start()`` returns.
         """
         replica = self._replica
         can_catch_up = replica.leader is not None and replica.suspension is None and replica.missing_plugin is None

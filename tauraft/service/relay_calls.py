@@ -1,13 +1,15 @@
 """Implements both sides of the calls from a relaying member to its *relay target*, the member that serves its clients.
 
 A relay is an ordinary client connection, so a member of any tauraft version can be the target. Two extra calls let the
-relaying member close the sessions of dead processes (SAFETY 44). A target that runs version 0.3.0 or earlier refuses
-both calls as unknown. The sessions of a dead process then last until their TTL expires.
+relaying member close the sessions of its host's dead processes (SAFETY 44). A target that runs version 0.3.0 or earlier
+refuses both calls as unknown, so with such a target, a dead process's sessions last until their TTL expires.
 
-- ``SET_PRESENCE`` sends the presence id (``storage.presence``) of the client's process, for its new sessions to carry.
+- ``SET_PRESENCE`` sends the presence id (``storage.presence``) of the client's process. The target stores it with the
+  client's new sessions.
 - ``HOST_SESSIONS`` closes the listed sessions of the caller's host, and returns those that are still open.
 
-Both calls need a member key, and concern only sessions that the calling peer has opened itself.
+``SET_PRESENCE`` and ``HOST_SESSIONS`` both need a member key, and concern only sessions that the calling peer has
+opened itself.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from tauraft.transport.transport import MessageStream, protocol_of
 SET_PRESENCE: Final = "relay_presence"
 HOST_SESSIONS: Final = "relay_sessions"
 RELAY_CALLS: Final = frozenset({SET_PRESENCE, HOST_SESSIONS})
-REQUEST: Final = (1 << 63) - 1  # The request id of these calls. Clients count from 1, so they never reach it.
+REQUEST: Final = (1 << 63) - 1  # the request id of these calls; clients count from 1, so they never reach it
 MAX_PRESENCE_LENGTH: Final = 256
 CLOSE_AT_ONCE: Final = 1_000
 CLOSING_PAUSE_S: Final = 0.05

@@ -1,13 +1,13 @@
 """Decides when to relay the requests of this host's clients, and to which member (docs/internals/relaying.md).
 
-A member is tested by making a linearizable read, which must complete in time. This detects every cause of failure, from
-a broken link to a long catch-up. Requests are relayed while the local member fails that test and another member, the
-*relay target*, passes it. Relaying ends once the local member has passed the test for some time. That time doubles
-whenever the local member fails again soon afterwards.
+To test a member, this module makes a linearizable read on it, which must complete in time. This detects every cause of
+failure, from a broken link to a long catch-up. Requests are relayed while the local member fails the test and another
+member, the *relay target*, passes it. Relaying ends once the local member has kept passing the test for a probation
+period. That period doubles whenever the local member fails again soon after relaying has ended.
 
-No tests run while the local member is healthy. The service calls ``suspect`` when something looks wrong, which starts
-them. ``relay.py`` switches the clients' connections. All durations here are multiples of the election timeout, so that
-they suit the network.
+No tests run while the local member is healthy. The command service starts them by calling ``suspect`` when something
+looks wrong. ``relay.py`` switches the clients' connections. All durations in this module are multiples of the election
+timeout, so that they suit the network's latency.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ _log = get_logger("tauraft.node")
 
 READ_WITHIN: Final = 1.0  # A member that takes longer to confirm a read fails the test.
 POLL_EVERY: Final = 0.2
-# How long this member is tested before others are, if it has no leader or has just started.
+# How long only the local member is tested before other members are tried: when it has no leader, and after its start.
 WAIT_WITHOUT_LEADER: Final = 0.2
 WAIT_AT_START: Final = 1.5
-# How long to wait for this member to recover once another has passed the test. After an election, both recover at
-# about the same time.
+# How long to wait for the local member to recover after another member has passed the test. After an election, both
+# recover at about the same time.
 LAST_CHANCE: Final = 0.5
 SEARCH_FOR: Final = 2.0
-SEARCH_AT_ONCE: Final = 6  # members
+SEARCH_AT_ONCE: Final = 6  # how many members are tested concurrently
 ROUND_EVERY: Final = 1.0
 RETURN_AFTER: Final = 5.0
 LONGEST_RETURN_AFTER: Final = 60.0
-FORGIVE_AFTER: Final = 300.0  # A failure after this much time does not double the wait before relaying ends.
+FORGIVE_AFTER: Final = 300.0  # a failure after this much healthy time does not double the probation period
 FINISH_CALLS_WITHIN: Final = 20.0
 
-Connect: TypeAlias = Callable[[str], Awaitable[MessageStream]]  # Opens a command stream to the member with a peer id.
+Connect: TypeAlias = Callable[[str], Awaitable[MessageStream]]  # opens a command stream to a member, given its peer id
 CONNECTION_ERRORS: Final = (TransportError, MalformedFrame, TauraftError, OSError)
 
 
@@ -115,11 +115,11 @@ class RelayRoute:
         self._replica, self._connect, self._has_ended = replica, connect, has_ended
         self._election_s = replica.timing.election_s
         self._own = _OwnTest(replica)
-        self.leader = ""  # The leader that the other member last named.
+        self.leader = ""  # the leader that the relay target last reported
         self._wake = trio.Event()
         self._return_after = RETURN_AFTER
         self._returned_s = float("-inf")
-        self.is_starting = True  # This member has not passed the test since it started.
+        self.is_starting = True  # the local member has not passed the test since it started
         self._tasks: trio.Nursery
 
     @property
@@ -200,7 +200,8 @@ class RelayRoute:
         passed_s = self._own.passed_for_s()
         if passed_s is None:
             return False
-        # A member that has caught up after its start was never in trouble, and a leader serves every request anyway.
+        # No probation period is needed for a member that was only catching up after its start. Nor is it needed for the
+        # leader, through which every request passes anyway.
         needed = 0.0 if self.is_starting or self._replica.is_leader else self._return_after
         if user.has_calls_in_flight:
             needed += FINISH_CALLS_WITHIN
@@ -213,11 +214,19 @@ class RelayRoute:
         replica.relayed_through = member
         log = _log.info if self.is_starting and replica.leader and not self._own.is_blocked else _log.warning
         if member:
-            log("%s: this member %s; it relays its clients through %s", replica.namespace, self._trouble(), member)
+            log(
+                "%s: this member %s; it forwards client requests to member %s",
+                replica.namespace,
+                self._trouble(),
+                member,
+            )
         elif self._own.passed_for_s() is None:
-            log("%s: this member no longer relays its clients, because no other can serve them", replica.namespace)
+            log(
+                "%s: this member has stopped forwarding client requests, because no other member can serve them",
+                replica.namespace,
+            )
         else:
-            log("%s: this member serves its clients itself again", replica.namespace)
+            log("%s: this member has recovered and serves client requests itself again", replica.namespace)
         user.route_changed()
 
     def _trouble(self) -> str:
@@ -273,7 +282,8 @@ class RelayRoute:
     def _is_fellow_member(self, welcome: Welcome) -> bool:
         """Return whether the sender of ``welcome`` belongs to this cluster and counts this node as a member.
 
-        A node that was removed must not go on serving clients, and it may not have learned of its removal.
+        A node that was removed from the cluster must not go on serving clients. This check is needed because the node
+        itself may not have learned of its removal.
         """
         is_listed = any(member.peer_id == self._replica.peer_id for member in welcome.members)
         return is_listed and welcome.cluster_id == self._replica.cluster_id

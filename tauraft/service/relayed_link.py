@@ -1,8 +1,8 @@
 """Forwards the messages of one client on this host to another member, and passes the replies back.
 
 The other member sees an ordinary client that has this node's peer id and a member's rank. Processes on this host have
-the same identity when they use the local member. They therefore keep their sessions (SAFETY 34), and gain no extra
-rights.
+that same identity when they use the local member. They can therefore keep their sessions when relaying starts or ends
+(SAFETY 34), and gain no extra rights.
 
 Nothing is retried here. If the stream fails, the client's own connection is closed, and the client resends its requests
 as it does after any reconnection (SAFETY 3, 5). ``relay.py`` decides which messages take this path.
@@ -69,7 +69,7 @@ class RelayedLink:
                 stream = await self._connect()
                 await self._relay(stream)
             if not self._end.is_closed:
-                self._end.turn_away("this member has lost its connection to the member that it relays through")
+                self._end.turn_away("this member has lost its connection to the member to which it forwards requests")
         finally:
             if stream is not None:
                 await stream.aclose()
@@ -86,7 +86,9 @@ class RelayedLink:
             tasks.cancel_scope.cancel()
 
     async def _send_all(self, stream: MessageStream, is_welcomed: trio.Event) -> None:
-        await is_welcomed.wait()  # The peer may have joined another cluster, where no request may take effect.
+        # Send no request before the peer has confirmed its cluster id. It may have joined another cluster, where these
+        # requests must not take effect.
+        await is_welcomed.wait()
         while True:
             await self._has_unsent.wait()
             self._has_unsent = trio.Event()
@@ -110,7 +112,7 @@ class RelayedLink:
                 if not isinstance(message, Welcome):
                     self._deliver(message)
                 elif message.cluster_id == self._replica.cluster_id:
-                    is_welcomed.set()  # The client has this node's welcome, so it still knows which node it uses.
+                    is_welcomed.set()  # do not forward this Welcome, because the client already has this node's
                 else:
                     return
             # Read more only once the client has caught up, so that large answers queue at the other member, not here.
@@ -125,5 +127,5 @@ class RelayedLink:
             if message.request == REQUEST:
                 return
         elif isinstance(message, LeaderIs) and message.peer_id == self._replica.peer_id and not self._replica.is_leader:
-            message = LeaderIs("", ())  # The other member has not noticed yet that this one has stepped down.
+            message = LeaderIs("", ())  # the other member does not know yet that this member has stepped down
         self._end.deliver(message)

@@ -1,9 +1,11 @@
 """Handles the client requests that are not commands: queries and administrative calls.
 
-A query first waits for a read index, the log index that a quorum confirms this replica must have applied. ``confirm``
-requests one for all queries of a turn. The query then waits until its connection has capacity for the answer. Each call
-runs in its own task. Every accepted request is answered, and requests beyond a client's quota are refused with
-``Overloaded``.
+A query first waits for a *read index*: the log index that this replica must have applied to be up to date, as confirmed
+by a quorum. ``confirm`` requests a single read index for all queries that arrive in one turn of the event loop. The
+query then waits until its connection has capacity for the answer.
+
+Each administrative call runs in its own task. Every accepted request is answered, and requests beyond a client's quota
+are refused with ``Overloaded``.
 """
 
 from __future__ import annotations
@@ -105,8 +107,8 @@ class Requests:
         elif not self.when_caught_up(
             end, partial(self._serve, end, ask), len(ask.payload), partial(self.fail, end, ask.request)
         ):
-            # "lease" is served as linearizable (SAFETY 19). So is a stale read if its client
-            # has seen a later index than this replica has applied.
+            # This branch also covers "lease" reads, which are served as linearizable (SAFETY 19), and stale reads whose
+            # client has seen a later index than this replica has applied.
             self.fail(end, ask.request, too_many(self._shares.of(end), "queries"))
 
     def when_caught_up(
@@ -175,7 +177,7 @@ class Requests:
             # This replica has applied everything committed, so the cluster never reached that index.
             future = errors.InvalidArgument(
                 f"this client has seen log index {ask.seen_index}, but the cluster is only at {index}, so it was "
-                "restored from an older copy or is a different cluster; nothing was read: make a new client",
+                "restored from an older copy or is a different cluster; nothing was read. Create a new client",
                 option="seen_index",
             )
             self.fail(end, ask.request, future)
@@ -185,7 +187,7 @@ class Requests:
             if query.fsm == SYSTEM and isinstance(query, DelegatedQuery):
                 if (refused := refused_to_delegate(rank)) is not None:
                     raise refused
-                if not isinstance(query, AskFor):  # ``ask`` has authorized it, which is all that it asks
+                if not isinstance(query, AskFor):  # an ``AuthorizeFor``, which ``ask`` has already checked
                     end.deliver(Response(ask.request, index, encode_answer(query, None)))
                     return
                 if len(query.queries) != 1:

@@ -1,13 +1,14 @@
 """Answers the keepalives of idle sessions that hold nothing, without log entries (SAFETY 48, docs/internals/idle.md).
 
-A session is idle if nothing has happened in the cluster between two of its keepalives. If it also holds nothing, so
-that its end would change nothing, its replica renews it with ``Rest`` instead of ``KeepAlive``. The session then
-*rests*: the cluster keeps it for ``REST_NS`` longer, and this replica takes over checking its timeout. The replica
-answers the keepalives itself, and proposes ``EndRest`` if they stop. If the replica falls silent, the leader proposes
-``EndRest`` (``Leadership.lapsed_rests``).
+A session is *idle* if nothing has happened in the cluster between two of its keepalives. If an idle session also holds
+nothing, its replica renews it with a ``Rest`` command instead of ``KeepAlive``. The session then *rests*: the cluster
+extends its deadline by ``REST_NS``, and this replica answers its keepalives without writing to the log.
 
-The client is not involved, so this works for clients of every tauraft version. ``command_service`` receives the
-keepalives and sends the answers.
+If the keepalives of a resting session stop, its replica proposes ``EndRest``, which restores the normal deadline. If
+the replica itself falls silent, the leader proposes ``EndRest`` instead (``Leadership.lapsed_rests``).
+
+A client does not notice that its session is resting, so this works for clients of every tauraft version.
+``command_service`` receives the keepalives and sends the answers.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class _Quiet:
     generation: int  # a snapshot can replace diverged rows without changing the revision
     heard_ns: int
     holds_nothing: bool | None = None  # None until the second keepalive
-    rest_serial: int = 0  # the keepalive that asked for a rest, or 0 if a later one went to the log
+    rest_serial: int = 0  # the serial number of the keepalive that began the rest; 0 if a later one went to the log
     rest_until_ns: int = 0  # when that rest must be renewed
 
 
@@ -51,16 +52,15 @@ class Rests:
     def __init__(self, replica: Replica) -> None:
         self._replica, self._machine, self._clock = replica, replica.machine, replica.clock_ns
         self._quiet: dict[int, _Quiet] = {}
-        self._refused: dict[int, int] = {}  # the link on which a command of the session was refused
+        self._refused: dict[int, int] = {}  # by session: the connection on which one of its commands was refused
         self._due_ns = math.inf
         self._has_news = trio.Event()
 
     def answers_here(self, session_id: int, serial: int, link: int, *, is_busy: bool) -> bool:
         """Record a keepalive, and return whether it may be answered without a log entry.
 
-        If not, pass it to ``commands``.
-
-        ``link`` identifies the client's connection. ``is_busy`` says whether any client here has a pending command.
+        If the result is False, the caller must pass the keepalive to ``commands``. ``link`` identifies the client's
+        connection. ``is_busy`` says whether any client of this replica has a pending command.
         """
         machine, now_ns = self._machine, self._clock()
         session, quiet = machine.sessions.get(session_id), self._quiet.get(session_id)
@@ -68,8 +68,9 @@ class Rests:
             return False
         if _lapse_ns(now_ns, session.ttl_ns) < self._due_ns:
             self._has_news.set()
-        # The first keepalive on a link is never answered here, because the client resends its commands after it.
-        # Rows that are missing or have diverged cannot show that the session holds nothing.
+        # The first keepalive on a connection always goes to the log, because the client resends its commands after it.
+        # So does any keepalive while this replica's rows are missing or diverged, because the rows cannot then show
+        # that the session holds nothing.
         is_quiet = not is_busy and self._refused.get(session_id) != link and not self._replica.applying.is_in_doubt
         series = link, machine.revision, machine.generation
         if quiet is None or not is_quiet or (quiet.link, quiet.revision, quiet.generation) != series:
@@ -92,8 +93,9 @@ class Rests:
     def command_refused(self, session_id: int, link: int) -> None:
         """Record that this replica refused a command that the session sent on the connection ``link``.
 
-        Later keepalives from that connection are written to the log instead of being answered locally. The client may
-        have sent the same command on an earlier connection, so the session could still acquire a lock through that copy.
+        Later keepalives from that connection are written to the log instead of being answered locally. The reason is
+        that the client may have sent the same command on an earlier connection. That earlier copy could still be
+        applied and acquire a lock, and a session that holds a lock must not rest.
         """
         self._refused[session_id] = link
 
@@ -115,7 +117,7 @@ class Rests:
         return commands
 
     async def run(self) -> None:
-        await confirm_read(self._replica)  # sessions may still rest here from before a restart
+        await confirm_read(self._replica)  # sessions may still be resting at this member from before its restart
         while True:
             self._has_news = trio.Event()
             self._due_ns = self._end_lapsed()

@@ -1,9 +1,8 @@
 """A fair quota: divides a limited number of slots so that no single client can use them all.
 
 A client may hold at most as many slots as remain free. The first client can therefore get half of the total, the second
-client half of the remainder, and so on. No slots are reserved for clients that may never come, yet a newcomer still
-finds one. Network switches divide their buffers in the same way, known as dynamic thresholds
-(docs/internals/fairness.md).
+client half of the remainder, and so on. No slots are reserved in advance, yet a new client still finds a free slot.
+Network switches divide their buffers in the same way, known as dynamic thresholds (docs/internals/fairness.md).
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ class FairLimit:
 def too_many(count: int, what: str) -> Overloaded:
     """Build the error for a client that has used up its quota. ``what`` is a plural noun, such as "queries"."""
     return Overloaded(
-        f"this client has {count} unanswered {what}, which is its quota on this replica; this one was not accepted: "
-        "try again later, or send fewer at once",
+        f"this client has {count} unanswered {what}, which is its quota on this replica; the new request was not "
+        "accepted. Try again later, or send fewer at once",
         retry_after=0.25,
     )

@@ -1,13 +1,16 @@
 """The replica's side of watches: sends each client the changes to the keys it watches (docs/internals/watches.md).
 
-A watcher is a *position* in the replica's change log, with no queue of its own. A *live* watcher has been sent
-everything, and receives each entry's changes as soon as the entry is applied (``applied``). Live watchers are found by
-exact key or by testing each watched range of the table. All other watchers are *behind*: they are new, resumed or slow,
-or their connection was full. One task reads the log for them in batches, as far as their credit allows. A watcher whose
-position is no longer in the log is sent the full current state, and continues from that revision.
+A watcher has no queue of its own, only a *position* in the replica's change log. A *live* watcher has been sent
+everything so far, and receives each entry's changes as soon as the entry is applied (``applied``). The live watchers of
+a change are found by its exact key, or by testing each watched range of the table.
 
-Flow control is by credit: the client states how many bytes it can accept. In addition, a connection may have at most
-``IN_FLIGHT_BYTES`` unacknowledged, because events share it with answers and must not fill its queue.
+A watcher that is not live is *behind*: it is new, resumed or slow, or its connection was full. One background task
+reads the change log for these watchers in batches, as far as flow control allows. If a watcher's position is no longer
+in the change log, it is sent the full current state, and continues from that revision.
+
+Flow control for watches uses *credit*: the client states how many bytes of events it can accept. In addition, a
+connection may have at most ``IN_FLIGHT_BYTES`` of unacknowledged events. Answers use the same connection, so events
+must not fill its queue.
 
 Everything runs in the engine's event loop. ``CommandService`` owns the connections and passes messages in. Watches do
 not depend on sessions.
@@ -46,7 +49,8 @@ IN_FLIGHT_BYTES: Final = 4 << 20
 # At most this many watchers are notified before the next command is handled, which takes about 1 ms. If there are more,
 # the background task notifies them.
 TOLD_AT_ONCE: Final = 100
-# The background task also takes over if the changes of an entry would have to be tested against ranges this often.
+# The background task also takes over if an entry needs more than this many tests of a changed key against a watched
+# range.
 TESTED_AT_ONCE: Final = 20_000
 FRAMES_A_SLICE: Final = 2_000
 SLICE_S: Final = 0.001
@@ -62,7 +66,7 @@ class End(Protocol):
 
 
 class _Link:
-    """The watchers of one connection, its count of unacknowledged bytes, and the watchers blocked by that count."""
+    """The watchers of one connection, its unacknowledged bytes, and the watchers that wait for an acknowledgement."""
 
     def __init__(self, end: End) -> None:
         self.end = end
@@ -84,11 +88,12 @@ class _Watcher:
         self.credit = message.credit
         self.sent = self.received = 0
         self.is_live = self.is_queued = self.is_over = False
-        self.position = 0  # every frame up to this revision was sent or does not concern it
+        self.position = 0  # every change up to this revision has been sent, or does not concern this watcher
         self.part = 0  # how many changes of the next frame were sent already
-        self.state_revision: int | None = None  # set while the state is being sent, from ``state_next`` on
+        # Set while the current state is being sent; ``state_next`` is the next key.
+        self.state_revision: int | None = None
         self.state_next: Any = ABSENT
-        self.told = 0  # the newest revision that its client was told
+        self.told = 0  # the newest revision that was reported to the client
         self.range: _Range | None = None  # None until the watch has started
         self.outbox: list[Record] = []
         self.outbox_bytes = 0
@@ -122,9 +127,9 @@ class WatchService:
         self._ranges: dict[str, dict[_Watcher, _Range]] = {}
         self._behind: deque[_Watcher] = deque()
         self._wake = trio.Event()
-        self._next_frame = self._log.end  # live watchers have been sent all before this frame
+        self._next_frame = self._log.end  # live watchers have been sent all frames before this one
         self._restarts = self._log.restarts
-        self._seen = 0  # live watchers have been sent all that concerns them up to this revision
+        self._seen = 0  # live watchers have been sent all their changes up to this revision
         self._bookmark_at = BOOKMARK_BYTES
 
     @property
@@ -147,16 +152,16 @@ class WatchService:
         self._drop(link.watchers.get(message.watch))
         if not self._watches.try_acquire(link):
             full = errors.Overloaded(
-                f"{len(link.watchers)} watches are open on this connection, which is its quota; this one was not "
-                "opened: watch a range of keys instead of each key",
+                f"{len(link.watchers)} watches are open on this connection, which is its quota; the new watch was "
+                "not opened. Watch a range of keys instead of each key",
                 retry_after=1.0,
             )
             self._refuse(end, message.watch, full)
             return
         watcher = _Watcher(link, message)
         link.watchers[message.watch] = watcher
-        # A replica that has just started may not yet have applied the entry that created the table, so it first obtains
-        # a read index.
+        # A resumed watch starts at once if its table exists. Otherwise it first obtains a read index, because a replica
+        # that has just started may not have applied the entry that created the table.
         if message.start is WatchStart.CURSOR and self._log.table(message.table) is not None:
             self._begin(watcher)
         else:
@@ -286,7 +291,8 @@ class WatchService:
                     # The new state may have different rows at the same revision, if this replica had diverged and was
                     # repaired from the majority.
                     watcher.position -= 1
-                self._queue(watcher)  # it may have stopped because its table was gone while a snapshot was loaded
+                # The watcher may have stopped because its table was missing while a snapshot loaded.
+                self._queue(watcher)
             return
         if start == self._next_frame or not (self._exact or self._ranges):
             return
@@ -407,7 +413,7 @@ class WatchService:
         revision = watcher.state_revision
         assert revision is not None
         if table is None or revision < log.base_of(watcher.message.table):
-            # Too much changed while the state was being sent: begin again with the present one.
+            # Too much changed while the state was being sent, so start again with the current state.
             watcher.state_revision, watcher.state_next = log.revision, ABSENT
             return table is not None
         if not self._has_room(watcher):

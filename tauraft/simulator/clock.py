@@ -51,7 +51,8 @@ class WorldTime(trio.abc.Clock):
         if deadline == math.inf:
             return math.inf
         while self.now_s < deadline:
-            self.now_s += deadline - self.now_s  # rounding may leave the sum just short, hence the loop
+            # After rounding, the sum may fall just short of the deadline, hence the loop.
+            self.now_s += deadline - self.now_s
         return 0
 
 
@@ -106,9 +107,10 @@ class SimulatedClock:
         self._started_s = self._world_s()
 
     def spend(self, duration_s: float) -> None:
-        """Simulate a blocking call that takes time, although simulated time cannot advance during a call.
+        """Simulate a blocking call that takes time.
 
-        This node's clock jumps ahead to ``busy_until_s``, and stands still until the simulation has caught up.
+        Simulated time cannot advance during a call. Instead, this node's clock jumps ahead to ``busy_until_s``, and
+        then stands still until the rest of the simulation has caught up.
         """
         self.busy_until_s = max(self._world_s(), self.busy_until_s) + duration_s
 

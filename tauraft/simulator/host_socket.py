@@ -7,7 +7,7 @@ from typing import Any, Final
 from tauraft.service.command_service import CommandService
 from tauraft.transport.transport import MessageStream
 
-SOCKET: Final = "/socket"  # The suffix of that namespace.
+SOCKET: Final = "/socket"  # appended to a namespace to form the socket's namespace
 
 
 async def serve_socket(service: CommandService, stream: MessageStream) -> None:

@@ -86,13 +86,13 @@ class SimulatedNode:
         self.administration: Administration
         self.service: CommandService
         self.stopped_by: BaseException | None = None
-        self.is_doomed = False  # set after a fault that may make it stop by itself
+        self.is_doomed = False  # set after a fault that may legitimately make the node stop
         self.lives = 0
         self.incarnation = number + 1
         self.plugins: Sequence[object] | None = None  # None means the world's plugins
         self.newest_level = levels.NEWEST
-        self.memory: MemoryRow | None = None  # a cluster whose members know no memory gets no automatic quota
-        self.release = self.running_release = 0  # the installed release, and the one that it last started with
+        self.memory: MemoryRow | None = None  # if None on every member, the cluster gets no automatic quota
+        self.release = self.running_release = 0  # the installed version, and the version that was last started
         # Returns whether the process with the given presence (see ``storage.presence``) has exited.
         self.has_ended: Callable[[str], bool] = lambda presence: (
             presence != self.presence and not world.network.is_running(presence)
@@ -101,7 +101,7 @@ class SimulatedNode:
         self.is_far = False  # all its messages have the delay ``FAR_S``
         self.is_paused = False
         self._is_syncing = False  # a slow sync blocks its process
-        self._worker_sync_s: float | None = None  # while work of a worker thread runs: the time of its syncs
+        self._worker_sync_s: float | None = None  # while a worker thread's work runs, the total time of its syncs
         self._scope: trio.CancelScope | None = None
         self._task: trio.lowlevel.Task | None = None
         self._ended = trio.Event()
@@ -142,7 +142,7 @@ class SimulatedNode:
         self.disk.reboot(self.world.random)
 
     async def cut_power_with_gaps(self) -> None:
-        """Simulate a power cut that keeps each file's first and last unsynced sector, but only some between them."""
+        """Simulate a power cut that keeps each file's first and last unsynced sector, and loses some in between."""
         await self._stop()
         self.clock.start_anew()
         random, sectors = self.world.random, self.disk.unsynced_sectors()
@@ -226,7 +226,7 @@ class SimulatedNode:
 
     async def _stop(self) -> None:
         if self._is_syncing:
-            # The sync has already taken effect, so the process ends just after it.
+            # The sync has already taken effect, so let it finish, and stop the process immediately after it.
             self.pause()
             while self._is_syncing:
                 await trio.lowlevel.checkpoint()
@@ -334,7 +334,8 @@ class World:
         self.agreement = Agreement()
         self.election_safety = ElectionSafety()
         self.snapshot_commands = 200
-        # Each node also runs this many namespaces without clients. With any, idle namespaces become quiescent.
+        # The number of additional namespaces, without clients, that each node runs. If it is not 0, idle namespaces
+        # share the node's heartbeat timer.
         self.other_namespaces = 0
         self.plugins: Sequence[object] = ()
         self.fickle: frozenset[str] = frozenset()  # nondeterministic plugins, whose rows are not compared
@@ -414,9 +415,11 @@ class World:
     ) -> SimulatedClient:
         """Create a simulated client. Use it with ``async with``.
 
-        If ``has_choice`` is True, the client reconnects to whichever node is the leader. If it is None, True or False
-        is chosen at random. Pass a node as ``home`` to run the client inside that node's process. Pass a node as
-        ``host`` to simulate a separate process that connects to that node's Unix socket.
+        If ``has_choice`` is True, the client reconnects to whichever node is the leader. If it is False, the client
+        stays with one node. If it is None, one of the two behaviours is chosen at random.
+
+        Pass a node as ``home`` to run the client inside that node's process. Pass a node as ``host`` to simulate a
+        separate process that connects to that node's Unix socket.
         """
         self._clients += 1
         return SimulatedClient(self, f"client-{self._clients}", ttl_s, False if host else has_choice, home, host)
@@ -439,7 +442,8 @@ class SimulatedClient:
         self._world = world
         self._ttl_s = ttl_s
         self._random = Random(world.random.getrandbits(64))
-        # A client without a choice stays with its node, like a caller inside a member. A follower forwards its commands.
+        # A client without a choice stays with its node, like a caller inside a member's process. If that node is a
+        # follower, it forwards the client's commands.
         self._has_choice = self._random.random() < 0.5 if has_choice is None else has_choice
         self._home = home
         self._host = host
@@ -466,7 +470,8 @@ class SimulatedClient:
         self._scope.cancel()
         self.life.cancel()
         self._lose()
-        self.connector.session.stop()  # otherwise it would still renew itself when a replica in its process asks
+        # Otherwise the session would still be renewed whenever a replica in the same process asks for it.
+        self.connector.session.stop()
 
     async def _live(self, task_status: Any) -> None:
         with self._scope:
