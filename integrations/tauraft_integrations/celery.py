@@ -3,8 +3,8 @@
 One beat process is elected leader (``cluster.election``) and sends the tasks that are due. If it dies, another one
 takes over within ``session_ttl``.
 
-A key in the cluster records when each schedule entry was last due. The leader writes that key *before* sending the
-task, including the task's id, and again after sending it. These writes are fenced, so a former leader cannot make them.
+A key in the cluster records when each schedule entry was last due. The leader writes that key twice: *before* sending
+the task, with the task's id, and again after sending it. These writes are fenced, so a former leader cannot make them.
 If a leader dies or loses the broker between the two writes, the next leader sees that the task may not have been sent,
 and sends it again with the same id. A duplicate can therefore be recognised, and is never mistaken for the next
 scheduled run.
@@ -29,7 +29,7 @@ from tauraft_integrations.clusters import AnyCluster, cluster_at, fitting
 
 WAIT_S: Final = 30.0  # how long to wait for the election before returning to beat's loop
 RETRY_S: Final = 1.0
-CLOSE_S: Final = 2.0  # for the last write
+CLOSE_S: Final = 2.0  # how long closing waits for the last write to the cluster
 
 logger = logging.getLogger("celery.beat")
 
@@ -44,9 +44,9 @@ class TauraftScheduler(Scheduler):
 
     def __init__(self, app: Any, *arguments: Any, schedule_filename: str | None = None, **options: Any) -> None:
         self._name = f"celery/beat/{app.main or 'celery'}"
-        # Ids of tasks, by the entry's name.
-        self._to_send: dict[str, str] = {}  # recorded in the cluster as not sent yet
-        self._sent: dict[str, str] = {}  # the last one that this beat has sent
+        # Both map the name of a schedule entry to a task id.
+        self._to_send: dict[str, str] = {}  # tasks that the cluster has recorded as not sent yet
+        self._sent: dict[str, str] = {}  # the latest task that this beat has sent
         super().__init__(app, *arguments, **options)
 
     @property
@@ -115,7 +115,8 @@ class TauraftScheduler(Scheduler):
             result = super().apply_async(identified, producer=producer, advance=False, **options)
         except SchedulingError as error:
             if not isinstance(error.__context__, OperationalError):
-                self._sent[entry.name] = task_id  # count it as sent, because a retry would fail too
+                # The error is not a broker outage, so a retry would fail too. Count the task as sent.
+                self._sent[entry.name] = task_id
             raise
         self._sent[entry.name] = task_id
         return result
@@ -136,12 +137,12 @@ class TauraftScheduler(Scheduler):
                 self._term = self._cluster.election(self._name).campaign(socket.gethostname(), timeout=WAIT_S)
             except tauraft.WaitTimeout:
                 return False
-            logger.info("beat: this one leads now")
+            logger.info("beat: this process is now the leader")
         if not self._is_current:
             self._read(self._term)
             self._is_current = True
         for name in list(self._to_send):
-            logger.warning("beat: %s may not have been sent when it was due, so it is sent now", name)
+            logger.warning("beat: %s may not have been sent when it was due, so it is being sent now", name)
             self.apply_entry(self.schedule[name], producer=self.producer)
         return True
 
@@ -179,7 +180,8 @@ class TauraftScheduler(Scheduler):
             connection.release()
 
     def _key(self, name: str) -> str:
-        return fitting(f"{self._name}/{name}")  # by default an entry's name has all arguments of its task
+        # The name may be too long for a key, because by default it includes all arguments of the entry's task.
+        return fitting(f"{self._name}/{name}")
 
     def _read(self, term: tauraft.Term) -> None:
         """Load the schedule's state from the cluster, to continue where the previous leader stopped."""
@@ -196,10 +198,12 @@ class TauraftScheduler(Scheduler):
                     was,
                 )
             if last is None:
-                self._write(term, entry)  # start the interval now, whichever beat leads when it ends
+                # Record a new entry at once, so that its first interval starts now even if another beat takes over.
+                self._write(term, entry)
                 continue
             last_run_at = datetime.fromisoformat(last["last_run_at"])
-            if last_run_at.tzinfo is not None:  # a fixed offset would not follow daylight saving time
+            # Convert the stored fixed offset to the app's time zone, which follows daylight saving time.
+            if last_run_at.tzinfo is not None:
                 last_run_at = last_run_at.astimezone(self.app.timezone)
             entry.last_run_at = last_run_at
             entry.total_run_count = last["total_run_count"]
@@ -212,14 +216,13 @@ class TauraftScheduler(Scheduler):
                 self._to_send[name] = to_send
         for key in sorted(known.keys() - {self._key(name) for name in self.schedule}):
             logger.warning(
-                "beat: %s is not sent any more, because it is missing from this beat's schedule",
+                "beat: %s will no longer be sent, because it is missing from this beat's schedule",
                 key.removeprefix(f"{self._name}/"),
             )
-            self._cluster.fenced(term.token).delete(
-                key
-            )  # if the entry is added again it starts afresh, as with Celery's own scheduler
+            # If the entry is added again later, it starts afresh, as with Celery's own scheduler.
+            self._cluster.fenced(term.token).delete(key)
         if known:
-            self._heap = None  # Celery rebuilds it
+            self._heap = None  # makes Celery rebuild its heap of entries
 
     def _write(self, term: tauraft.Term, entry: ScheduleEntry, to_send: str | None = None) -> None:
         """Store an entry's state, retrying while the cluster is unavailable. Raises ``NotHolder`` if no longer

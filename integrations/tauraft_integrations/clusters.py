@@ -26,9 +26,10 @@ from tauraft.user_input import boolean, clean, listed, seconds, whole
 
 AnyCluster: TypeAlias = tauraft.Cluster | tauraft.Client
 
-START_S: Final = 30.0  # forming a cluster takes a few seconds; after this, callers get an error that explains the delay
+# Forming a cluster takes a few seconds. After this long, callers get an error that explains the delay.
+START_S: Final = 30.0
 LONGEST_KEY: Final = 512  # bytes
-AGAIN_S: Final = 1.0  # how long each call waits once START_S has passed
+AGAIN_S: Final = 1.0  # how long each further call waits once the start has taken more than START_S
 
 
 def fitting(name: str) -> str:
@@ -154,7 +155,9 @@ class _Shared:
         self._is_over.wait(max(AGAIN_S, self._began_s + START_S - time.monotonic()))
         if self._cluster is not None:
             return self._cluster
-        raise self._error or tauraft.NoLeader(f"{self._address.namespace} has not started yet: try again")
+        raise self._error or tauraft.NoLeader(
+            f"the cluster {self._address.namespace} has not started yet; try again later"
+        )
 
     def close(self) -> None:
         self._is_over.set()
@@ -183,8 +186,8 @@ def check_address(uri: str) -> None:
 def cluster_at(uri: str) -> AnyCluster:
     """Return this process's shared cluster object for ``uri``, starting it if necessary.
 
-    Raises ``NoLeader`` if the cluster is not ready within ``START_S``. After that, further calls fail within a second
-    until it is ready.
+    Raises ``NoLeader`` if the cluster is not ready within ``START_S``. Later calls wait only one second before they
+    raise, until the cluster is ready.
     """
     if os.getpid() != _process:
         _unlocked()  # forked by C code, such as uWSGI, which does not run Python's fork hooks

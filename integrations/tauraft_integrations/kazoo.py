@@ -4,12 +4,12 @@
 
     client = KazooClient("tauraft:///shop")
 
-The class extends kazoo's own, and only replaces its connection. Instead of being written to a socket, requests run in
-order on the state machine in ``tauraft_integrations.znodes``, as a ZooKeeper server runs the requests of a session.
-Kazoo's argument checks, retries, listeners, transactions and recipes therefore work unchanged.
+The class extends kazoo's own, and only replaces its connection. Requests are not written to a socket. They run on the
+state machine in ``tauraft_integrations.znodes``, in order, as they would on a ZooKeeper server. Kazoo's argument
+checks, retries, listeners, transactions and recipes therefore work unchanged.
 
-Watches follow the changes of the znode table. A watcher is notified of changes after the revision at which its node was
-read, even if they arrive before the watcher is registered.
+Watches follow the changes of the znode table. A watcher sees every change made after its znode was read, including a
+change that arrives before the watcher is registered.
 
 - Without a quorum the state is SUSPENDED, as with ZooKeeper. It becomes CONNECTED again when the cluster recovers.
 - If the session is lost, the state is LOST, and then a new session is opened.
@@ -47,7 +47,8 @@ SEQUENCE: Final = 2
 POLL_S: Final = 1.0  # how soon an idle client notices a lost session
 MIN_SESSION_S: Final = 1.0
 MIN_START_S: Final = 5.0  # with a shorter timeout, a node cannot report what it is waiting for
-REMEMBERED: Final = 10_000  # changes that a watcher may have missed between reading a node and being registered
+# How many recent changes to keep, for watchers that miss a change between reading a znode and being registered.
+REMEMBERED: Final = 10_000
 
 What: TypeAlias = Literal["data", "children"]
 Watcher: TypeAlias = Callable[[WatchedEvent], object]
@@ -130,7 +131,8 @@ class _Watches:
     def __init__(self, client: KazooClient) -> None:
         self._client = client
         self._lock = threading.Lock()
-        # (what, path) -> {id(watcher): revision}. Using ids avoids keeping alive a watcher that its recipe has removed.
+        # (what, path) -> {id(watcher): revision}. Storing ids instead of watchers lets a watcher be freed after its
+        # recipe has removed it.
         self._since: dict[tuple[What, str], dict[int, int]] = defaultdict(dict)
         self._told: deque[tuple[What, str, str, int]] = deque(maxlen=REMEMBERED)
 
@@ -204,7 +206,7 @@ class _Connection(ConnectionHandler):
         self.problem: tauraft.TauraftError | None = None  # why there is no connection
         self._cluster: AnyCluster | None = None
         self._session: tauraft.Session | None = None
-        self.pid: int | None = None  # of the process that has the connection
+        self.pid: int | None = None  # the id of the process that opened the connection
 
     def _connect_loop(self, retry: Any) -> object:
         """Connect, and serve requests until the client closes or the connection fails.
@@ -252,7 +254,7 @@ class _Connection(ConnectionHandler):
 
     def _connect_to(self, address: Address, timeout_s: float) -> AnyCluster:
         if self._cluster is None:
-            # Like a ZooKeeper server, a cluster has a minimum session timeout.
+            # Raise a short timeout to the cluster's minimum session timeout, as a ZooKeeper server does.
             made = address.make(label="kazoo", session_ttl=max(timeout_s, MIN_SESSION_S))
             self._cluster = made.start(max(timeout_s, MIN_START_S))
             self._session = made.session
@@ -278,16 +280,15 @@ class _Connection(ConnectionHandler):
                 yield
         finally:
             if follower.ident is not None:
-                follower.join()  # it ends when the watch is left
+                follower.join()  # the thread ends when the watch is closed
 
     def _follow(self, watch: Watch[Frame[str, Node] | State[str, Node]]) -> None:
         try:
             for told in watch:
                 self.watches.tell(told)
         except tauraft.TauraftError as error:
-            self.logger.info(
-                "Watches have stopped: %s", error
-            )  # the session has ended, which the connection will notice
+            # The session has ended. The connection's thread will notice that by itself.
+            self.logger.info("Watches have stopped: %s", error)
 
     def _serve(self, cluster: AnyCluster) -> None:
         """Run the client's requests until it closes.
@@ -310,7 +311,7 @@ class _Connection(ConnectionHandler):
             heard_s = time.monotonic()
             self._read_sock.recv(1)
             if not queue:
-                continue  # it was answered when the connection broke
+                continue  # the request was already failed and removed when the connection broke
             request, result = queue.popleft()
             if request is _SESSION_EXPIRED:
                 raise exceptions.SessionExpiredError("session expiry simulated by kazoo's test harness")
@@ -405,7 +406,9 @@ def _change(request: Any) -> Change:
                     "custom ACLs are not supported; use OPEN_ACL_UNSAFE, and control access with the cluster's keys"
                 )
             if any(unicodedata.category(character) == "Cc" for character in request.path):
-                raise exceptions.BadArgumentsError(f"{request.path!r} has a control character")
+                raise exceptions.BadArgumentsError(
+                    f"the path {request.path!r} contains a control character, which ZooKeeper does not allow"
+                )
             ephemeral, sequence = bool(request.flags & EPHEMERAL), bool(request.flags & SEQUENCE)
             return Change("create", request.path, request.data, ephemeral=ephemeral, sequence=sequence)
         case requests.Delete():

@@ -25,7 +25,7 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     cluster object that the caller remains responsible for closing.
     """
 
-    STORAGE_SCHEME = ["tauraft"]  # noqa: RUF012  # as their base class has it
+    STORAGE_SCHEME = ["tauraft"]  # noqa: RUF012  # the base class declares it as a list
 
     def __init__(
         self, uri: str | None = None, wrap_exceptions: bool = False, *, cluster: AnyCluster | None = None
@@ -37,7 +37,7 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
             )
         self._uri, self._given = uri, cluster
         if uri is not None:
-            check_address(uri)  # report a bad address now, although only the first request connects
+            check_address(uri)  # report an invalid address now, because no connection is made until the first request
 
     @property
     def _cluster(self) -> AnyCluster:
@@ -69,7 +69,7 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def incr(self, key: str, expiry: float, amount: int = 1) -> int:
         count = self._cluster.submit(Hit(key, "fixed", expiry, amount))
-        assert count is not None  # only a limit refuses
+        assert count is not None  # only a hit with a limit can be refused
         return count
 
     def get(self, key: str) -> int:

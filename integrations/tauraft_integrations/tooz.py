@@ -250,7 +250,7 @@ class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordinati
 
     @_translated
     def run_elect_coordinator(self) -> None:
-        """Try, without waiting, to become leader of each group that has an election callback, and run it on success."""
+        """Campaign once, without waiting, in each group that has an election callback. Run the callback if elected."""
         for group_id, hooks in self._hooks_elected_leader.items():
             term = self._terms.get(group_id)
             if term is not None and not term.lost.is_set():

@@ -7,7 +7,8 @@ bucket does not know how many hits a window had.
 There are three kinds of window:
 
 - A *fixed* window begins with its first hit and lasts ``seconds``.
-- A *sliding* window also counts the previous window, weighted by how much of it lies within the last ``seconds``.
+- A *sliding* window also counts the previous window, weighted by how much of that window lies within the last
+  ``seconds``.
 - In a *moving* window, each hit counts for ``seconds``. Hits are separate rows, so the cost of a hit does not depend on
   how many there are.
 
@@ -71,8 +72,9 @@ class WindowEnds(Command[None], fsm=WINDOWS, by_timer=True):
 class Seen:
     """The current state of a rate-limit window.
 
-    ``count`` is its number of hits, and ``before`` is the previous window's (sliding windows only). ``ends_in`` is the
-    seconds until the window ends or, for a moving window, until its oldest hit expires.
+    ``count`` is the number of hits in the window. For a sliding window, ``before`` is the number of hits in the
+    previous window. ``ends_in`` is the number of seconds until the window ends. For a moving window, it is the number
+    of seconds until the oldest hit expires.
     """
 
     count: int = 0
@@ -109,7 +111,7 @@ class Window:
 
 class Windows(FSM, name=WINDOWS, version=1):
     windows: Table[tuple[str, str], Window]  # by (key, kind); in a moving window, ``began_ns`` is the last hit's time
-    hits: Table[tuple[str, int], int]  # of moving windows: (key, cluster time) -> how many
+    hits: Table[tuple[str, int], int]  # for moving windows: (key, cluster time) -> the number of hits at that time
 
     @applies(Hit)
     def hit(self, command: Hit, context: Context) -> int | None:

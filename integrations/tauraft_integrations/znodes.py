@@ -55,7 +55,10 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One operation on a znode. A delete, set or check fails unless ``version`` is the node's or ``ANY_VERSION``."""
+    """One operation on a znode.
+
+    A delete, set or check succeeds only if ``version`` is the znode's current version, or is ``ANY_VERSION``.
+    """
 
     kind: Kind
     path: str
@@ -106,7 +109,7 @@ def parent_of(path: str) -> str:
 
 
 class Znodes(FSM, name=ZNODES, version=1):
-    teardown: ClassVar[int] = 90  # with a session's keys, after its locks
+    teardown: ClassVar[int] = 90  # when a session ends, its ephemeral znodes are deleted with its keys, after its locks
     nodes: Table[str, Node]
     names: Table[tuple[str, str], None]  # (parent's path, name)
     ephemerals: Table[tuple[int, str], None]  # (session, path)
@@ -182,7 +185,7 @@ class Znodes(FSM, name=ZNODES, version=1):
         self.nodes[path] = replace(
             parent,
             children=parent.children + more,
-            # Like ZooKeeper, number by how many children were ever created, whether sequential or not.
+            # As in ZooKeeper, the sequence number counts all children that were ever created, sequential or not.
             next_child=parent.next_child + (more > 0),
             children_version=parent.children_version + 1,
             children_revision=context.revision,

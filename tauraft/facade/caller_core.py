@@ -655,9 +655,8 @@ class CallerCore(OfThisProcess):
                 nonlocal owed
                 owed += size
                 if owed < WINDOW_BYTES // 4:
-                    engine_.post_lazily(
-                        taken, size
-                    )  # the replica may still send more, so this need not wake the engine
+                    # The flow control window is still open, so there is no need to wake the engine.
+                    engine_.post_lazily(taken, size)
                 else:
                     owed = 0
                     engine_.post(taken, size)

@@ -34,9 +34,8 @@ class SocketHost:
         self._presence: Presence | None = None
 
         async def open_stream(leader: LeaderIs | None) -> MessageStream:
-            if (
-                self._presence is None or not self._presence.name
-            ):  # the directory may be created after this client has started
+            # Try again on each connection, because the directory may be created after this client has started.
+            if self._presence is None or not self._presence.name:
                 self._presence = Presence(directory, Random(os.urandom(16)))
             path = os.path.join(directory, "socket")
             return await connect_local(path, namespace, nursery, presence=self._presence.name)

@@ -44,6 +44,7 @@ from tauraft.fsm.hints import hint_of, own_annotations, parameters_of
 from tauraft.fsm.resolve import has_order, register_type, schema_of
 from tauraft.fsm.schema import MUTABLE, NONE, SINCE_LEVEL_3, Schema, walk
 from tauraft.fsm.tables import Table
+from tauraft.fsm.wording import worded
 from tauraft.types import Sample
 
 __all__ = [
@@ -87,20 +88,22 @@ class Message(Generic[R_co]):
 
     __slots__ = ()
     fsm: ClassVar[str]  # the name of the target FSM, so that a client does not need the FSM's class
-    tag: ClassVar[str]  # its permanent name on the wire and on disk, even if the class is renamed
-    # The names of fields that hold encoded messages, which the handler runs with ``context.run``. The
+    tag: ClassVar[str]  # the message's permanent name on the wire and on disk, even if the class is renamed
+    # The names of the fields that contain other encoded messages, which the handler runs with ``context.run``. The
     # ``tauraft_authorize`` hook is called for each of those messages.
     encoded_parts: ClassVar[tuple[str, ...]] = ()
-    by_timer: ClassVar[bool] = False  # if true, only timers may send it, and it is refused from a session
-    by_operator: ClassVar[bool] = False  # if true, it is refused from clients without an operator key or member key
+    by_timer: ClassVar[bool] = False  # if true, only timers may send this message, and sessions may not
+    # If true, only clients with an operator key or a member key may send this message.
+    by_operator: ClassVar[bool] = False
     # True if the message only declares something that the program repeats at each start, such as a queue's settings. A
-    # cluster that has applied only such commands may dissolve into another one (docs/internals/forming.md).
+    # cluster that has applied only such commands has no data worth keeping, so its members may abandon it and join
+    # another cluster (docs/internals/forming.md).
     declares: ClassVar[bool] = False
     takes_work: ClassVar[bool] = (
-        False  # if true, the answer is a work item, so a cluster object that is closing does not send it
+        False  # if true, the answer is a work item, so a closing cluster object does not send this command
     )
     # True if the command only waits for news about what its session holds, and is never granted anything. A session
-    # that waits for nothing else can still rest (docs/internals/idle.md).
+    # that waits only for such commands still counts as idle (docs/internals/idle.md).
     only_listens: ClassVar[bool] = False
 
     def __init_subclass__(
@@ -175,17 +178,17 @@ class applies(Generic[C]):
 
     To make the caller wait, return the ``Ticket`` from ``context.wait`` instead of an answer.
 
-    When the state has reached its quota, a command that would add to it is refused with ``QuotaExceeded``. With
-    ``uses_reserve=True``, the command may use a limited reserve above the quota, which all plugins share. Use this
-    option for commands whose rows are temporary, such as locks and waiters, and for commands that are needed to remove
-    data. Changing the option requires a new version of the state machine.
+    When the replicated state has reached its memory quota, a command that would add data is refused with
+    ``QuotaExceeded``. With ``uses_reserve=True``, the command may use a limited reserve above the quota, which all
+    plugins share. Use this option for commands whose rows are temporary, such as locks and waiters, and for commands
+    that are needed to remove data. Changing the option requires a new version of the state machine.
     """
 
     def __init__(self, kind: type[C], *, uses_reserve: bool = False) -> None:
         self.kind, self.uses_reserve = kind, uses_reserve
 
-    # The first overload keeps the return type of a handler that never returns a ticket. That matters to code that calls
-    # the handler, such as ``super().add(command, context)`` in the next version.
+    # The first overload preserves the exact return type of a handler that never returns a ticket. That matters to code
+    # that calls the handler, such as ``super().add(command, context)`` in the next version.
     @overload
     def __call__(self: applies[Command[R]], handler: Callable[[F, C, Context], R]) -> Callable[[F, C, Context], R]: ...
     @overload
@@ -203,8 +206,9 @@ class withdraws(Generic[C]):
     """Mark a method as the handler that cancels a waiting command: ``(self, command, ticket, context) -> None``.
 
     The handler is called when the caller times out, is cancelled or loses its session. It is also called if the command
-    was answered but the caller never received the answer, and must then release whatever the answer granted. If the
-    session was lost, ``context.session`` is None, and it is unknown whether the caller received and used the answer.
+    was answered but the caller never received the answer, and the handler must then release whatever that answer
+    granted. If the session was lost, ``context.session`` is None, and it is unknown whether the caller received and
+    used the answer.
 
     The handler is never called once the client has acknowledged the answer. A client does so with its next command,
     when it closes, or after a quarter of a second at the latest. An answered command is therefore withdrawn for a lost
@@ -244,9 +248,8 @@ def session_ended(handler: Callable[[S, int, Context], R]) -> Callable[[S, int, 
     release about a hundred and return True. The handler is then called again for the rest, after other commands have
     had a chance to run.
 
-    tauraft also calls the handler for idle sessions that are still alive, and then rolls its changes back. If no
-    plugin's handler changes anything, the session holds nothing that could expire, so its keepalives need not be
-    written to the log.
+    tauraft also calls the handler as a dry run for idle sessions that are still alive, and rolls the changes back. This
+    reveals whether the session holds anything. If it holds nothing, its keepalives need not be written to the log.
     """
     return _mark(handler, "session_ended", None)
 
@@ -272,9 +275,9 @@ class Context(Protocol):
     def id_floor(self) -> int:
         """The lower bound for numbers that a plugin generates itself, such as order numbers.
 
-        ``tauraft restore``, ``recover`` and ``heal`` discard writes, so a plugin's counter can fall back and repeat
-        numbers. They therefore raise this bound, which is otherwise 0. Compute the next number as
-        ``max(last, context.id_floor) + 1``. Revisions are raised automatically.
+        ``tauraft restore``, ``recover`` and ``heal`` discard writes, so a plugin's counter can go back and repeat
+        numbers. To prevent that, these commands increase this bound, which is 0 until then. Compute the next number as
+        ``max(last, context.id_floor) + 1``. Revisions need no such care, because tauraft advances them itself.
         """
 
     @property
@@ -323,16 +326,17 @@ class Context(Protocol):
     def schedule(
         self, key: str, at_ns: int, command: Command[Any], *, clock: Literal["cluster", "wall"] = "cluster"
     ) -> None:
-        """Schedule ``command`` to run at the time ``at_ns``, replacing this state machine's timer with the same key.
+        """Set a timer that runs ``command`` at ``at_ns``. It replaces this state machine's timer with the same key.
 
-        The command runs without a session. If the time has already passed, it runs right after the timers that were due
-        earlier. If one timer schedules another for a past time, the new one runs 10 ms later.
+        The command runs without a session. If the time has already passed, the command runs right after the timers that
+        were due earlier. If a timer's handler sets a new timer for a past time, the new timer fires 10 ms later.
 
-        All wall-clock timers fire when the wall clock is set back, so their handlers must check ``wall_ns``.
+        If the wall clock is set back, all wall-clock timers fire early. Their handlers must therefore check
+        ``wall_ns``.
         """
 
     def cancel(self, key: str) -> None:
-        """Cancel the timer with that key, if there is one."""
+        """Cancel the timer with this key, if there is one."""
 
     def read(self, fsm: type[G]) -> G:
         """Return another state machine for read-only access. It must be listed in this class's ``reads=``."""
@@ -346,9 +350,10 @@ class Context(Protocol):
     def run(self, part: bytes) -> bytes:
         """Run an encoded command or query of any plugin inside the current command, and return its encoded answer.
 
-        The nested command runs in the same session, and is rolled back if the current one is. Afterwards, ``revision``
-        is the nested command's revision (docs/internals/commands.md). If the nested command is refused, only it is
-        rolled back, and its error is raised. A command that would have to wait raises ``InvalidCommand``.
+        The nested command runs in the same session, and is rolled back together with the current command. Afterwards,
+        ``revision`` is the nested command's revision (docs/internals/commands.md). If the nested command is refused,
+        only its own changes are rolled back, and its error is raised. A command that would have to wait raises
+        ``InvalidCommand``.
         """
 
 
@@ -415,8 +420,8 @@ class FSM:
     The docstring of ``tauraft.fsm`` has an example.
 
     A new version may subclass the previous one: ``class Counter2(Counter, version=2)``. It inherits all tables and
-    handlers, except those that it redeclares, lists in ``drops=``, or sets to None. Do not edit the old class
-    afterwards, because that would change both versions.
+    handlers, and may redeclare any of them. To remove a table, list it in ``drops=``. To remove a handler, set its name
+    to None. Do not edit the old class afterwards, because that would change both versions.
 
     Keep all state in tables. A handler that sets any other attribute causes a warning in the log.
     """
@@ -438,7 +443,7 @@ class FSM:
     teardown: ClassVar[int] = 60
     tags: ClassVar[frozenset[str]] = frozenset()  # the tags of the messages that this FSM handles
     _handlers: ClassVar[dict[tuple[str, type[Message[Any]]], Callable[..., Any]]] = {}
-    # methods overwritten by tauraft's attributes; see ``tauraft.fsm.flaws``
+    # The methods that tauraft's own attributes have overwritten; see ``tauraft.fsm.flaws``.
     _lost_methods: ClassVar[tuple[str, ...]] = ()
     _session_ended: ClassVar[tuple[Callable[..., None], ...]] = ()
 
@@ -481,7 +486,7 @@ class FSM:
                 )
 
     def __new__(cls, *arguments: Any, **named: Any) -> Self:
-        # The tables are created here, so that they exist even if a subclass's __init__ does not call this class's.
+        # Create the tables here, so that they exist even if a subclass's __init__ does not call super().__init__().
         fsm = super().__new__(cls)
         for name, (key_hint, row_hint) in cls.table_hints.items():
             use_table(fsm, name, Table(cls.fsm_name, name, key_hint, row_hint))
@@ -490,7 +495,8 @@ class FSM:
     def __init__(self) -> None:
         """Do nothing. A subclass may set constants here, but all state that changes belongs in tables."""
 
-    if not TYPE_CHECKING:  # With these methods visible, a type checker would allow any attribute.
+    # Hide these methods from type checkers, which would otherwise allow any attribute.
+    if not TYPE_CHECKING:
 
         def __setattr__(self, name, value):
             check_assignment(self, name, value)
@@ -507,10 +513,10 @@ class FSM:
     def upgrade(self, from_version: int, context: Context) -> None:
         """Migrate the rows of an older version to this version.
 
-        This method first runs as a trial on a copy of the state, and then in the log entry that activates this version.
-        Tables that keep their name already contain their old rows. ``context.read(Old)``, where ``Old`` is the class of
-        the old version, gives access to all old tables, including those in ``drops``. If this method raises, the old
-        version stays active.
+        This method runs twice: first as a trial on a copy of the state, and then for real, in the log entry that
+        activates this version. Tables that keep their name already contain their old rows. ``context.read(Old)``, where
+        ``Old`` is the class of the old version, gives access to all old tables, including those in ``drops``. If this
+        method raises, the old version stays active.
         """
 
     def measurements(self, context: QueryContext) -> Iterable[Sample]:
@@ -556,8 +562,8 @@ def _check_names(cls: type[FSM]) -> None:
 def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
     """Raise ``TypeError`` if the class subclasses a differently named FSM, or inherits another version's ``upgrade``.
 
-    In the first case the inherited handlers would be for the other FSM's commands. In the second, the inherited method
-    would migrate rows to the wrong version.
+    The handlers of a differently named FSM handle that FSM's commands, not this class's. An inherited ``upgrade`` would
+    migrate rows to the wrong version.
     """
     for ancestor in cls.__mro__[1:]:
         if not issubclass(ancestor, FSM) or ancestor is FSM:
@@ -654,15 +660,18 @@ def _handlers_of(
             arguments = len(parameters_of(function))
             if arguments not in _ARGUMENTS[role]:
                 counts = " or ".join(map(str, _ARGUMENTS[role]))
-                raise TypeError(f"{where}: @{role} handlers take {counts} parameters, self included")
+                raise TypeError(f"{where}: a @{role} handler must take {counts} parameters, including self")
             if kind is None:
                 ended.append(function)
                 continue
             if "fsm" in [field.name for field in message_schema(kind).fields] and kind.fsm != cls.fsm_name:
-                raise TypeError(f"{kind.__name__}.fsm: tauraft uses this attribute; give the field another name")
+                raise TypeError(
+                    f"{kind.__name__}.fsm: tauraft reserves this attribute name; give the field another name"
+                )
             if getattr(kind, "fsm", None) != cls.fsm_name:
                 raise TypeError(
-                    f"{where}: {kind.__name__} belongs to {getattr(kind, 'fsm', None)!r}, not {cls.fsm_name!r}"
+                    f"{where}: {kind.__name__} is declared with fsm={getattr(kind, 'fsm', None)!r}, so the state "
+                    f"machine {cls.fsm_name!r} cannot handle it"
                 )
             if not issubclass(kind, Query if role == "answers" else Command):
                 raise TypeError(
@@ -671,7 +680,7 @@ def _handlers_of(
                 )
             other = made_by.get((role, kind))
             if other is owner:
-                raise TypeError(f"{where}: {kind.__name__} has a handler already")
+                raise TypeError(f"{where}: {kind.__name__} already has a handler; each message can have only one")
             if other is not None and issubclass(other, owner):
                 continue  # a subclass has already replaced this handler
             made_by[role, kind] = owner
@@ -703,8 +712,8 @@ def why_not_both(one: type[Message[Any]], other: type[Message[Any]]) -> str:
     """Return the error text for two message classes with the same tag, which a receiver could not tell apart."""
     said = " and ".join(f"{kind.__module__}.{kind.__qualname__}" for kind in (one, other))
     return (
-        f"{said} are both sent as {one.fsm}/{one.tag}: use one class in all versions, or, if they are different messages, give one of them "
-        f"another name, with fsm={one.fsm!r}, tag=..."
+        f"{said} are both sent as {one.fsm}/{one.tag}. If they are the same message, use one class in all versions. If "
+        f"not, give one of them another tag, by declaring it with fsm={one.fsm!r}, tag=..."
     )
 
 
@@ -733,7 +742,11 @@ def _without_context(handler: Callable[[Any, Any], Any]) -> Callable[[Any, Any, 
 def _by_timer_alone(handler: Callable[[Any, Any, Context], Any]) -> Callable[[Any, Any, Context], Any]:
     def apply(fsm: Any, command: Command[Any], context: Context) -> Any:
         if context.session is not None:
-            raise InvalidCommand(f"{command.tag} is sent by timers alone; nothing changed")
+            raise InvalidCommand(
+                worded(
+                    "the command {tag} can only be sent by a timer, not by a client; nothing changed", tag=command.tag
+                )
+            )
         return handler(fsm, command, context)
 
     return apply

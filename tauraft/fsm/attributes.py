@@ -11,7 +11,8 @@ from tauraft.logs import get_logger
 if TYPE_CHECKING:
     from tauraft.fsm import FSM
 
-# These are keys in the instance's ``__dict__``. They are not identifiers, so no attribute of a plugin can collide.
+# Keys in the instance's ``__dict__``. They are not valid identifiers, so they cannot collide with a plugin's
+# attributes.
 _TABLES: Final = "tauraft.tables"
 _WARNED: Final = "tauraft.warned"
 
@@ -28,15 +29,15 @@ def use_table(fsm: FSM, name: str, table: Table[Any, Any]) -> None:
 
 
 def watch_assignments(fsm: FSM) -> None:
-    """Warn from now on if the state machine sets an attribute. Call this after its ``__init__`` has returned."""
+    """From now on, log a warning if the state machine sets an attribute. Call this after its ``__init__``."""
     vars(fsm)[_WARNED] = set()
 
 
 def check_assignment(fsm: FSM, name: str, value: Any) -> None:
     """Check an assignment to an attribute of a running state machine.
 
-    Raise ``AttributeError`` if it would replace a table. For any other attribute, log one warning, because the value is
-    not replicated.
+    Raise ``AttributeError`` if the assignment would replace a table. For any other attribute, log one warning, because
+    the value is not replicated.
     """
     kind, table = type(fsm), own_tables(fsm).get(name)
     if table is not None and value is not table and not BELOW_LEVEL_3.get():

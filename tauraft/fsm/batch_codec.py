@@ -3,8 +3,8 @@
 A batch of dataclasses or tuples is split into one column per field. The types in a column are checked together, and the
 values are then built by ``map``. This takes a third of the time of decoding each value, and gives equal values.
 
-A type whose decoding runs a plugin's code is decoded one value at a time. So is a batch that has any invalid value, so
-that the error is the one that the type's own codec raises.
+A type whose decoding runs a plugin's code is decoded one value at a time. A batch with an invalid value is also decoded
+that way, so that the type's own codec raises its usual error.
 """
 
 from __future__ import annotations

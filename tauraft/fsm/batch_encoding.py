@@ -27,7 +27,7 @@ Column: TypeAlias = Sequence[Any]
 
 
 def encode_plain(schema: Schema, values: Column) -> Iterator[bytes] | None:
-    """Return an iterator over the encoded ``values``, or None if any value needs conversion or mismatches ``schema``.
+    """Return an iterator over the encoded ``values``, or None if any of them is not a plain value of ``schema``.
 
     Values are encoded lazily, because they may be large. The iterator raises ``UnicodeEncodeError`` for a string with a
     lone surrogate.
@@ -61,7 +61,8 @@ def _record_packer(schema: Record) -> Callable[[Column], Column | None]:
             if has_default is False:
                 break
             if has_default is None or len(columns) == 1:
-                return list(map(pack_one, values))  # the stored arrays have different lengths, or are empty
+                # Encode the values one by one, because their stored arrays differ in length or are empty.
+                return list(map(pack_one, values))
             columns.pop()
         return list(zip(*columns, strict=True))
 
@@ -71,8 +72,8 @@ def _record_packer(schema: Record) -> Callable[[Column], Column | None]:
 def _has_default(column: Column, default: Any) -> bool | None:
     """Compare all values of one field with that field's encoded ``default``.
 
-    Return True if all values equal the default, and False if none does. Return None if only some do, or if comparing
-    cannot decide it.
+    Return True if all values equal the default, and False if none does. Return None if only some do, or if ``==``
+    cannot tell whether they have the same encoding.
     """
     if default == []:
         default = ()

@@ -33,7 +33,7 @@ Check: TypeAlias = Callable[[Any, str], Any]
 class Checked:
     """A base class for messages whose fields are validated by the checks in their ``Annotated`` types.
 
-    A subclass that defines its own ``__post_init__`` must call this one first.
+    A subclass that defines its own ``__post_init__`` must call the inherited method first.
     """
 
     __slots__ = ()
@@ -43,7 +43,8 @@ class Checked:
         for field, check, option, may_be_none, is_float in _checks_of(kind):
             value = getattr(self, field)
             if check is check_name and type(value) is str and value.isascii() and 0 < len(value) <= MAX_NAME_BYTES:
-                continue  # a fast path, because most fields are names and every replica checks them
+                # A fast path for names, which are the most common fields and are checked again by every replica.
+                continue
             if check is check_value and type(value) is bytes and len(value) <= MAX_VALUE_BYTES:
                 continue
             if value is not None or not may_be_none:
@@ -82,7 +83,8 @@ def plain(value: Any) -> Any:
     if kind is str or kind is int or kind is bool:
         return value
     if isinstance(value, str):
-        return str.__str__(value)  # str() would give the name of a member of ``class Color(str, Enum)``
+        # For a member of ``class Color(str, Enum)``, str() would return its name instead of its value.
+        return str.__str__(value)
     return int.__int__(value) if isinstance(value, int) else value
 
 

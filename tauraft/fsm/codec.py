@@ -50,8 +50,8 @@ from tauraft.fsm.union_codec import union_codec
 from tauraft.fsm.unions import stored_value
 from tauraft.fsm.value_codec import ValueCodec as ValueCodec
 
-# What a plugin's code raises for a value that it cannot handle. Any other exception must reach the caller as it is,
-# because it may come from a signal handler, such as a task's time limit.
+# The exceptions that a plugin's code raises for a value that it cannot handle. Any other exception must reach the
+# caller unchanged, because it may come from a signal handler, such as one that enforces a task's time limit.
 BAD_VALUE: Final = (TypeError, ValueError, AttributeError, ArithmeticError, LookupError, AssertionError)
 _PLAIN: Final = (type(None), bool, int, str, bytes)
 

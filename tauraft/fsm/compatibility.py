@@ -14,9 +14,9 @@ Each node is a list that begins with its kind:
 Values and defaults are encoded as msgpack, and a field without a default has None. Replicas merge descriptions while they
 apply the log, so this format and the result of ``merge`` change only with a cluster level.
 
-Two releases of a plugin's package can have the same state machine version, and run side by side during a rolling
+Two versions of a plugin's package can have the same state machine version, and run side by side during a rolling
 upgrade. Their schemas may differ only by additions; see ``merge``. A new state machine version must be able to read
-everything that the old one could store; see ``check_readable``.
+everything that the previous state machine version could store; see ``check_readable``.
 """
 
 from __future__ import annotations
@@ -98,8 +98,7 @@ def check_readable(stored: Node, new: Node, path: str) -> None:
 class _Comparison:
     """Compares a stored schema with a new one, field by field.
 
-    With ``may_lack``, it is not an error if the stored schema has additional fields or enum members, which the new
-    schema does not know.
+    With ``may_lack``, the new schema is allowed to lack fields or enum members that the stored schema has.
     """
 
     def __init__(self, *, may_lack: bool) -> None:
@@ -176,7 +175,9 @@ class _Comparison:
             before, after = ([name for name in members if members[name] == value] for members in (stored, new))
             if not after:
                 self._removed(path, f"the enum member {before[0]}")
-            elif set(before).isdisjoint(after):  # An alias with the old name shows that a member was only renamed.
+            # No name is shared, so the value's meaning has changed. A member that was only renamed keeps its old name
+            # as an alias.
+            elif set(before).isdisjoint(after):
                 raise Incompatible(f"the value {_shown(value)} in {path} meant {before[0]} and now means {after[0]}")
         return _sorted(stored | new)
 

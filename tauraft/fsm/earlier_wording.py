@@ -238,4 +238,25 @@ EARLIER: Final = {
         "{name!r} is held for reading here, and writing would wait for that to end: release it "
         "first, or take it for writing from the start; what is held stays held"
     ),
+    "the command {tag} can only be sent by a timer, not by a client; nothing changed": (
+        "{tag} is sent by timers alone; nothing changed"
+    ),
+    "the message {tag} has {size} bytes, but the limit is {limit}; nothing was sent": (
+        "{tag} has {size} bytes, at most {limit} fit one command; nothing was sent"
+    ),
+    "the answer would have {size} bytes, but the limit is {limit}; nothing changed. Request less data at once": (
+        "the answer would have {size} bytes: the limit is {limit}; nothing changed: ask for less at once"
+    ),
+    "expected a datetime in the years 1 to 9999": "a moment outside the calendar",
+    "a value of type Any must not be nested more than {limit} levels deep": "a plain value has at most {limit} levels",
+    "table {name} was changed during iteration; iterate over a copy made with list(...) instead": (
+        "table {name} was changed while it was iterated: take list(...) of it first"
+    ),
+    "the state machine {writer} may read the tables of {owner}, but must not change them": (
+        "{writer} may read {owner}, not change it"
+    ),
+    "the TZif data has a UTC offset of 24 hours or more": "an offset from UTC is a day or more",
+    "the group {group!r} already has a member with the id {id_!r}, which belongs to session {session}": (
+        "the group {group!r} has a member {id_!r} already, of session {session}"
+    ),
 }

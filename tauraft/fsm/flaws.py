@@ -20,7 +20,10 @@ _RESERVED_FIELDS: Final = frozenset(Message.__annotations__)
 def flaws_of(fsm: type[FSM]) -> list[str]:
     """Return one sentence for each flaw of the state machine, with the field's name and the remedy."""
     found = [
-        f"{fsm.__name__}.{name}: each FSM has its own {name!r}, which replaces this method; give it another name"
+        (
+            f"{fsm.__name__}.{name}: tauraft sets the attribute {name!r} on every FSM, which overwrites this method; give "
+            "the method another name"
+        )
         for name in fsm._lost_methods
     ]
     for table, (key, row) in fsm.table_schemas.items():
@@ -32,7 +35,10 @@ def flaws_of(fsm: type[FSM]) -> list[str]:
             *_in_schema(answer_schema(kind), f"the answer of {kind.__name__}"),
         ]
         found += [
-            f"{kind.__name__}.{field.name}: tauraft uses this attribute of every message; give the field another name"
+            (
+                f"{kind.__name__}.{field.name}: tauraft reserves this attribute name in every message; give the field "
+                "another name"
+            )
             for field in schema.fields
             if field.name in _RESERVED_FIELDS
         ]

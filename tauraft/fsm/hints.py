@@ -13,7 +13,8 @@ from typing import Any, Final
 BUNDLED_MODULES: Final = ("tauraft.", "tauraft_primitives.", "tauraft_plugins.", "tauraft_integrations.")
 _HIDES_SIGNATURE: Final = frozenset({"__wrapped__", "__signature__", "_partialmethod", "__partialmethod__"})
 _WORD: Final = re.compile(r"\w+")
-# By the text of an annotation and the ids of the objects that it names: its value, and those objects, to keep them alive.
+# Caches evaluated annotations. The key is an annotation's text and the ids of the objects that it names. The value is
+# the evaluated annotation and those objects, which must stay alive so that their ids are not reused.
 _evaluated: Final[dict[tuple[Any, ...], tuple[Any, list[Any]]]] = {}
 
 if sys.version_info >= (3, 14):
@@ -36,8 +37,9 @@ def hint_of(kind: type, name: str) -> Any:
     owner, hint = next((one, found[name]) for one in kind.__mro__ if name in (found := own_annotations(one)))
     if type(hint) is not str or not owner.__module__.startswith(BUNDLED_MODULES):
         return _evaluate(owner, name, hint)
-    # The bundled classes have over a thousand fields, but few different annotations. Other modules are not cached,
-    # because they may rebind the names inside an alias or behind a dot.
+    # Use a cache, because the bundled classes have over a thousand fields but few distinct annotations. Annotations
+    # from other modules are not cached: those modules may rebind a name that is reached through an alias or a dotted
+    # path, which the cache key would not notice.
     known, own = vars(sys.modules[owner.__module__]), vars(owner)
     meanings = [known.get(word, own.get(word)) for word in _WORD.findall(hint)]
     key = hint, *map(id, meanings)
@@ -48,7 +50,7 @@ def hint_of(kind: type, name: str) -> Any:
 
 def _evaluate(owner: type, name: str, hint: Any) -> Any:
     known = vars(sys.modules[owner.__module__])
-    if parameters := vars(owner).get("__type_params__"):  # of ``class Box[T]``, since Python 3.12
+    if parameters := vars(owner).get("__type_params__"):  # the type parameters of ``class Box[T]``, since Python 3.12
         known = known | {parameter.__name__: parameter for parameter in parameters}
     alone = type(owner.__name__, (), {"__annotations__": {name: hint}})
     return typing.get_type_hints(alone, dict(vars(owner)), known)[name]
@@ -57,10 +59,10 @@ def _evaluate(owner: type, name: str, hint: Any) -> Any:
 def parameters_of(function: Any) -> tuple[str, ...]:
     """Return the names of a function's parameters."""
     if type(function) is FunctionType and not _HIDES_SIGNATURE.intersection(vars(function)):
-        code = function.__code__  # reading it takes a twentieth of the time of ``inspect.signature``
+        code = function.__code__  # reading the code object is 20 times as fast as ``inspect.signature``
         if not code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS):
             return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    if sys.version_info >= (3, 14):  # where a signature would otherwise evaluate the annotations
+    if sys.version_info >= (3, 14):  # from 3.14 on, ``inspect.signature`` evaluates annotations unless told not to
         return tuple(inspect.signature(function, annotation_format=annotationlib.Format.STRING).parameters)
     return tuple(inspect.signature(function).parameters)
 

@@ -25,7 +25,7 @@ MAX_PRIORITY: Final = 1 << 31
 # The type of a waiter's priority in a ``Checked`` message.
 Priority: TypeAlias = Annotated[int, partial(check_count, most=MAX_PRIORITY, least=-MAX_PRIORITY)]
 
-PORTION: Final = 100  # items in a batch; releasing them takes about 5 ms
+PORTION: Final = 100  # how many items one batch releases, which takes about 5 ms
 ENDS_IN_PORTIONS: Final = 2  # below this cluster level, a ``@session_ended`` handler is called only once
 
 
@@ -74,8 +74,8 @@ class IssuesTokens:
                 return token in self.tokens
 
     Take every token from ``context.new_revision()``. Revisions are unique in a namespace, so no token of yours can be
-    mistaken for another plugin's. With a counter of your own, one of your tokens could equal another plugin's expired
-    token, which would then be accepted.
+    mistaken for another plugin's. If you used a counter of your own, one of your valid tokens could equal another
+    plugin's expired token. A write with that expired token would then be accepted.
 
     The mixin changes what log entries do, so it is part of the digest with which members compare their plugins. To add
     it to a plugin that a cluster already runs, make a new version of the state machine. The mixin takes effect from
@@ -92,8 +92,9 @@ class IssuesTokens:
     def is_held(self, token: int) -> bool:
         """Return whether this state machine issued ``token`` and the hold is still in force.
 
-        Every replica calls this for fenced commands, also with the tokens of other plugins. It must be deterministic
-        and fast, and may only read. If it raises, the error is logged and the answer counts as False.
+        Every replica calls this method for each fenced command, even if another plugin issued the token. The method
+        must be deterministic and fast, and may only read. If it raises, the error is logged and the answer counts as
+        False.
         """
         raise NotImplementedError
 
@@ -101,8 +102,8 @@ class IssuesTokens:
 def portion(held: Iterable[T], context: Context) -> tuple[list[T], bool]:
     """Return the next batch of items to release after a session has ended, and whether more items remain.
 
-    A ``@session_ended`` handler releases the batch and returns the flag. It is then called again after other commands
-    have run, so that a session with 10,000 locks does not block other clients.
+    A ``@session_ended`` handler releases the batch and returns the flag. If the flag is True, the handler is called
+    again after other commands have run, so that a session with 10,000 locks does not block other clients.
     """
     if context.level < ENDS_IN_PORTIONS:
         return list(held), False

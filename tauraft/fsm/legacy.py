@@ -7,7 +7,7 @@ rolling upgrade. Below level 3, the code that admits and applies commands theref
 few cases still fail.
 
 This is a context variable and not a parameter, because handlers reach codecs through their tables and their context.
-Only those rare cases read it. Snapshots, watches and clients never set it.
+Only the code for those rare cases reads the variable. Snapshots, watches and clients never set it.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ from tauraft.fsm.sizes import rows_size
 from tauraft.fsm.tables import MODULUS, LoadedRows, Table, rows_hash
 from tauraft.fsm.uncollected import never_collect_all
 
-# A batch holds the GIL for well under a millisecond at a time. It also allocates fewer containers than the garbage
-# collector's default threshold, so most of them are freed before a collection would visit them.
+# With batches of this size, the GIL is held for well under a millisecond at a time. A batch also allocates fewer
+# containers than the garbage collector's default threshold, so most of them are freed before a collection starts.
 BATCH_ROWS: Final = 256
 
 
@@ -35,7 +35,7 @@ class RowLoader:
 
     def __init__(self, tables: Iterable[Table[Any, Any]]) -> None:
         self._tables = {table.name: table for table in tables}
-        self._decoders: dict[str, Any] = {}  # only for tables that have rows, which most do not
+        self._decoders: dict[str, Any] = {}  # created on demand, because most tables have no rows
         self._rows: dict[str, Any] = {name: {} for name in self._tables}
         self._digests, self._sizes = dict.fromkeys(self._tables, 0), dict.fromkeys(self._tables, 0)
 

@@ -17,12 +17,13 @@ class CodecError(ValueError):
     """Raised when bytes do not encode a value of the expected type."""
 
 
-_packers: Final[list[Callable[[Any], bytes]]] = []  # idle packers, for any thread to take
-_PACKER_BYTES: Final = 256 << 10  # A packer that has packed more is dropped, because it keeps its buffer.
+_packers: Final[list[Callable[[Any], bytes]]] = []  # idle packers, which any thread may take and reuse
+# A packer is discarded after it has packed a larger value, because it would keep its large buffer.
+_PACKER_BYTES: Final = 256 << 10
 
 
 def pack_bytes(value: Any) -> bytes:
-    """Do what ``msgpack.packb`` does, but reuse the packer, whose creation takes most of the time."""
+    """Encode a value like ``msgpack.packb``, but reuse a packer, because creating one takes most of the time."""
     try:
         pack = _packers.pop()
     except IndexError:
@@ -34,7 +35,7 @@ def pack_bytes(value: Any) -> bytes:
 
 
 def is_same(one: Any, other: Any) -> bool:
-    """Check whether two packed values are equal. Unlike ``==``, this takes NaN to be equal to itself."""
+    """Check whether two packed values are equal. Unlike ``==``, this treats NaN as equal to itself."""
     return bool(one == other) or pack_bytes(one) == pack_bytes(other)
 
 
@@ -54,7 +55,7 @@ def limit_elements(data: bytes, most: int = MAX_ELEMENTS) -> None:
     The values are counted without being decoded.
     """
     if len(data) <= most:
-        return  # each value has at least one byte
+        return  # each value takes at least one byte, so data this short is within the limit
     place, left, counted = 0, 1, 1
     while left and place < len(data):
         size, children, width = _HEADS[data[place]]
@@ -83,7 +84,7 @@ def names_of(payload: bytes) -> tuple[str, str]:
 
 
 def _heads() -> list[tuple[int, int, int]]:
-    """Describe each first byte of a msgpack value.
+    """Return a table that describes each possible first byte of a msgpack value.
 
     Each description is (size of the value, number of values inside it, width of the length field that follows).
     """

@@ -18,6 +18,7 @@ from tauraft.fsm.codec import BAD_VALUE, ValueCodec, codec_of, message_codec, me
 from tauraft.fsm.legacy import BELOW_LEVEL_3
 from tauraft.fsm.packing import is_same, pack_bytes, unpack_bytes
 from tauraft.fsm.schema import HAS_CUSTOM, HAS_ENUM, MAY_ALTER
+from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES
 
 
@@ -58,7 +59,12 @@ def encode_message(message: Message[Any]) -> bytes:
     payload = pack_bytes([fsm, tag, fields])
     if len(payload) > MAX_COMMAND_BYTES:
         raise errors.TooLarge(
-            f"{tag} has {len(payload)} bytes, at most {MAX_COMMAND_BYTES} fit one command; nothing was sent",
+            worded(
+                "the message {tag} has {size} bytes, but the limit is {limit}; nothing was sent",
+                tag=tag,
+                size=len(payload),
+                limit=MAX_COMMAND_BYTES,
+            ),
             option="command",
         )
     return payload
@@ -118,7 +124,12 @@ def check_answer(data: bytes) -> bytes:
     """
     if len(data) > MAX_ANSWER_BYTES:
         raise errors.TooLarge(
-            f"the answer would have {len(data)} bytes: the limit is {MAX_ANSWER_BYTES}; nothing changed: ask for less at once"
+            worded(
+                "the answer would have {size} bytes, but the limit is {limit}; nothing changed. Request less "
+                "data at once",
+                size=len(data),
+                limit=MAX_ANSWER_BYTES,
+            )
         )
     return data
 

@@ -2,7 +2,7 @@
 
 A dataclass is stored as an array of its fields, without trailing fields that have their default value. A message is
 stored as a map, without any field that has its default value. Adding a field with a default therefore does not change
-the bytes of existing values, and older releases can still read them (docs/internals/releases.md).
+the bytes of existing values, and older versions can still read them (docs/internals/releases.md).
 
 This code runs for every row and message. It handles simple types such as int and str inline, because a function call
 for each field would take longer than the rest of the work.
@@ -42,9 +42,9 @@ _COMPARED_DIRECTLY: Final = (type(None), bool, int, str, bytes)
 def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
     """Return the field's encoded default value, or ``REQUIRED`` if it has no default that can be encoded.
 
-    Unless ``level`` is passed, this uses the encoding rules of tauraft 0.3.0 (cluster level 2). If that version could
-    not encode a default, it never omitted the field. The field must still be written, so that the stored bytes do not
-    change.
+    Unless ``level`` is passed, this uses the encoding rules of tauraft 0.3.0 (cluster level 2). That version always
+    wrote a field whose default it could not encode. Later versions must write such a field too, so that the stored
+    bytes do not change.
     """
     if not field.has_default:
         return REQUIRED
@@ -55,7 +55,9 @@ def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
         with at_level(3 if field.schema.traits & SINCE_LEVEL_3 else level):
             return codec.pack(default)
     except TypeError as error:
-        if field.schema.traits & SINCE_LEVEL_3:  # For older types, such a default has always meant "must be given".
+        # Only types that are new in level 3 are refused. For older types, a default of the wrong type has always meant
+        # that the field is required.
+        if field.schema.traits & SINCE_LEVEL_3:
             raise TypeError(f"the default of the field {field.name!r} does not have its type: {error}") from error
         return REQUIRED
 
@@ -117,7 +119,8 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
     name = schema.cls.__name__
     defaults = list(map(packed_default, schema.fields, codecs))
     kind, read, create = schema.cls, _reader(schema), _creator(schema, restores=False)
-    # The required fields are stored first. Most others are the very object that is their default, and need no check.
+    # Required fields are stored first. An optional field usually holds its declared default object, so an identity test
+    # is enough to skip it.
     declared = [
         REQUIRED if default is REQUIRED or field.declared.default is MISSING else field.declared.default
         for field, default in zip(schema.fields, defaults, strict=True)
@@ -263,7 +266,7 @@ def _creator(schema: Record, restores: bool) -> Callable[..., Any]:
     return create_and_restore
 
 
-@lru_cache(maxsize=4_096)  # so that the many fields of one type share a set
+@lru_cache(maxsize=4_096)  # cached, so that all fields of one type share the same set
 def unconverted_classes(schema: Schema) -> frozenset[type]:
     """Return the Python types, such as int, that a field of this schema stores without any conversion."""
     members = schema.parts if isinstance(schema, Union) and schema.tags is None else (schema,)
@@ -287,8 +290,8 @@ def _comparer(default: Any) -> Function | None:
 def _default_maker(field: Field, codec: ValueCodec, packed: Any) -> tuple[Callable[[], Any] | None, Any]:
     """Return how to fill in a field that the encoded data omits, as a pair (factory, value).
 
-    If one default object can be shared by all instances, it is the value and the factory is None. Otherwise the factory
-    creates a new default each time. The value is ``REQUIRED`` if the field has no default.
+    If all instances can share one default object, the pair is (None, that object). Otherwise the factory creates a new
+    default each time. The value is ``REQUIRED`` if the field has no default.
     """
     if packed is REQUIRED:
         return (field.make_default, None) if field.has_default else (None, REQUIRED)
@@ -299,9 +302,10 @@ def _default_maker(field: Field, codec: ValueCodec, packed: Any) -> tuple[Callab
 
 
 def _as_before_level_3(codecs: Sequence[ValueCodec], defaults: Sequence[Any], unpack: Function) -> Function:
-    """Wrap the decoder ``unpack`` so that it reproduces a bug of release 0.3.0 while the cluster is below level 3.
+    """Wrap the decoder ``unpack`` so that it reproduces a bug of tauraft 0.3.0 while the cluster is below level 3.
 
-    That release failed to decode some enum defaults, such as ``Colour | None = RED``. All members must fail alike.
+    That version failed to decode some enum defaults, such as ``Colour | None = RED``. During a rolling upgrade, old and
+    new members must fail in the same way.
     """
     try:
         for codec, default in zip(codecs, defaults, strict=True):

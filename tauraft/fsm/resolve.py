@@ -43,7 +43,9 @@ from tauraft.fsm.unions import stored_value, union_of
 
 T = TypeVar("T")
 
-_MAX_NESTING: Final = 50  # of dataclasses and aliases; a generic class can contain ever larger forms of itself
+# The limit on how deeply dataclasses and aliases may nest. Without it, a generic class that contains ever larger forms
+# of itself would be resolved forever.
+_MAX_NESTING: Final = 50
 _PRIMITIVES: Final = (type(None), bool, int, float, str, bytes)
 _KNOWN: Final[dict[Any, Schema]] = {
     None: NONE,
@@ -60,7 +62,7 @@ _KNOWN: Final[dict[Any, Schema]] = {
     timedelta: Scalar("timedelta", timedelta, SINCE_LEVEL_3),
 }
 _REGISTERED: Final[dict[Any, Custom]] = {}
-# The dataclasses and aliases that are being resolved. Each one is a part of the one before it.
+# The dataclasses and aliases that are being resolved, outermost first.
 _ENCLOSING: Final[ContextVar[tuple[Any, ...]]] = ContextVar("tauraft_enclosing_types", default=())
 
 
@@ -74,12 +76,13 @@ def register_type(
 
     ``name`` is the type's permanent name in the cluster, such as ``"acme.Address"``. ``stored_as`` is the annotation of
     the stored form, which also determines the SQL type. ``encode`` converts an instance to that form and ``decode``
-    converts it back. Both must be deterministic. A value that does not come back equal is refused with ``TypeError``.
+    converts it back. Both must be deterministic. A value is refused with ``TypeError`` unless ``decode(encode(value))``
+    equals it.
     """
     if not isinstance(cls, type):
         raise TypeError(f"register_type expects a class, got {cls!r}")
     if type(name) is not str or "." not in name:
-        raise TypeError(f"name must be the owner and the type joined by a dot, like 'acme.Address'; got {name!r}")
+        raise TypeError(f"name must have the form 'owner.Type', like 'acme.Address'; got {name!r}")
     if not callable(encode) or not callable(decode):
         raise TypeError(f"encode and decode must be functions, got {encode!r} and {decode!r}")
     if cls in _REGISTERED:
@@ -130,7 +133,8 @@ def _resolve(hint: Any) -> Schema:
             return _enumeration(kind)
         if dataclasses.is_dataclass(kind):
             return _within(hint, kind.__name__, lambda: _record(kind, arguments))
-        # These two are recognised by name, so that a process that does not use them does not import them.
+        # Decimal and UUID are recognised by name, so that a process that does not use them need not import their
+        # modules.
         if (kind.__module__, kind.__name__) == ("decimal", "Decimal"):
             return Scalar("Decimal", kind, SINCE_LEVEL_3)
         if (kind.__module__, kind.__name__) == ("uuid", "UUID"):
@@ -158,7 +162,7 @@ def _container(hint: Any, origin: Any, arguments: tuple[Any, ...]) -> Schema:
 
 def _why_unsupported(hint: Any, kind: Any) -> str:
     if isinstance(hint, TypeVar):
-        return f"{hint} is an open type parameter; give the generic class its type, as in Box[int]"
+        return f"{hint} is a type parameter without a value; give the generic class a concrete type, as in Box[int]"
     if isinstance(hint, (str, typing.ForwardRef)):
         return f"the quoted annotation {hint!r} cannot be resolved here; define the type first and remove the quotes"
     name = hint.__name__ if isinstance(hint, type) else repr(hint)
@@ -220,7 +224,11 @@ def _literal(values: tuple[Any, ...]) -> OneOf:
             raise TypeError(f"Literal[{value!r}] cannot be stored; use None, bool, int, str, bytes or an enum member")
     stored = {(type(value), value) for value in map(stored_value, values)}
     if len(stored) < len(values):
-        return OneOf(values, f"two values of Literal{list(values)} are stored alike; give them different values")
+        return OneOf(
+            values,
+            f"two values of Literal{list(values)} have the same stored form, so they cannot be told apart; change one "
+            "of them",
+        )
     return OneOf(values, _too_large(map(stored_value, values)))
 
 
@@ -243,7 +251,8 @@ def _within(hint: Any, name: str, resolve: Callable[[], Schema]) -> Schema:
     enclosing = _ENCLOSING.get()
     if hint in enclosing or len(enclosing) > _MAX_NESTING:
         raise TypeError(
-            f"{name} contains itself, so its size has no limit; store each part as a row that holds its parent's key"
+            f"{name} is recursive, so its size has no limit; store each nested part as a separate row that refers to "
+            "its parent's key"
         )
     token = _ENCLOSING.set((*enclosing, hint))
     try:
@@ -261,7 +270,10 @@ def _part(hint: Any, where: str) -> Schema:
 
 def _record(kind: Any, arguments: tuple[Any, ...]) -> Record:
     if not kind.__dataclass_params__.frozen:
-        raise TypeError(f"{kind.__name__} can change after it was stored; declare it with @dataclass(frozen=True)")
+        raise TypeError(
+            f"{kind.__name__} is mutable, so it could change after it is stored; declare it with "
+            "@dataclass(frozen=True)"
+        )
     declared = dataclasses.fields(kind)
     if not set(parameters_of(kind.__init__)[1:]) <= {field.name for field in declared}:
         raise TypeError(
@@ -300,7 +312,7 @@ def _field(kind: type, field: dataclasses.Field[Any], bindings: Mapping[Any, Any
 def _is_constant(factory: Any) -> bool:
     """Return whether a ``default_factory`` is known to return the same value in every process.
 
-    Only a few types qualify. An arbitrary function does not, because it might read a clock, for example.
+    Only a few types qualify. An arbitrary function does not qualify, because it might read a clock, for example.
     """
     return (
         factory is dataclasses.MISSING

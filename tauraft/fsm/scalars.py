@@ -21,6 +21,7 @@ from typing import Any, Final, TypeAlias
 from tauraft.fsm.dates import date, datetime
 from tauraft.fsm.packing import INT_MAX, INT_MIN, CodecError
 from tauraft.fsm.schema import Scalar
+from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_DEPTH
 
 Function: TypeAlias = Callable[[Any], Any]
@@ -109,7 +110,7 @@ def _unpack_datetime(value: Any) -> datetime:
     try:
         return _EPOCH + timedelta(microseconds=_unpack_int(value))
     except OverflowError as error:
-        raise CodecError("a moment outside the calendar") from error
+        raise CodecError(worded("expected a datetime in the years 1 to 9999")) from error
 
 
 def _pack_date(value: Any) -> int:
@@ -159,7 +160,8 @@ def _decimal(kind: Any) -> tuple[Function, Function]:
             raise wrong_type("Decimal", value)
         if not value.is_finite():
             raise TypeError(f"expected a finite Decimal, got {value}")
-        return str(value).upper()  # The thread's decimal context decides between "e" and "E".
+        # Use upper case, because otherwise the thread's decimal context would decide between "e" and "E".
+        return str(value).upper()
 
     def unpack(value: Any) -> Any:
         try:
@@ -203,7 +205,7 @@ _SCALARS: Final[dict[str, tuple[Function, Function]]] = {
 
 def pack_any(value: Any, depth: int = MAX_DEPTH) -> Any:
     if not depth:
-        raise TypeError(f"a plain value has at most {MAX_DEPTH} levels")
+        raise TypeError(worded("a value of type Any must not be nested more than {limit} levels deep", limit=MAX_DEPTH))
     if value is None or type(value) in (bool, float, str, bytes):
         return value
     if type(value) is int:
@@ -217,7 +219,9 @@ def pack_any(value: Any, depth: int = MAX_DEPTH) -> Any:
 
 def unpack_any(value: Any, depth: int = MAX_DEPTH) -> Any:
     if not depth:
-        raise CodecError(f"a plain value has at most {MAX_DEPTH} levels")
+        raise CodecError(
+            worded("a value of type Any must not be nested more than {limit} levels deep", limit=MAX_DEPTH)
+        )
     if type(value) is dict:
         return {name: unpack_any(item, depth - 1) for name, item in value.items()}
     return tuple([unpack_any(item, depth - 1) for item in value]) if type(value) is list else value

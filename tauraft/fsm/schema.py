@@ -23,16 +23,18 @@ HAS_MAPPING: Final = 2
 HAS_ENUM: Final = 4
 HAS_CUSTOM: Final = 8
 RUNS_CODE: Final = 16  # Decoding runs code of the plugin: a ``__post_init__``, or the ``decode`` of a registered type.
-MAY_ALTER: Final = 32  # That code could change the value. The checks of a ``Checked`` message cannot.
-SINCE_LEVEL_3: Final = 64  # Releases before level 3 refused the type, so they cannot have stored it.
+# The plugin code that runs during decoding could change the value. The checks of a ``Checked`` message do not count.
+MAY_ALTER: Final = 32
+# The type is new in cluster level 3. Older tauraft versions refused it, so they have never stored it.
+SINCE_LEVEL_3: Final = 64
 FLAWED: Final = 128  # See ``Schema.flaw``.
 
 
 class Schema:
     """The base class of the nodes of a schema tree. ``parts`` holds the child nodes.
 
-    ``flaw`` is normally empty. For an unsafe type that earlier releases accepted, it explains how values can be lost or
-    misread (``tauraft.fsm.flaws``).
+    ``flaw`` is normally empty. For an unsafe type that earlier tauraft versions accepted, it explains how values can be
+    lost or misread (``tauraft.fsm.flaws``).
     """
 
     __slots__ = ("flaw", "parts", "traits")
@@ -134,7 +136,7 @@ class Union(Schema):
 
     @property
     def optional(self) -> Schema | None:
-        """``X`` if this union is ``X | None``, and None for any other union."""
+        """The schema of ``X`` if this union is ``X | None``. For any other union, this property is None."""
         others = [member for member in self.parts if member is not NONE]
         return others[0] if len(others) == 1 else None
 
@@ -164,7 +166,10 @@ class Record(Schema):
 
 
 class Custom(Schema):
-    """A class given to ``register_type``. ``encode`` converts a value to the type ``stored``, and ``decode`` back."""
+    """The schema of a class that was passed to ``register_type``.
+
+    ``encode`` converts a value to the type ``stored``, and ``decode`` converts it back.
+    """
 
     __slots__ = ("cls", "decode", "encode", "name", "stored")
 

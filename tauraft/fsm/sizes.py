@@ -1,4 +1,4 @@
-"""Defines how many bytes a row counts towards the cluster's storage quota (docs/internals/quota.md).
+"""Defines how many bytes a row counts towards the cluster's memory quota (docs/internals/quota.md).
 
 The size estimates the row's memory, but depends only on its encoded bytes. It is therefore the same on every member and
 in every Python version, whether or not the row is decoded or its plugin is installed. These sizes decide which commands
@@ -16,11 +16,12 @@ import msgpack
 
 from tauraft.fsm.schema import Enumeration, FixedTuple, OneOf, Record, Scalar, Schema, Union
 
-ROW_BYTES: Final = 256  # a row's place in its table, and the Python objects of a simple key and row
-FREE_VALUES: Final = 8  # ``ROW_BYTES`` covers this many fields and items in the key, and as many in the row
-VALUE_BYTES: Final = 48  # each further field or item, which is a Python object and a pointer to it
+ROW_BYTES: Final = 256  # the base size of a row: its entry in the table, and the Python objects of a simple key and row
+# ``ROW_BYTES`` includes up to this many fields and items in the key, and the same number in the row.
+FREE_VALUES: Final = 8
+VALUE_BYTES: Final = 48  # the size of each further field or item: a Python object and a pointer to it
 
-_SHORT_ARRAY: Final = 0x90  # msgpack begins an array of up to 15 items with this byte plus their number
+_SHORT_ARRAY: Final = 0x90  # the first byte of a msgpack array of up to 15 items is this value plus the item count
 _PLAIN: Final = (type(None), bool, int, float, str, bytes)
 
 
@@ -43,7 +44,8 @@ def extra_size(schema: Schema, encoded: Sequence[bytes]) -> int:
     """Return the bytes that these keys or rows add to the quota for their fields beyond the first ``FREE_VALUES``."""
     most = _most_values(schema)
     if isinstance(schema, Record) and (fields := max(encoded)[0] - _SHORT_ARRAY) <= FREE_VALUES:
-        # A dataclass is stored without its trailing defaults, and its first byte says how many fields are left.
+        # A dataclass is stored without its trailing default fields, and the first byte gives the number of stored
+        # fields. That gives a tighter bound than the schema does.
         most = fields + sum(map(_most_values, schema.parts[:fields]))
     return 0 if most <= FREE_VALUES else VALUE_BYTES * sum(map(_extra_values, encoded))
 
@@ -55,7 +57,7 @@ def is_flat(schema: Schema) -> bool:
 
 def _extra_values(data: bytes) -> int:
     if len(data) <= FREE_VALUES:
-        return 0  # each value has at least one byte
+        return 0  # each value takes at least one byte, so data this short has no extra values
     arrays: list[Any] = []
     maps: list[Any] = []
     msgpack.unpackb(data, list_hook=arrays.append, object_pairs_hook=maps.append, strict_map_key=False)

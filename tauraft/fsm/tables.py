@@ -11,9 +11,9 @@ A plugin sees a ``Table`` as a mapping. The engine uses ``TableSet``, which hold
 - The *size* of each table (``tauraft.fsm.sizes``). It is updated together with the digest, from the same bytes.
 
 Keys and rows are validated on write, and stored in the form that decoding their bytes would produce. A handler
-therefore sees the same types on a replica that loaded them from a snapshot (SAFETY 39). They are immutable, so nothing
-changes without the engine noticing. Their size is limited, so every row fits into a snapshot and into a message to
-watchers (SAFETY 38).
+therefore sees the same types on a replica that loaded them from a snapshot (SAFETY 39). Keys and rows are immutable, so
+nothing changes without the engine noticing. Their size is limited, so every row fits into a snapshot and into a message
+to watchers (SAFETY 38).
 
 Nothing here is thread-safe. Use it only on the engine's event loop.
 """
@@ -38,6 +38,7 @@ from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import MAY_ALTER
 from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, extra_size, is_flat, row_size, rows_size
 from tauraft.fsm.uncollected import untrack, untracker
+from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tauraft.records import dataclass
 
@@ -48,13 +49,14 @@ D = TypeVar("D")
 DIGEST_BITS: Final = 128
 # ``TableSet.on_progress`` is called after this many rows are written or hashed, which takes about 10 ms.
 PROGRESS_ROWS: Final = 1_000
-BYTES_LIKE_A_ROW: Final = 4_096  # hashing this much of a large row counts as one more row
+BYTES_LIKE_A_ROW: Final = 4_096  # for reporting progress, each this many bytes of a large row count as one more row
 FEW_CHANGES: Final = 8
-MANY_ROWS: Final = 32  # from this many on, rows are checked and encoded faster together than one by one
+MANY_ROWS: Final = 32  # with at least this many rows, checking and encoding them together is faster than one by one
 MODULUS = 1 << DIGEST_BITS
 _HASHER: Final = blake2b(digest_size=DIGEST_BITS // 8)  # copying a hasher is faster than creating one
 
-_replace: Final = dict.__setitem__  # only for a key that is already in the SortedDict, so the order is unchanged
+# Bypasses sorting, so use it only for a key that is already in the SortedDict.
+_replace: Final = dict.__setitem__
 
 
 class Absent:
@@ -124,7 +126,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         self._set: TableSet | None = None
         self.shape = 0  # changes whenever a key is added or removed
         self._is_torn = False  # true if a RecursionError interrupted a change
-        # For TableSet: the digest and size without the latest changes, and the old rows of the keys changed since.
+        # ``TableSet`` maintains these. ``digest`` and ``size_bytes`` do not include the latest changes. ``stale`` has
+        # the old row of each key that has changed since they were updated.
         self.digest = self.size_bytes = 0
         self.stale: dict[Any, Any] = {}
 
@@ -141,7 +144,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     def get(self, key: K, /, default: Any = None) -> Any:
         return self.rows.get(key, default)
 
-    if not TYPE_CHECKING:  # Faster than ``MutableMapping.pop``, which raises and catches KeyError for a missing key.
+    # An override for speed: ``MutableMapping.pop`` raises and catches KeyError for a missing key.
+    if not TYPE_CHECKING:
 
         def pop(self, key, default=ABSENT):
             if default is not ABSENT and key not in self.rows:
@@ -220,7 +224,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         if max(key_sizes) > MAX_KEY_BYTES or max(row_sizes) > MAX_ROW_BYTES:
             return False
         for row in filter(is_tracked, rows):
-            untrack(row)  # the collector itself untracks the tuples in a plain row
+            untrack(row)  # the garbage collector untracks the tuples inside a plain row by itself
         tables.journal += chain.from_iterable(zip(repeat(self), keys, repeat(ABSENT)))
         for view in tables.views:
             for key in keys:
@@ -233,7 +237,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         except RecursionError:
             self._is_torn = True
             raise
-        with suppress(RecursionError):  # as in ``_record``
+        with suppress(RecursionError):  # see ``_record`` for why this is suppressed
             tables.count_progress(len(keys))
         return True
 
@@ -283,20 +287,33 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         for key in keys:
             yield key
             if self.shape != shape:
-                raise RuntimeError(f"table {self.name} was changed while it was iterated: take list(...) of it first")
+                raise RuntimeError(
+                    worded(
+                        "table {name} was changed during iteration; iterate over a copy made with list(...) instead",
+                        name=self.name,
+                    )
+                )
 
     def _record(self, key: Any, old: Any) -> TableSet:
         tables = self._set
         if tables is None or not tables.marks:
             raise RuntimeError(f"table {self.name} can only be changed by a command")
         if tables.writer != self.owner:
-            raise RuntimeError(f"{tables.writer} may read {self.owner}, not change it")
+            raise RuntimeError(
+                worded(
+                    "the state machine {writer} may read the tables of {owner}, but must not change them",
+                    writer=tables.writer,
+                    owner=self.owner,
+                )
+            )
         tables.journal += (self, key, old)
         for view in tables.views:
             view.preserve(self, key, old)
         tables.rows_until_progress -= 1
         if tables.rows_until_progress <= 0:
-            with suppress(RecursionError):  # replicas get here at different rows, so it must not affect the handler
+            # Replicas report progress at different rows, so an error here must not reach the handler, or they would
+            # diverge.
+            with suppress(RecursionError):
                 tables.report_progress()
         return tables
 
@@ -306,7 +323,9 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
     def _remove(self, key: Any) -> None:
         if key is None:
-            self.rows.clear()  # a single-row table; searching the sorted keys for None would fail to compare it
+            # Only a single-row table has the key None. ``del`` would search the sorted keys, and None cannot be
+            # compared.
+            self.rows.clear()
         else:
             del self.rows[key]
 
@@ -343,7 +362,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         return self.adopt(SortedDict(), 0, 0)
 
     def fold(self, max_rows: int, committed: Mapping[Any, Any] | None = None) -> int:
-        """Update the table's checksum and size for up to ``max_rows`` changed rows, and return how many were processed.
+        """Update the table's digest and size for up to ``max_rows`` changed rows, and return how many were processed.
 
         For each key that an open transaction has changed, ``committed`` has the row from before that transaction.
         """
@@ -400,16 +419,16 @@ class TableSet:
 
     def __init__(self) -> None:
         self._tables: dict[str, Table[Any, Any]] = {}
-        self.journal: list[Any] = []  # table, key, old row; table, key, old row; ...
+        self.journal: list[Any] = []  # a flat list with three items for each change: table, key, old row
         self.marks: list[int] = []  # for each open scope, the journal position at which its changes begin
         self.views: list[_Observer] = []
         self._unfolded: dict[str, Table[Any, Any]] = {}  # tables with rows that their digest does not include yet
         self.writer = ""
-        # Called now and then during long work, even within a handler. It must not raise, or touch the tables.
+        # Called periodically during long work, even within a handler. It must not raise or access the tables.
         self.on_progress: Callable[[], object] = lambda: None
         self.rows_until_progress = PROGRESS_ROWS
-        # This is never below ``size_bytes()``, even with the changes of open scopes. Each write raises it, and the
-        # quota lowers it again when it has to know the exact size (``tauraft.machine.quota``).
+        # An upper bound on ``size_bytes()`` that includes the changes of open scopes. Each write increases it. The
+        # quota check resets it whenever it has to compute the exact size (``tauraft.machine.quota``).
         self.size_bound = 0
 
     @property
@@ -427,7 +446,7 @@ class TableSet:
 
     def add(self, table: Table[Any, Any]) -> None:
         if table.name in self._tables:
-            raise ValueError(f"there is a table {table.name} already")
+            raise ValueError(f"a table named {table.name} already exists")
         table._set = self
         self._tables[table.name] = table
 
@@ -522,7 +541,7 @@ class TableSet:
         return sum([table.size_bytes for table in self._tables.values()])
 
     def size_unless_below(self, threshold_bytes: int) -> int:
-        """Return a cheap upper bound of the state's size if that is below ``threshold_bytes``, or else the exact size.
+        """Return a cheap upper bound on the state's size, or the exact size if that bound reaches ``threshold_bytes``.
 
         The exact size is expensive, because every changed row must be encoded and hashed now, even if it is about to
         change again.
@@ -615,7 +634,8 @@ def _first_changes(journal: Sequence[Any]) -> Iterable[Sequence[Any]]:
     """Return (table, key, original row) for each key in the journal, in the order of each key's first change."""
     parts = iter(journal)
     if len(journal) <= 3 * FEW_CHANGES and 3 * len(set(map(id, journal[::3]))) == len(journal):
-        return zip(parts, parts, parts, strict=True)  # no table has changed twice, as is usual for a small command
+        # Each change is to a different table, as is usual for a small command, so no key occurs twice.
+        return zip(parts, parts, parts, strict=True)
     seen: defaultdict[str, set[Any]] = defaultdict(set)
     found = []
     for table, key, old in zip(parts, parts, parts, strict=True):
@@ -697,7 +717,8 @@ class FrozenView:
                 for key in keys:
                     if key in kept:
                         row = kept[key]
-                        _replace(kept, key, ABSENT)  # the caller's batch may now be all that keeps the row alive
+                        # Drop the saved row, so that it is freed as soon as the caller has finished with the batch.
+                        _replace(kept, key, ABSENT)
                     else:
                         row = now[key]
                     if row is not ABSENT:
@@ -710,7 +731,8 @@ class FrozenView:
     def _next_keys(now: Any, kept: Any, last: Any, count: int) -> list[Any]:
         """Return up to ``count`` keys after ``last``, including keys that were deleted since the view was created."""
         if last is None:
-            return []  # a single-row table has the key None, which irange would read as "from the start"
+            # None is the only key of a single-row table, so no keys follow. irange would read None as "from the start".
+            return []
         after = () if last is ABSENT else (last, None, (False, True))
         keys = list(islice(now.irange(*after), count))
         if not kept:

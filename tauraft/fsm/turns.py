@@ -61,15 +61,15 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
     session and fencing.
     """
 
-    # Only for type checkers. Real declarations would put these tables before the state machine's own ones, and the
-    # order of tables is part of its digest.
+    # These declarations are only for type checkers. At run time they would put these tables before the state machine's
+    # own tables, and the order of tables is part of the state machine's digest.
     if TYPE_CHECKING:
         holds: Table[tuple[str, int], H]  # (name, token)
         waiters: Table[tuple[str, int], A]  # (name, revision)
         tokens: Table[int, str]
         by_session: Table[tuple[int, int], str]  # (session, token) -> name
 
-    # ---- what each state machine decides ----
+    # ---- methods that each state machine implements ----
 
     not_free: ClassVar[str] = "it is not free"
 
@@ -87,7 +87,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
     def _has_advanced(self, name: str, context: Context) -> None:
         """React to a change of the queue. This is called after all possible grants were made."""
 
-    # ---- what is the same for all ----
+    # ---- shared logic ----
 
     def is_held(self, token: int) -> bool:
         """Return whether the grant with this fencing token is still held."""
@@ -110,7 +110,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         return asked.ticket
 
     def _withdraw(self, name: str, ticket: Ticket[Grant], context: Context) -> None:
-        """Cancel a waiting request. If it was granted before its caller learned of that, release the grant."""
+        """Cancel a waiting request. If it was granted but its caller never got the answer, release the grant."""
         asked = self.waiters.get((name, ticket.revision))
         if asked is not None and asked.ticket == ticket:
             del self.waiters[name, ticket.revision]

@@ -49,6 +49,7 @@ def untrack_row(row: Any) -> None:
     untrack(row)
     for part in filter(is_tracked, get_referents(row)):
         kind = type(part)
-        # An object also refers to its class. Skip classes, because a failing hasattr() on one costs an exception.
+        # The referents of an object include its class. Skip classes, because hasattr() on a class raises an exception
+        # internally when it fails, which is slow.
         if kind is tuple or (kind is not type and hasattr(kind, "__dataclass_fields__")):
             untrack_row(part)

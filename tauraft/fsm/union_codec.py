@@ -71,8 +71,10 @@ def _packer(schema: Union, packers: Sequence[Function], *, has_history: bool) ->
     }
     scalars = {one.cls for one in schema.parts if isinstance(one, Scalar)}
     if float in scalars and int not in scalars and not schema.traits & SINCE_LEVEL_3:
-        by_class[int] = by_class[float]  # also an int that a Literal of the union names, as in earlier releases
-    known = tuple(by_class)  # Earlier releases knew a member only by these classes and their subclasses.
+        # Pack ints as floats, even an int that a Literal in this union lists, because earlier tauraft versions did so.
+        by_class[int] = by_class[float]
+    # Earlier tauraft versions recognised an alternative only by these classes and their subclasses.
+    known = tuple(by_class)
 
     def pack(value: Any) -> Any:
         packer = by_class.get(type(value))
@@ -86,7 +88,8 @@ def _packer(schema: Union, packers: Sequence[Function], *, has_history: bool) ->
 
 
 def _unpacker_by_form(schema: Union, members: Sequence[ValueCodec]) -> Function:
-    # If two members of an ambiguous union have a form, the one that earlier releases chose keeps it.
+    # If two alternatives of an ambiguous union have the same stored form, decode it as the alternative that earlier
+    # tauraft versions chose.
     by_form = {form: member.unpack for member in members for form in stored_forms(member.schema)}
     if schema.traits & SINCE_LEVEL_3:
         by_form |= {

@@ -22,7 +22,7 @@ from tauraft.fsm.schema import (
     Untyped,
 )
 
-# The name of the msgpack type of each scalar that is converted when it is stored.
+# For each scalar type that is converted for storage, the name of the msgpack type that it becomes.
 STORED_AS: Final = {
     "datetime": "int",
     "date": "int",
@@ -53,7 +53,8 @@ def union_of(given: Sequence[Schema], text: str) -> Schema:
         if not _overlap(map(own_classes, members)):
             return Union(members, None, text, "", traits)
     elif not is_new:
-        # Tags would change the bytes that a released cluster has stored for this type.
+        # Tags would resolve the ambiguity, but they would change the bytes that existing clusters have stored for this
+        # type.
         ambiguity = (
             f"the union {text} is ambiguous, because an enum member is stored as its value and would be read back as "
             "the other type; wrap one of the types in a frozen dataclass"

@@ -21,8 +21,8 @@ class ValueCodec:
     None if such a value needs no conversion.
 
     ``is_exact`` is true if packing and unpacking always returns an equal value with the same types. That is not the
-    case where an int is accepted as a float, or a list as a tuple. For a dataclass that is inexact only because lists
-    are accepted as tuples, ``tuple_fields`` names the fields concerned.
+    case where an int is accepted as a float, or a list as a tuple. If a dataclass is inexact only because its tuple
+    fields accept lists, ``tuple_fields`` names those fields.
     """
 
     schema: Schema

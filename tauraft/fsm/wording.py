@@ -13,7 +13,7 @@ from tauraft.fsm.legacy import BELOW_LEVEL_3
 
 
 def worded(template: str, /, **values: object) -> str:
-    """Format an error message. While the cluster is below level 3, use the wording of release 0.3.0 instead."""
+    """Format an error message. While the cluster is below level 3, use the wording of tauraft 0.3.0 instead."""
     if BELOW_LEVEL_3.get():
         from tauraft.fsm.earlier_wording import EARLIER
 

@@ -4,13 +4,13 @@
 The bundled primitives are built from these, and a plugin's handle can be too. ``tauraft.fsm.holds`` has the matching
 helpers for the state machine.
 
-- ``acquire_hold`` waits for a grant. If a cancellation, Ctrl-C or an error ends it early, nothing stays held.
+- ``acquire_hold`` waits for a grant. If a cancellation, Ctrl-C or an error ends the wait early, nothing stays held.
 - ``Hold`` is what the caller gets. It keeps a local deadline (``tauraft.handle.Tenure``), so that this process
   treats the hold as lost before the cluster grants it to anybody else (SAFETY 2). A lost hold is not released, because
   the state machine may treat a loss differently from a release, as locks do with ``lock_delay``.
 - ``Acquirable`` is the base class of a handle with ``acquire``, ``try_acquire`` and ``with``.
-  ``HoldBlock`` provides only the block. Both also decorate functions, and ``HoldDecorator`` does so with a
-  name that is computed for each call.
+  ``HoldBlock`` provides only ``with``. Both can also decorate functions. ``HoldDecorator`` is a
+  decorator that computes the resource's name for each call.
 
 A handle that is built from these helpers behaves as follows:
 
@@ -35,8 +35,8 @@ The bundled locks and semaphores show how to add these features:
 Leaving a block does not wait for the cluster. The engine sends the release until it is accepted, ahead of anything else
 that this process submits (docs/internals/commands.md). ``release()`` does wait.
 
-Members whose names begin with an underscore are hidden from the users of a handle. If a class's docstring lists such a
-member, subclasses can rely on it.
+Attributes and methods whose names begin with an underscore are not meant for the users of a handle. Subclasses can rely
+on those that the class's docstring lists.
 
 ``tauraft.holds.blocking`` is the sync version, generated from ``tauraft.holds``. When ``tauraft twin`` generates a sync
 handle, it rewrites the handle's imports to use the sync version. For this to work, import each helper by its name with
@@ -88,7 +88,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 REMIND_AFTER_S: Final = 5.0  # a wait that lasts this long is logged
 # A handle that polls may let a call exceed its timeout by this much, so that a leader election does not fail the call.
 ELECTION_S: Final = 3.0
-# If the grant took more than this fraction of the ttl to arrive, too little is left, and the hold is renewed at once.
+# If the grant took more than this fraction of the ttl to arrive, renew the hold at once. Otherwise too little of its
+# ttl might be left.
 CONFIRM_AFTER: Final = 0.05
 
 _attempts: Final = count(1)
@@ -115,22 +116,22 @@ def acquire_hold(
     ttl: float | timedelta | None = None,
     renewals: Callable[[Grant], list[Command[None]]] | None = None,
 ) -> H:
-    """Submit ``command``, wait for its grant, and return the hold that ``build`` makes of it.
+    """Submit ``command``, wait for its grant, and return the hold that ``build`` creates from the grant.
 
     If this function raises, the caller holds nothing. If the session is lost during the wait, the command is submitted
     again in the next session, at the end of the queue.
 
     - ``command`` is answered with a ``Grant``, at once or after a wait. Its state machine needs a ``@withdraws``
-      handler. If it refuses with ``WouldWait``, this raises ``WaitTimeout``.
+      handler. If the command is refused with ``WouldWait``, this function raises ``WaitTimeout``.
     - ``give_back`` releases whatever ``command`` was granted, by its attempt number. It must do nothing if nothing was
       granted.
     - ``build(grant, started)`` makes the hold. Pass ``started`` on to ``holder.tenure``.
     - ``wait_timeout`` is in seconds. None waits forever.
     - ``what`` names the resource in errors and in the log, such as ``"lock 'reports'"``.
-    - ``ask(session)`` makes a query for this attempt's place in the queue. If it is passed, a long wait logs who is
-      ahead.
+    - ``ask(session)`` returns a query for this attempt's position in the queue. If you pass ``ask``, a long wait logs
+      who is ahead of the caller.
     - ``ttl`` is the hold's time to live, if it has one. If the grant arrives late, this process cannot tell when the
-      ttl started. It then renews the hold first, with the commands that ``renewals(grant)`` returns.
+      ttl started. The hold is then renewed before it is returned, with the commands that ``renewals(grant)`` returns.
     """
     wait_timeout = None if wait_timeout is None else as_seconds(wait_timeout)
     ttl = None if ttl is None else as_seconds(ttl)
@@ -205,7 +206,7 @@ def wait_for(
     undo: Command[Any] | None = None,
     build: Callable[[Any], Any] = lambda answer: answer,
 ) -> Any:
-    """Submit a command that may wait, and return what ``build`` makes of its answer.
+    """Submit a command that may wait, and return its answer, converted by ``build``.
 
     Use this where the answer is not a ``Grant``, or where the loss of the session should raise ``SessionLost`` instead
     of being retried. If this function raises, the command is withdrawn. If the command may have been granted something
@@ -230,7 +231,7 @@ def wait_for(
 
 def _name_owner(error: errors.Refused) -> None:
     if isinstance(error, errors.BrokenBarrier) and isinstance(error.who, dict):
-        error.who = Owner(**error.who)  # errors arrive with plain values
+        error.who = Owner(**error.who)  # the fields of an error are decoded as plain dicts
 
 
 def reminder_of(what: str, ask: Callable[[int], Query[QueuePosition | None]]) -> Reminder:
@@ -261,10 +262,10 @@ def position_in_words(position: QueuePosition) -> str:
 class Hold:
     """Something that this process holds, such as a lock. Pass its fencing ``token`` to the resource that it protects.
 
-    A handle makes one in the ``build`` function of ``acquire_hold``. ``what`` and ``name`` describe it in errors, as in
-    "lock 'reports'". ``release`` is the command that releases it, and must be refused with ``NotHolder`` if the token
-    is no longer valid. ``holds`` is the query that ``verify`` sends. ``ended(hold)`` is called when the hold is over,
-    possibly more than once.
+    A handle creates the hold in the ``build`` function that it passes to ``acquire_hold``. The arguments ``what`` and
+    ``name`` describe the hold in errors, as in "lock 'reports'". ``release`` is the command that releases the hold. The
+    state machine must refuse that command with ``NotHolder`` if the token is no longer valid. ``holds`` is the query
+    that ``verify`` sends. ``ended(hold)`` is called when the hold is over, possibly more than once.
 
     ``with hold:`` releases the hold on exit. Entering the block raises ``LockLost`` if the hold is already over.
 
@@ -341,7 +342,10 @@ class Hold:
         return True
 
     def release(self) -> None:
-        """Release the hold, or one level of a reentrant hold. Raise ``NotHolder`` if it is already released or lost."""
+        """Release the hold. A reentrant hold must be released once for each acquire.
+
+        Raises ``NotHolder`` if the hold is already released or lost.
+        """
         try:
             if self._tenure.is_lost or self._is_released:
                 self._end()
@@ -369,12 +373,14 @@ class Hold:
             self._holder.submit_soon(self._release)
         except errors.TauraftError:
             raise
-        except BaseException:  # Ctrl-C, a time limit: the engine may not have it yet, and releasing twice does no harm
+        # Interrupted, for example by Ctrl-C or a time limit. The engine may not have received the release yet, so send
+        # it again, which does no harm.
+        except BaseException:
             self._holder.submit_soon(self._release)
             raise
 
     def __enter__(self) -> Self:
-        with suppress(errors.ForkedProcess):  # a forked child is told when it leaves the block
+        with suppress(errors.ForkedProcess):  # in a forked child, the error is raised when the block exits
             if self._tenure.is_lost or self._is_released:
                 self._end()
                 raise self._lost()
@@ -387,10 +393,10 @@ class Hold:
             self._left(kind)
         except errors.ForkedProcess:
             if kind is None:
-                raise  # else: in a forked child the hold belongs to the parent, and the child's own error goes on
+                raise  # if the block raised, let that error propagate instead; the hold belongs to the parent process
         except errors.TauraftError:
             raise
-        except BaseException:  # interrupted: it may not have been given back yet
+        except BaseException:  # interrupted, possibly before the hold was released
             if not self._is_released and self._depth == 1:
                 self._drop()
             raise
@@ -398,7 +404,7 @@ class Hold:
 
     def _left(self, kind: type[BaseException] | None) -> None:
         if self._is_released:
-            return  # given back inside the block
+            return  # the hold was released inside the block
         if self._tenure.is_lost:
             self._end()
             if kind is None:
@@ -435,8 +441,8 @@ class Entered(Generic[H]):
 class HoldBlock(With, Generic[H]):
     """The base class of a context manager that acquires holds on entry and releases them on exit.
 
-    Several tasks or threads may be inside the same object at once. If a hold is lost, the block raises ``LockLost``
-    when it ends. With ``on_loss="cancel"``, a body that runs in an event loop is also cancelled at once. With
+    Several tasks or threads may be inside the same object at once. If a hold is lost, ``LockLost`` is raised when the
+    block ends. With ``on_loss="cancel"``, a body that runs in an event loop is also cancelled at once. With
     ``"signal"``, the body keeps running and can check ``hold.lost``. If a hold is lost before the body begins, the body
     does not run.
 
@@ -467,7 +473,7 @@ class HoldBlock(With, Generic[H]):
     def _leave(self, held: H, kind: type[BaseException] | None) -> None:
         """Release the remaining holds at the end of a block.
 
-        Raise ``LockLost`` if it ended normally but a hold was lost.
+        Raise ``LockLost`` if the block ended normally but a hold was lost.
         """
         lost: errors.LockLost | None = None
         for hold in self._parts(held):
@@ -509,7 +515,7 @@ class HoldBlock(With, Generic[H]):
         except errors.ForkedProcess:
             if kind is None:
                 raise
-            return None  # in a forked child: the hold belongs to the parent, and the child's own error goes on
+            return None  # let the block's own error propagate; the hold belongs to the parent process
         except errors.TauraftError:
             raise
         except BaseException:  # interrupted while leaving
@@ -533,7 +539,7 @@ class HoldBlock(With, Generic[H]):
         if entered.guard is None:
             self._leave(entered.held, kind)
             return None
-        # A ``close`` in another thread that waits for this block also waits until the hold is given back.
+        # If a ``close`` in another thread is waiting for this block, make it wait until the hold is released too.
         leaving = self._parts(entered.held)[0]._tenure.leaving()
         try:
             self._leave_guarded(entered.held, entered.guard, kind, error, trace)
@@ -565,9 +571,9 @@ class HoldBlock(With, Generic[H]):
         """Find the running block for which ``__aexit__`` was called.
 
         The block is identified by its frame, because a generator (a fixture, or a dependency in a web framework) may
-        end in another task or thread than it began in. With an ``ExitStack``, the frames of entry and exit do not
-        match. This method then returns the newest block of the current task or thread or, if there is none, the newest
-        block overall.
+        end in a different task or thread from the one it began in. With an ``ExitStack``, the frames of entry and exit
+        do not match. This method then returns the newest block of the current task or thread or, if there is none, the
+        newest block overall.
         """
         of_frame = self._entered.get(sys._getframe(2))
         if of_frame:
@@ -624,7 +630,7 @@ class Acquirable(SingleHoldBlock[H], Generic[H]):
         return self.acquire()
 
     def _wait_timeout(self, timeout: float | timedelta | None) -> float | None:
-        """Validate the ``timeout`` of a call, and return it, or the handle's default if it is None."""
+        """Validate and return the ``timeout`` of a call. If ``timeout`` is None, return the handle's default."""
         wait_timeout = check_patience(timeout)
         return self._timeout if wait_timeout is None else wait_timeout
 
@@ -632,8 +638,8 @@ class Acquirable(SingleHoldBlock[H], Generic[H]):
 class HoldDecorator(DecoratorOnly):
     """A decorator that computes the name of a lock for each call. ``cluster.lock(function)`` returns one.
 
-    ``compute`` takes the arguments of the decorated function, or some of them by name, and returns a name or, with
-    ``several``, a list of names. ``make`` builds a handle from the name. The constructor calls ``make`` once with a
+    ``compute`` takes all arguments of the decorated function, or some of them by name. It returns a name, or a list of
+    names if ``several`` is set. ``make`` builds a handle from the name. The constructor calls ``make`` once with a
     placeholder, so that invalid options are reported early. ``accessor`` is the name of the cluster method, such as
     ``lock``, for error messages.
 

@@ -23,9 +23,9 @@ _Arguments = tuple[tuple[Any, ...], Mapping[str, Any]]
 class NameFunction:
     """Calls ``compute`` with the arguments of a call to ``function``, with their defaults filled in.
 
-    If each parameter of ``compute`` has the name of a parameter of ``function``, it gets those arguments by name, and
-    may leave out the others. Otherwise it gets all arguments, in the order of the signature of ``function``. The
-    constructor raises ``TypeError`` if neither is possible.
+    If all parameter names of ``compute`` also occur in ``function``, then ``compute`` gets only those arguments, by
+    name. Otherwise ``compute`` gets all arguments, in the order of the signature of ``function``. The constructor
+    raises ``TypeError`` if neither is possible.
     """
 
     def __init__(self, compute: Callable[..., object], function: Callable[..., object]) -> None:
@@ -60,7 +60,8 @@ class NameFunction:
         try:
             call = self._given.bind(*args, **kwargs)
         except TypeError as error:
-            if self._is_wrapped:  # Another decorator may supply arguments, which the signature does not show.
+            # Another decorator may supply the missing arguments, so pass the call on unchanged.
+            if self._is_wrapped:
                 return args, kwargs
             raise TypeError(f"{self.called}(): {error}") from None
         call.apply_defaults()
@@ -68,7 +69,7 @@ class NameFunction:
 
 
 def _selected(wanted: Signature, call: BoundArguments) -> _Arguments:
-    """Pick the arguments that ``wanted`` names. If it has ``*args`` or ``**kwargs``, they get the remaining ones."""
+    """Pick the arguments that the signature ``wanted`` names. Its ``*args`` or ``**kwargs``, if any, get the rest."""
     values = {name: call.arguments[name] for name in _named(wanted)}
     rest = {one.kind: one.name for one in wanted.parameters.values() if one.kind in _VARIADIC}
     positional: list[Any] = []
@@ -127,16 +128,17 @@ class DecoratorOnly:
     Using one like a lock object, for example in a ``with`` statement, raises an error that explains the mistake.
     """
 
-    _accessor: str  # the method of the cluster object that made this
+    _accessor: str  # the name of the cluster method that returned this decorator, such as "lock"
 
     def _misuse(self, use: str) -> str:
         return (
-            f"{use} is not possible, because {self._accessor}() was given a function instead of a name, so its result "
-            f'can only decorate: @cluster.{self._accessor}(lambda user: f"user/{{user}}", ...). Pass a name for any '
-            "other use"
+            f"{use} is not possible, because {self._accessor}() was given a function instead of a name. The result can "
+            f"only be used as a decorator, as in `@cluster.{self._accessor}(lambda user: ...)`. For any other use, "
+            "pass a name"
         )
 
-    if not TYPE_CHECKING:  # The type checker reports these mistakes by itself.
+    # Hide these methods from type checkers, which then report the same mistakes before the code runs.
+    if not TYPE_CHECKING:
 
         def __getattr__(self, name):
             if name.startswith("_"):

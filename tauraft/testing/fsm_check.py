@@ -4,8 +4,8 @@ This module decides which steps to play, and shortens a sequence that fails. The
 sequence that reaches new code is kept, and later sequences continue from it. It uses a fixed seed, so a check that
 passes on one machine passes on the next.
 
-``fsm_values`` generates the messages, ``fsm_player`` runs the steps, ``fsm_rules`` and ``hash_order`` judge them, and
-``fsm_coverage`` records what they reached.
+``fsm_values`` generates the messages, ``fsm_player`` runs the steps, ``fsm_rules`` and ``hash_order`` check the
+results, and ``fsm_coverage`` records which code the steps reached.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ from tauraft.testing.fsm_values import Fact, Facts, Generator, Samples, checked_
 from tauraft.testing.hash_order import first_difference
 from tauraft.types import as_seconds
 
-NEW_STEPS: Final = 10  # that each sequence adds to its starting point
-MAX_KEPT_STEPS: Final = 30  # a longer sequence is not continued, apart from its scenario
-MAX_FACTS: Final = 100  # that one step offers to later steps
-MAX_ATTEMPTS: Final = 20  # to generate a message that its class accepts
-HASH_ORDER_ROUNDS: Final = 6  # of shortening; each round starts new processes
-MAX_PRINTED_FUNCTIONS: Final = 8  # with lines that never ran
+NEW_STEPS: Final = 10  # the number of steps that each sequence adds to its starting point
+MAX_KEPT_STEPS: Final = 30  # a sequence with more steps than this, not counting its scenario, is not continued
+MAX_FACTS: Final = 100  # the maximum number of values from one step that later steps can reuse
+MAX_ATTEMPTS: Final = 20  # how many times to try to generate a message that its class accepts
+HASH_ORDER_ROUNDS: Final = 6  # the maximum number of rounds for shrinking a failure; each starts new processes
+MAX_PRINTED_FUNCTIONS: Final = 8  # how many functions with lines that never ran are listed in the report
 SESSIONS: Final = 3
 
 R = TypeVar("R")
@@ -66,21 +66,21 @@ def check_fsm(
 
     Several sessions send messages, give up on waits and end, while time passes and timers fire. Later messages reuse
     values from earlier messages, answers and rows. The check finds handlers that read a clock, draw random numbers, do
-    I/O, keep state outside the tables, depend on the order of a set or on the local time zone, or leave a withdrawn
-    ticket in a row. It cannot see what a C extension does internally.
+    I/O, keep state outside the tables, depend on the order of a set or on the local time zone, or leave the ticket of a
+    withdrawn command in a table. It cannot see what a C extension does internally.
 
     Args:
         fsm: The state machine's class. It must be defined at module level, because other processes import it.
         examples: How many sequences of steps to run.
-        scenario: The steps that every sequence starts with, to reach a state that random commands do not. Pass a list
-            of commands, or a function that takes a ``Scenario``.
+        scenario: The steps that every sequence starts with, to reach a state that random commands would not reach. Pass
+            a list of commands, or a function that takes a ``Scenario``.
         samples: Values to use instead of generated ones, by type or by field:
             ``{Currency: [EUR, USD], (Schedule, "cron"): ["0 * * * *"]}``.
-        upgrade_from: The previous version's class. Sequences, and the scenario, then start on that version and
-            upgrade to ``fsm`` on the way, which also checks ``fsm.upgrade``.
+        upgrade_from: The previous version's class. The scenario then runs on that version, and sequences upgrade to
+            ``fsm`` at a random step. This also checks ``fsm.upgrade``.
         unreached: What to do about code that the check did not reach. ``"report"`` prints it to standard error, and
-            pytest repeats it in its summary. ``"raise"`` also fails if a handler never succeeded. ``"ignore"`` only
-            returns the report.
+            pytest repeats the report in its summary. ``"raise"`` also fails if a handler never succeeded. ``"ignore"``
+            only returns the report.
 
     Returns:
         An ``FSMReport`` of what was and was not reached.
@@ -103,7 +103,7 @@ def check_fsm(
 
 
 class Scenario:
-    """Sets up the state that every sequence of ``check_fsm`` starts from. The rules are checked here too.
+    """Sets up the state that every sequence of ``check_fsm`` starts from. These steps are checked like any others.
 
     ``check_fsm`` calls your function once and repeats the steps that it recorded::
 
@@ -185,7 +185,8 @@ class _Run:
         self.player = player
         self.moves: list[_Move] = []
         self.facts: dict[int, list[Fact]] = {}
-        self.senders: dict[int, int] = {}  # the session of each move whose command wrote rows, by the move's number
+        # For each move whose command wrote rows: move number -> the session that sent it.
+        self.senders: dict[int, int] = {}
         self._coverage = coverage
         for move in prefix:
             self._play(move, player.play)
@@ -233,7 +234,8 @@ class _Search:
             self._play_scenario(run, scenario)
             kept = [run.moves]  # the starting points: the scenario, and the sequences that reached new code
             for _ in range(examples):
-                latest = max(self._random.choices(range(len(kept)), k=2))  # later ones tend to be deeper
+                # Prefer later sequences, which tend to reach deeper states.
+                latest = max(self._random.choices(range(len(kept)), k=2))
                 run = self._start(kept[0 if self._random.random() < 0.2 else latest])
                 for _ in range(NEW_STEPS):
                     progress = self.coverage.progress
@@ -261,7 +263,8 @@ class _Search:
 
     def _play_random_move(self, run: _Run) -> None:
         random = self._random
-        # The next step acts on what an earlier message wrote, by preference a recent one and in the same session.
+        # Let the next step use the rows that an earlier message wrote. Prefer a recent message, and the session that
+        # sent it.
         focus = max(random.choices(list(run.senders), k=2)) if run.senders else None
         session = run.senders[focus] if focus is not None and random.random() < 0.7 else random.randrange(SESSIONS)
         active = run.player.replica.machine.active_fsms()
@@ -298,7 +301,8 @@ class _Search:
         """Return a message's sampling weight. Commands, and messages that have not succeeded yet, weigh more."""
         if kind.by_timer:
             return 0
-        if kind.fsm != self._fsm.fsm_name:  # of a state machine in ``reads=``, whose rows the checked one depends on
+        # The message belongs to a state machine in ``reads=``, whose rows the checked state machine depends on.
+        if kind.fsm != self._fsm.fsm_name:
             return int(issubclass(kind, Command))
         return (3 if issubclass(kind, Command) else 1) * (1 if self.coverage.has_succeeded(kind) else 2)
 
@@ -349,7 +353,10 @@ class _Search:
             )
 
     def _shorter_sequences(self, moves: Sequence[_Move]) -> list[tuple[Sequence[_Move], Sequence[Input]]]:
-        """Play each prefix of ``moves``, each single move, and ``moves`` without each run of 1, 2, 4, ... moves."""
+        """Play shorter variants of ``moves`` in search of a smaller failure.
+
+        The variants are each prefix, each single move, and ``moves`` with 1, 2, 4, ... consecutive moves removed.
+        """
         count = len(moves)
         candidates = [moves[:end] for end in range(1, count)] + [[move] for move in moves if count > 1]
         for size in (1 << power for power in range(count.bit_length())):

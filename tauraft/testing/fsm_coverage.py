@@ -68,13 +68,13 @@ class FSMReport:
 
 
 class _Tally:
-    """How the calls of one handler ended. ``if_never_called`` is the reason to report if there were none."""
+    """Counts how the calls of one handler ended. ``if_never_called`` is the reason to report if it was not called."""
 
     def __init__(self, name: str, if_never_called: str) -> None:
         self.name = name
         self.if_never_called = if_never_called
         self.returns = self.waits = 0  # calls that returned a result, and calls that returned a ticket
-        self.answers = 0  # values that sessions received, which includes those given after a wait
+        self.answers = 0  # answers that sessions received, including those that came after a wait
         self.failures: Counter[str] = Counter()
         self.crash = ""
 
@@ -97,8 +97,8 @@ class Coverage:
     def __init__(self, fsm: type[FSM]) -> None:
         self._fsm = fsm
         self._tallies: dict[str, _Tally] = {}
-        self._names: dict[tuple[str, Any], str] = {}  # by the role and the message or function
-        self._lines: dict[CodeType, set[int]] = {}  # that ran, by function
+        self._names: dict[tuple[str, Any], str] = {}  # handler names, keyed by (role, message class or function)
+        self._lines: dict[CodeType, set[int]] = {}  # the lines that ran, by function
         self._first_callers: dict[CodeType, str] = {}  # the handler through which each function was first reached
         modules = [sys.modules.get(kind.__module__) for kind in fsm.__mro__ if kind is not FSM]
         self._files = {getattr(module, "__file__", None) for module in modules}
@@ -177,7 +177,7 @@ class Coverage:
         else:
             try:
                 encode_answer(arguments[1], result)
-            except Exception as error:  # the machine is about to find the same error, and undoes the command
+            except Exception as error:  # the apply engine will hit the same error and roll the command back
                 _note_failure(tally, error)
             else:
                 tally.returns += 1
@@ -199,7 +199,8 @@ class Coverage:
         missed = {}
         for code in sorted(self._lines, key=lambda code: (code.co_filename, code.co_firstlineno)):
             lines = {line for _, _, line in code.co_lines() if line} - self._lines[code] - {code.co_firstlineno}
-            if lines and not code.co_name.startswith("<"):  # a comprehension's lines are also its function's
+            # Skip comprehensions, because their lines also belong to the enclosing function.
+            if lines and not code.co_name.startswith("<"):
                 name = (
                     f"{code.co_qualname} ({os.path.basename(code.co_filename)}, reached by {self._first_callers[code]})"
                 )
@@ -225,7 +226,7 @@ def _note_failure(tally: _Tally, error: BaseException) -> None:
 def _describe(error: BaseException) -> str:
     try:
         text = " ".join(str(error).split())
-    except Exception:  # ``__str__`` is the plugin's code
+    except Exception:  # the plugin's own ``__str__`` may raise
         text = ""
     return f"{type(error).__name__}: {text}"[:MAX_REASON_CHARS] if text else type(error).__name__
 

@@ -25,7 +25,7 @@ from tauraft.records import dataclass
 WALL_START_NS: Final = 1_700_000_000 * SECOND_NS
 YEAR_NS: Final = 365 * 86_400 * SECOND_NS
 SESSION_TTL_NS: Final = 100 * YEAR_NS  # sessions end only when a step closes them
-MAX_TICKS: Final = 20  # in one step, because a timer may reschedule itself forever
+MAX_TICKS: Final = 20  # the limit per step, because a timer may reschedule itself forever
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,11 +88,12 @@ Input: TypeAlias = tuple[bool, bytes]  # (False, a log entry) or (True, an encod
 class Effects:
     """The observable effects of one test step."""
 
-    answers: list[Any] = field(default_factory=list)  # to the step's own message first, then to waiting commands
-    error: BaseException | None = None  # of the step's own message
+    # The answer to the step's own message comes first, and then the answers to commands that were waiting.
+    answers: list[Any] = field(default_factory=list)
+    error: BaseException | None = None  # the error of the step's own message, if any
     is_waiting: bool = False
     rows: list[tuple[Any, Any]] = field(default_factory=list)  # the keys and rows that plugins wrote
-    answered: list[type[Message[Any]]] = field(default_factory=list)  # the commands that got these answers
+    answered: list[type[Message[Any]]] = field(default_factory=list)  # the classes of the commands that were answered
 
 
 class Replica:
@@ -250,7 +251,9 @@ class Player:
         waiting = [sequence for owner, sequence in self._unanswered if owner == session.id]
         below = min(waiting, default=session.last_sequence + 1)
         self.acknowledged.update((session.id, sequence) for sequence in range(1, below))
-        if below > 1:  # withdrawing a command that is acknowledged does nothing but carry the acknowledgement
+        # Send the acknowledgement in a ``Withdraw`` of a command that is already acknowledged, which has no other
+        # effect.
+        if below > 1:
             self._propose(Withdraw(session.id, below - 1, below))
 
     def _advance(self, target_ns: int) -> None:

@@ -75,7 +75,8 @@ class Referee:
         self._check_tickets()
         self._restored.replay(replica.inputs[start:])
         if (self._restored.results, self._restored.state) != (replica.results[start:], replica.state):
-            self.finish()  # if every second replica differs, the snapshot is not the cause
+            # First check a replica that replays from the start. If it differs too, the snapshot is not the cause.
+            self.finish()
             raise self._violation(
                 "snapshot",
                 "a replica that was restored from a snapshot got different answers or rows; keep all state in tables.",
@@ -161,7 +162,8 @@ class _CallWatch:
 
     def __enter__(self) -> _CallWatch:
         self._before, self._was_collecting = sys.getprofile(), gc.isenabled()
-        gc.disable()  # the collector runs other people's finalizers and callbacks, which would be blamed on the handler
+        # The garbage collector runs unrelated finalizers and callbacks, which would be blamed on the handler.
+        gc.disable()
         sys.setprofile(self._profile)
         return self
 

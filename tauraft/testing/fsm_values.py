@@ -2,7 +2,7 @@
 
 Purely random values rarely get past a handler's first check, because nobody guesses the id of a reservation. So the
 generator also *borrows* values that earlier steps sent, answered or stored. Fresh values come from small sets, so that
-commands meet on the same keys.
+different commands often use the same keys.
 
 The generator returns a ``Recipe`` instead of a value. A recipe remembers which step it borrowed from, so it still
 builds a matching value after other steps were removed and ids have shifted. That lets ``check_fsm`` shorten a failure.
@@ -40,9 +40,10 @@ from tauraft.fsm.schema import (
 )
 from tauraft.records import dataclass
 
-MAX_ITEMS: Final = 3  # in a generated collection
+MAX_ITEMS: Final = 3  # the maximum length of a generated collection
 
-# The times lie around the wall clock of the check, which starts on 14 November 2023. Repeated values are likelier.
+# The times are close to the check's wall clock, which starts on 14 November 2023. A value that is listed twice is
+# chosen more often.
 _SCALARS: Final[Mapping[ScalarName, Sequence[Any]]] = {
     "None": (None,),
     "bool": (False, True),
@@ -94,13 +95,14 @@ def facts_in(value: Any, name: str = "", *, is_answer: bool = False) -> Iterator
 
 
 def checked_samples(samples: Mapping[Any, Iterable[Any]]) -> Samples:
-    """Validate the ``samples`` argument of ``check_fsm``, and key it the way the generator looks values up."""
+    """Validate the ``samples`` argument of ``check_fsm``, and convert its keys to the form that the generator uses."""
     checked = {}
     for key, values in samples.items():
         if isinstance(key, tuple) and len(key) == 2 and dataclasses.is_dataclass(key[0]):
             if key[1] not in [field.name for field in dataclasses.fields(key[0])]:
                 raise ValueError(f"samples: the dataclass {key[0]!r} has no field {key[1]!r}")
-        elif isinstance(key, str | tuple | NewType):  # a NewType cannot be told from the type that it is based on
+        # A NewType is refused because it cannot be distinguished from its base type.
+        elif isinstance(key, str | tuple | NewType):
             raise TypeError(f"samples: a key must be a class or (dataclass, field name), got {key!r}")
         listed = () if isinstance(values, str | bytes) else tuple(values)
         if not listed:

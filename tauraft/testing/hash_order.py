@@ -21,7 +21,7 @@ from tauraft.fsm import FSM
 from tauraft.machine import Registry
 from tauraft.testing.fsm_player import Input, fingerprint
 
-TIME_ZONES: Final = {"1": "UTC0", "2": "EST5", "3": "IST-5:30"}  # by hash seed; one process for each
+TIME_ZONES: Final = {"1": "UTC0", "2": "EST5", "3": "IST-5:30"}  # hash seed -> time zone; one process runs for each
 
 
 def first_difference(fsms: Sequence[type[FSM]], sequences: Sequence[Sequence[Input]]) -> int | None:
@@ -60,7 +60,8 @@ def _run_child(request: bytes, seed: str) -> list[str]:
 
 
 def _load(name: str, path: str, qualname: str) -> type[FSM]:
-    # A script may check its own class. In the child, ``__main__`` is this file, so the script needs another name.
+    # The state machine may be defined in a script. In the child process ``__main__`` is this file, so import the script
+    # under another name.
     name = "checked_script" if name == "__main__" else name
     try:
         found: Any = sys.modules.get(name) or importlib.import_module(name)

@@ -290,7 +290,7 @@ def _assert_raises(kind: type[Exception], call: Callable[[], object]) -> None:
         call()
     except kind:
         return
-    raise AssertionError(f"{kind.__name__} was not raised")
+    raise AssertionError(f"expected {kind.__name__} to be raised, but it was not")
 
 
 CHECKS: tuple[Callable[[Place], None], ...] = (

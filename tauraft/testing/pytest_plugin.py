@@ -33,7 +33,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Repeat the reports of ``check_fsm``, because pytest hides the output of tests that pass.
 
-    A warning would be shown too, but it would fail test suites that run with ``-W error``.
+    Issuing a warning would also make the reports visible, but would fail test suites that run with ``-W error``.
     """
     gaps = [
         line.removeprefix(_REPORT_PREFIX)

@@ -17,7 +17,8 @@ from tauraft.simulator.world import SimulatedNode, World
 
 TIMEOUT_S: Final = 60.0
 POLL_S: Final = 0.1
-# A restarted member asks for a failed trial to be repeated. A failure is final once nobody has done so for this long.
+# When a member restarts, it asks the cluster to repeat a failed trial of an upgrade. The failure counts as final if no
+# member has asked for this long.
 RETRY_S: Final = 5.0
 
 
@@ -36,11 +37,11 @@ class UpgradeFailed(AssertionError):
 
 async def restart_with(node: SimulatedNode, plugins: Sequence[object]) -> None:
     """Restart ``node`` with ``plugins`` and wait until it has caught up. Raises ``UpgradeFailed``."""
-    node.world.registry(plugins)  # if they cannot be loaded, raise before the member is stopped
+    node.world.registry(plugins)  # if the plugins cannot be loaded, raise before the member is stopped
     await node.kill()
     node.plugins, node.stopped_by = plugins, None
     node.start()
-    node.is_doomed = True  # a refusal to start must fail the upgrade, and not the whole simulation
+    node.is_doomed = True  # if the node refuses to start, fail only the upgrade, not the whole simulation
     with trio.move_on_after(TIMEOUT_S):
         while node.is_running and not (node.replica and (node.replica.missing_plugin or _has_rejoined(node.replica))):
             await trio.sleep(POLL_S)

@@ -28,7 +28,7 @@ from tauraft.testing.rolling_upgrade import active_version, restart_with, wait_f
 from tauraft.testing.stepped_engine import SteppedEngine
 from tauraft.transport.transport import MessageStream, PeerUnreachable
 
-TIMEOUT_S = 60.0  # of simulated time, for the first election
+TIMEOUT_S = 60.0  # how much simulated time the first election may take
 
 
 class SimulatedCluster:
@@ -92,7 +92,10 @@ class SimulatedCluster:
 
     @property
     def leader(self) -> int | None:
-        """The number of the leader with the highest term, or None if there is no leader."""
+        """The number of the replica that leads, or None.
+
+        If several replicas consider themselves the leader, this is the one with the highest Raft term.
+        """
 
         async def look() -> int | None:
             leader = self._world.leader
@@ -165,7 +168,8 @@ class SimulatedCluster:
         replicas have installed are active. To roll back a failed upgrade, call it again with the old plugins.
 
         Args:
-            plugins: Everything that the new release installs. That includes the version that the cluster runs now.
+            plugins: All plugins that a replica has after the upgrade. Include the state machine version that the
+                cluster runs now, as well as the new version.
             replicas: The replicas to upgrade, in order. The default is all of them, with the leader last.
             after_each: Called with each replica's number once it has rejoined. It may use clients and inject faults.
 
@@ -182,7 +186,7 @@ class SimulatedCluster:
         self._running().do(partial(wait_for_activation, self._world), passes=True)
 
     def active_version(self, fsm_name: str) -> int | None:
-        """Return the version of a state machine that the cluster runs, or None if no running replica has one active."""
+        """Return the active version of a state machine, or None if it is not active on any running replica."""
 
         async def newest() -> int | None:
             versions = [active_version(node.replica, fsm_name) for node in self._world.nodes if node.replica]
@@ -212,7 +216,8 @@ class SimulatedCluster:
         return self._running().do(task)
 
     async def _begin(self) -> None:
-        # Real threads determined the order in which the engine's own tasks started. The deterministic run begins here.
+        # Wait until the engine's own tasks have settled, because real threads decided the order in which they started.
+        # The run is deterministic from here on.
         await trio.testing.wait_all_tasks_blocked()
         reseed_scheduling(self._seed)
         self._has_begun, self._is_over = trio.Event(), trio.Event()

@@ -2,8 +2,8 @@
 
 ``advance`` jumps from one deadline to the next, and lets every task run until it blocks before each jump. With
 ``passes_in_calls``, time also passes while a caller waits for an answer, and while the test's thread waits for a watch or
-a signal. A simulated network with delays needs that. A wait without a timeout lets at most ``LONGEST_CALL_S`` pass.
-Between calls, time stands still.
+a signal. A simulated network needs this, because its messages arrive only after a delay. A wait without a timeout lets
+at most ``LONGEST_CALL_S`` pass. Between calls, time stands still.
 
 A caller is woken only when the engine is idle, so its next call never races with the engine. That makes a
 single-threaded test deterministic. Real time matters only during shutdown, when the engine waits for plugins' hooks.
@@ -31,9 +31,11 @@ from tauraft.types import as_seconds
 START_S: Final = 1_000.0  # real monotonic clocks do not start at zero either
 EPOCH_NS: Final = 1_700_000_000 * SECOND_NS
 LONGEST_CALL_S: Final = 120.0
-HOOKS_AT_END_S: Final = 5.0  # in real time; a real node waits as long
-SETTLE_S: Final = 1.0  # in real time; the engine may have stopped, or may be waiting for the test's thread
-ROUNDING_S: Final = 10e-6  # a replica wakes slightly after a deadline; that still counts as the same moment
+HOOKS_AT_END_S: Final = 5.0  # how long to wait for shutdown hooks, in real time, as a real node does
+# The longest wait, in real time, for the engine to become idle. It may never do so if it has stopped, or if it is
+# waiting for the test's thread.
+SETTLE_S: Final = 1.0
+ROUNDING_S: Final = 10e-6  # a replica wakes slightly after a deadline, and times this close count as the same moment
 
 
 class SteppedClock(trio.abc.Clock):
@@ -122,7 +124,7 @@ class SteppedEngine(Engine):
     def _post_and_settle(self, call: Call, argument: Any) -> None:
         """Post a call that has no reply, such as a lock's release, and wait until the engine is idle again.
 
-        Otherwise the test's next call would arrive at a random moment of the engine's work on this one.
+        Without the wait, the test's next call would race with the engine's work on the posted call.
         """
         is_idle = threading.Event()
 
@@ -167,9 +169,10 @@ class SteppedEngine(Engine):
         self.do(lambda: self._advance(self.time.now_s + seconds))
 
     def pass_time(self, has_come: Callable[[], bool], timeout: float | None) -> float | None:
-        """Advance the clock until ``has_come()`` or by ``timeout``, and return how long to go on waiting in real time.
+        """Advance the clock until ``has_come()`` is true, or by at most ``timeout`` seconds.
 
-        Other threads wait in real time, because the run would not be deterministic if they moved the clock.
+        Return how many seconds the caller should still wait in real time. Only the test's thread advances the clock.
+        Other threads wait in real time, because the run would not be deterministic if they moved the clock too.
         """
         is_test = threading.current_thread() is self._test_thread
         if not (self._passes_in_calls and is_test) or self._has_run or timeout == 0:
@@ -265,7 +268,8 @@ class SteppedEngine(Engine):
 
     def _jump(self, wait_s: float) -> None:
         if wait_s > 0:
-            # Move by at least one float step. Otherwise rounding could leave a deadline just ahead forever.
+            # Advance by at least the smallest float step. Otherwise rounding could keep the clock just short of a
+            # deadline forever.
             self.time.now_s = max(self.time.now_s + wait_s, math.nextafter(self.time.now_s, math.inf))
 
 

@@ -182,7 +182,9 @@ async def a_full_queue_says_false_and_tears_nothing(harness: TransportHarness) -
             if not pair.channel_a.send(pair.b.peer_id, frame):
                 break
             accepted.append(frame)
-            assert len(accepted) * len(frame) < 4 * MAX_QUEUED_BYTES, "the queue has no bound"
+            assert len(accepted) * len(frame) < 4 * MAX_QUEUED_BYTES, (
+                "the send queue accepted frames without limit; it must be bounded"
+            )
         await pair.sink_b.until(lambda: len(pair.sink_b.frames) == len(accepted), "what was accepted arrives")
         assert pair.sink_b.of(pair.a.peer_id) == accepted
         assert pair.channel_a.send(pair.b.peer_id, b"again")
@@ -291,7 +293,7 @@ async def a_stream_carries_requests_and_answers(harness: TransportHarness) -> No
         for frame in frames:
             stream.send(frame)
         assert await receive_count(stream, len(frames)) == frames
-        # By now its addresses are known.
+        # The addresses of ``b`` are known now, so its peer id is enough to connect.
         again = await a.connect(NAMESPACE, peer_id=b.peer_id)
         again.send(b"again")
         assert await receive_count(again, 1) == [b"again"]
@@ -516,5 +518,6 @@ def check_transport(make_harness: Callable[[], TransportHarness]) -> None:
     for check in TRANSPORT_CHECKS:
         try:
             trio.run(check, make_harness())
-        except (AssertionError, BaseExceptionGroup) as error:  # a transport's task group wraps what its body raised
+        # A transport's task group wraps an error from its body in an exception group.
+        except (AssertionError, BaseExceptionGroup) as error:
             raise AssertionError(f"{check.__name__}: {error}") from error

@@ -182,7 +182,7 @@ def test_a_call_with_wrong_arguments_names_the_decorated_function(cluster):
 
 def test_a_computed_name_cannot_be_used_without_decorating(cluster):
     for handle in (cluster.lock(str), cluster.lock_all(list), cluster.semaphore(str, 1), cluster.rwlock(str)):
-        with pytest.raises(TypeError, match="can only decorate"), handle:
+        with pytest.raises(TypeError, match="can only be used as a decorator"), handle:
             pass
         with pytest.raises(AttributeError, match="'acquire' is not possible"):
             handle.acquire()

@@ -116,7 +116,7 @@ def test_only_a_command_of_the_owner_may_update_a_table() -> None:
     with pytest.raises(RuntimeError, match="only be changed by a command"):
         table.update(rows)
     tables.writer = "other"
-    with pytest.raises(RuntimeError, match="not change it"):
+    with pytest.raises(RuntimeError, match="must not change them"):
         write(tables, table, rows)
 
 

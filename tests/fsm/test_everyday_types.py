@@ -190,7 +190,7 @@ class Point(NamedTuple):
         (tuple, "does not say what it contains"),
         (complex, "register_type"),
         (Point, "use a frozen dataclass"),
-        (Box, "open type parameter"),
+        (Box, "type parameter without a value"),
         (Box[int] | Box[str], "wrap each in a frozen dataclass"),
         (frozenset[Mapping[str, int]], "must be hashable"),
     ],
@@ -235,7 +235,7 @@ def test_a_registered_type_that_is_mutable_cannot_be_a_row():
     [
         (Address, "acme.Again", str, "already registered"),
         (Decimal, "acme.Decimal", str, "supported without registration"),
-        (IPv4Address, "Ip", str, "joined by a dot"),
+        (IPv4Address, "Ip", str, "must have the form .owner.Type."),
         (IPv4Address, "acme.Ip", complex, "stored_as of IPv4Address"),
     ],
 )

@@ -65,7 +65,7 @@ class Cancelled(Query[int], fsm=NAME, tag="Cancel"):
 
 def test_two_messages_of_one_state_machine_with_one_tag_are_refused() -> None:
     """One would be handled as the other."""
-    with pytest.raises(TypeError, match=r"are both sent as acme\.seats/Cancel: use one class in all versions"):
+    with pytest.raises(TypeError, match=r"are both sent as acme\.seats/Cancel\. If .* use one class in all versions"):
 
         class WithCommands(FSM, name=NAME):
             @applies(Cancel)
@@ -76,7 +76,7 @@ def test_two_messages_of_one_state_machine_with_one_tag_are_refused() -> None:
             def cancel_all(self, command: CancelAll, context: Context) -> int:
                 return 2
 
-    with pytest.raises(TypeError, match=r"are both sent as acme\.seats/Cancel: use one class in all versions"):
+    with pytest.raises(TypeError, match=r"are both sent as acme\.seats/Cancel\. If .* use one class in all versions"):
 
         class WithAQuery(FSM, name=NAME):
             @applies(Cancel)
@@ -125,7 +125,7 @@ class Node:
 
 
 def test_a_type_that_contains_itself_is_refused_in_words() -> None:
-    with pytest.raises(TypeError, match=r"Node\.children: Node contains itself"):
+    with pytest.raises(TypeError, match=r"Node\.children: Node is recursive"):
         compile_codec(Node)
 
 

@@ -231,7 +231,7 @@ def test_of_two_beats_one_sends_and_the_other_goes_on_when_it_is_killed(tmp_path
         beats[killed].send_signal(signal.SIGKILL)
         beats[killed].wait()
         wait_for_messages(sent, len(list(sent.iterdir())) + 3)
-        assert "this one leads now" in logs[1 - killed].read_text()
+        assert "this process is now the leader" in logs[1 - killed].read_text()
         assert len(list(sent.iterdir())) <= time.monotonic() - begun + 2, "more than one a second"
     finally:
         for beat in beats:
@@ -243,7 +243,7 @@ def wait_for_leader(logs: list[Path]) -> int:
     give_up = time.monotonic() + 60
     while time.monotonic() < give_up:
         for number, log in enumerate(logs):
-            if "this one leads now" in log.read_text():
+            if "this process is now the leader" in log.read_text():
                 return number
         time.sleep(0.1)
     raise AssertionError(f"nobody leads: {[log.read_text() for log in logs]}")

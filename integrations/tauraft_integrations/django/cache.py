@@ -20,7 +20,7 @@ from tauraft.types import as_seconds
 from tauraft_integrations.clusters import cluster_at, fitting
 
 PREFIX: Final = "cache/"
-CLEARED_AT_ONCE: Final = 10_000  # as many as a page of keys has
+CLEARED_AT_ONCE: Final = 10_000  # the size of one page of keys
 
 Changed = tuple[bytes, float | None]
 
@@ -45,7 +45,7 @@ class TauraftCache(BaseCache):
         return fitting(f"{PREFIX}{self.make_and_validate_key(key, version=version)}")
 
     def _ttl(self, timeout: Any) -> float | None:
-        """Convert a Django timeout to a TTL in seconds. None means that it never expires, and 0 that it has expired."""
+        """Convert a Django timeout to a TTL in seconds. None means that the entry never expires, and 0 that it has."""
         found = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if found is None else max(0.0, float(as_seconds(found)))
 
@@ -92,7 +92,9 @@ class TauraftCache(BaseCache):
         kv, found, consistency = self._kv, {}, self._consistency
         for name, key in names.items():
             entry = kv.get(name, consistency=consistency)
-            consistency = "stale"  # later stale reads are at least as recent as the first read
+            # After the first read, the replica is recent enough, so the remaining keys can be read without another
+            # round trip.
+            consistency = "stale"
             if entry is not None:
                 found[key] = pickle.loads(entry.value)
         return found

@@ -3,14 +3,14 @@
     TAURAFT = "tauraft:///shop"
     TASKS = {"default": {"BACKEND": "tauraft_integrations.django.tasks.TauraftBackend"}}
 
-Each task is stored as a queue item, which decides when and where it runs, and a key, which holds the data of its
+Each task is stored in two parts. A queue item decides when and where the task runs, and a key holds the data of its
 ``TaskResult``. Both are written in one transaction. The worker that claims the item marks the task as running, runs it,
 stores the result, and then acknowledges the item.
 
 A worker's writes are fenced by its claim. If the worker dies, or is disconnected for longer than the claim lasts, the
-item returns to the queue. The next worker then checks the key. It only acknowledges a task that already has a result,
-and runs any other task again, up to ``max_attempts`` times in total. A task therefore runs at least once, or at most
-once if ``max_attempts`` is 1.
+item returns to the queue. The next worker then checks the key. If the task already has a result, the worker only
+acknowledges the item. Otherwise it runs the task again, up to ``max_attempts`` times in total. A task therefore runs at
+least once, or at most once if ``max_attempts`` is 1.
 
 On Django 5.2 this module uses the ``django-tasks`` package, on which Django's own task framework is based.
 """
@@ -59,14 +59,15 @@ else:
     from django_tasks.utils import normalize_json
 
 DEFAULTS: Final[Mapping[str, Any]] = MappingProxyType({"keep_results": 86_400, "max_attempts": 3})
-# A key's value holds 1 MiB. The enqueued data must leave room for a traceback, at up to 12 bytes per character.
+# A value can hold 1 MiB. The enqueued data must leave room for a traceback, which can take 12 bytes per character in
+# JSON.
 MOST_ENQUEUED_BYTES: Final = 768 << 10
 LONGEST_TRACEBACK: Final = 20_000
-# During a deployment, a worker may claim a task that its code does not have yet. It returns the task to the queue for
-# other workers, for up to ten minutes in total.
+# During a deployment, a worker may claim a task that its code does not have yet. The worker then returns the task to
+# the queue for other workers, for up to ten minutes in total.
 UNKNOWN_DELAY_S: Final = 10.0
 UNKNOWN_CLAIMS: Final = 60
-QUOTA_PAUSE_S: Final = 5.0  # between attempts to store a record that the quota has refused
+QUOTA_PAUSE_S: Final = 5.0  # the pause between attempts to store a record while the quota is exceeded
 
 logger = logging.getLogger(__name__)
 
@@ -107,7 +108,8 @@ class Record:
     last_attempted_at: str | None = None
     finished_at: str | None = None
     worker_ids: list[str] = field(default_factory=list)
-    errors: list[list[str]] = field(default_factory=list)  # the path of the exception's class, and the traceback
+    # For each error: the import path of the exception's class, and the traceback.
+    errors: list[list[str]] = field(default_factory=list)
     return_value: Any = None
 
     @classmethod
@@ -171,7 +173,7 @@ class TauraftBackend(BaseTaskBackend):
     """A Django task backend that stores tasks and their results in a tauraft cluster.
 
     It has two ``OPTIONS``. ``keep_results`` is how many seconds the result of a finished task is kept. ``max_attempts``
-    is how many times a task is started if its workers keep dying.
+    is the maximum number of times that a task is started if its workers keep dying.
     """
 
     supports_async_task = True
@@ -215,7 +217,7 @@ class TauraftBackend(BaseTaskBackend):
         """The shared cluster object. It is looked up on each use, because a forked process needs its own."""
         return cluster_at(self._address)
 
-    # ---- for those who enqueue ----
+    # ---- enqueueing tasks ----
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         """Enqueue a task. When this returns, a majority of the voters have stored it durably.
@@ -235,11 +237,13 @@ class TauraftBackend(BaseTaskBackend):
         id_ = get_random_string(32)
         delay = 0.0 if task.run_after is None else max(0.0, task.run_after.timestamp() - time.time())
         data = record.encode()
-        result = Record.decode(data).result(id_, self.alias)  # as workers will see it: JSON keys are strings
+        # Decode the record again, so that the result shows the arguments as workers will see them. JSON turns dict keys
+        # into strings.
+        result = Record.decode(data).result(id_, self.alias)
         if len(data) > MOST_ENQUEUED_BYTES:
             raise tauraft.TooLarge(
-                f"{record.path} with these arguments has {len(data)} bytes, at most {MOST_ENQUEUED_BYTES} are allowed; "
-                "it was not enqueued",
+                f"the task {record.path} with these arguments takes {len(data)} bytes, but the limit is "
+                f"{MOST_ENQUEUED_BYTES}; it was not enqueued",
                 option="args",
             )
         self.cluster.transaction(
@@ -253,7 +257,7 @@ class TauraftBackend(BaseTaskBackend):
         try:
             entry = self.cluster.kv.get(self._name(result_id))
         except tauraft.InvalidArgument:
-            entry = None  # too long for a key; ids often come from URLs
+            entry = None  # the id is too long to be a key, which can happen when it comes from a URL
         if entry is None:
             raise TaskResultDoesNotExist(result_id)
         return Record.decode(entry.value).result(result_id, self.alias)
@@ -274,10 +278,10 @@ class TauraftBackend(BaseTaskBackend):
             entry = self.cluster.kv.get(self._name(claim.id))
             record = None if entry is None else Record.decode(entry.value)
             if record is None or record.is_finished:
-                return  # the worker before this one died after it had written the result
+                return  # the previous worker stored the result, but died before it acknowledged the item
             unknown = self._why_unknown(record)
             if unknown is not None and claim.attempts < UNKNOWN_CLAIMS:
-                logger.warning("task %s is left to another worker: %s", claim.id, unknown)
+                logger.warning("task %s was returned to the queue for another worker: %s", claim.id, unknown)
                 claim.nack(UNKNOWN_DELAY_S, reason="unknown task")
                 return
             may_start = len(record.worker_ids) < self.max_attempts
@@ -288,7 +292,8 @@ class TauraftBackend(BaseTaskBackend):
                 if not may_start:
                     raise WorkerDied(f"{', '.join(record.worker_ids)} started this task, but never reported a result")
                 finished = record.succeeded(self._call(claim, record))
-                Put(self._name(claim.id), finished.encode())  # raise ``TooLarge`` here, so that it fails the task
+                # Only check the size, so that a result that is too large raises ``TooLarge`` here and fails the task.
+                Put(self._name(claim.id), finished.encode())
             except KeyboardInterrupt:
                 raise
             except BaseException as error:
@@ -308,9 +313,8 @@ class TauraftBackend(BaseTaskBackend):
         task_started.send_robust(type(self), task_result=result)
         context = [ClaimedTaskContext(task_result=result, claim=claim)] if result.task.takes_context else []
         value = result.task.call(*context, *result.args, **result.kwargs)
-        if inspect.isawaitable(
-            value
-        ):  # a coroutine function behind a plain decorator, which Django does not detect as async
+        # Django does not detect a coroutine function as async if a plain decorator wraps it.
+        if inspect.isawaitable(value):
             value = asyncio.run(_awaited(value))
         return normalize_json(value)
 
@@ -330,7 +334,7 @@ class TauraftBackend(BaseTaskBackend):
     def _write(self, claim: tauraft.Claim, record: Record, ttl: float | None = None) -> None:
         """Store the task's record, retrying while the claim is valid, so that an election does not lose a result.
 
-        The write is also retried while the cluster's storage quota is exceeded. Giving up would return the task to the
+        The write is also retried while the cluster's memory quota is exceeded. Giving up would return the task to the
         queue, and the task would use up its attempts without ever running.
         """
         while True:

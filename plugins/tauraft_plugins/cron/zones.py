@@ -79,7 +79,7 @@ class Zone(tzinfo):
         if any(number >= type_count for number in rules[place : place + transition_count]):
             raise ValueError(worded("a transition in the TZif data refers to a time type that does not exist"))
         if any(abs(offset_s) >= DAY_S for offset_s in types):
-            raise ValueError("an offset from UTC is a day or more")
+            raise ValueError(worded("the TZif data has a UTC offset of 24 hours or more"))
         # The UTC offset before the first transition, and after each transition.
         self._offsets = [types[0], *(types[number] for number in rules[place : place + transition_count])]
         # The local time of each transition, for fold=0 and fold=1. A local time that is skipped or repeated counts as
@@ -128,7 +128,7 @@ class _Yearly:
         if begin:
             self._summer_s = -_clock_s(summer) if summer else self._standard_s + HOUR_S
         if max(abs(self._standard_s), abs(self._summer_s)) >= DAY_S:
-            raise ValueError("an offset from UTC is a day or more")
+            raise ValueError(worded("the TZif data has a UTC offset of 24 hours or more"))
 
     def at_wall(self, wall_s: int, year: int, fold: int) -> int:
         choose = min if fold else max

@@ -62,9 +62,8 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
     }
     terms: Table[str, TermRow]
     candidates: Table[tuple[str, int, int], Candidate]  # (name, -priority, revision)
-    standing_by: Table[
-        tuple[str, int, int, int], None
-    ]  # (name, session, -priority, revision): to find the candidate of a transfer
+    # (name, session, -priority, revision): finds the candidate to which leadership is transferred
+    standing_by: Table[tuple[str, int, int, int], None]
     tokens: Table[int, str]  # the token of each current term -> name
     by_session: Table[tuple[int, str], int]  # (session, name) -> token
     cooling: Table[str, int]  # name -> the cluster time at which ``min_tenure`` allows the next election

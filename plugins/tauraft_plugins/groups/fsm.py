@@ -52,7 +52,14 @@ class Groups(IssuesTokens, FSM, name=GROUPS, version=1):
         if known is not None and known.token == command.instead_of:
             self._drop(group, id_)
         elif known is not None:
-            raise MemberExists(f"the group {group!r} has a member {id_!r} already, of session {known.owner.session}")
+            raise MemberExists(
+                worded(
+                    "the group {group!r} already has a member with the id {id_!r}, which belongs to session {session}",
+                    group=group,
+                    id_=id_,
+                    session=known.owner.session,
+                )
+            )
         owner = replace(command.who, session=context.session)
         self.members[group, id_] = MemberRow(token, owner, command.metadata, context.wall_ns, command.attempt)
         self.by_session[context.session, group, id_] = None

@@ -3,8 +3,8 @@
 Every host may run it at startup. The first one migrates, and the others wait and then find nothing to do. The setting
 ``TAURAFT`` is the cluster's address. ``--plan`` and ``--check`` change nothing, so they do not take the lock.
 
-These processes are often the cluster's members, and each exits when it is done, so the last ones may have no quorum.
-That only counts as a failure if migrations remain to be applied.
+The migrating processes are often the cluster's only members. Each exits when it is done, so the last of them may find
+the cluster without a quorum. The command then fails only if there are still migrations to apply.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Command(migrate.Command):
         try:
             return lock.acquire(timeout=0)
         except tauraft.WaitTimeout:
-            self.stdout.write(f"Waiting for {lock.info().holder}, which migrates this database.")
+            self.stdout.write(f"Waiting for {lock.info().holder}, which is migrating this database.")
         while True:
             try:
                 return lock.acquire(timeout=timeout_s)
@@ -69,7 +69,7 @@ class Command(migrate.Command):
 
     def _is_something_left(self, *args: Any, **options: Any) -> bool:
         if options.get("run_syncdb") or options.get("prune"):
-            return True  # --check does not cover these options
+            return True  # --check cannot tell whether these options have work to do
         try:
             super().handle(*args, **{**options, "check_unapplied": True})
         except SystemExit:

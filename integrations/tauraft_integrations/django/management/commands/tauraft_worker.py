@@ -47,9 +47,12 @@ class Command(BaseCommand):
         worker = Worker(_backend(backend, queues))
         if until_empty:
             while any(worker.work(queue, timeout=0, turn=nullcontext()) for queue in queues):
-                pass  # a task of one queue may have enqueued some in another
+                pass  # check all queues again, because a task may have enqueued tasks in another queue
             return
-        self.stdout.write(f"{worker.id} waits for tasks in {', '.join(queues)}. Ctrl-C lets the running ones end.")
+        self.stdout.write(
+            f"{worker.id} is waiting for tasks in {', '.join(queues)}. Ctrl-C stops it once the running tasks have "
+            "finished."
+        )
         worker.run(queues)
 
 
@@ -71,7 +74,8 @@ class Worker:
     def __init__(self, backend: TauraftBackend) -> None:
         self.id = f"{socket.gethostname()}:{os.getpid()}"
         self._backend = backend
-        self._ended: SimpleQueue[BaseException | None] = SimpleQueue()  # None: by a signal
+        # Receives a thread's exception, or None when a signal asks the worker to stop.
+        self._ended: SimpleQueue[BaseException | None] = SimpleQueue()
 
     def work(self, queue: str, timeout: float | None, turn: AbstractContextManager[Any]) -> bool:
         """Claim and run the next task of ``queue``. Return False if none arrived within ``timeout``."""
