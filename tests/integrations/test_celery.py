@@ -270,7 +270,7 @@ def test_a_beat_that_declares_another_schedule_says_what_it_changes(
     assert "schedule of report is now <freq: 1.00 minute>; the previous leader used <freq: 1.00 hour>" in caplog.text
     first.app.conf.beat_schedule = {}
     make_beat().tick()
-    assert "report is not sent any more" in caplog.text
+    assert "report will no longer be sent" in caplog.text
 
 
 def test_an_entry_may_have_any_name(make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster) -> None:

@@ -261,7 +261,7 @@ def test_what_no_worker_could_run_is_refused(backend: TauraftBackend, tauraft_cl
     with pytest.raises(InvalidTask, match="must be a function decorated with @task, got function"):
         no_task_either.enqueue()
     with pytest.raises(
-        tauraft.TooLarge, match=r"test_django_tasks\.note with these arguments has .* it was not enqueued"
+        tauraft.TooLarge, match=r"test_django_tasks\.note with these arguments takes .* it was not enqueued"
     ):
         note.enqueue("x" * 800_000)
     assert tauraft_cluster.queue("django/tasks/default/default").len() == 0
