@@ -21,8 +21,8 @@ def flaws_of(fsm: type[FSM]) -> list[str]:
     """Return one sentence for each flaw of the state machine, with the field's name and the remedy."""
     found = [
         (
-            f"{fsm.__name__}.{name}: tauraft sets the attribute {name!r} on every FSM, which overwrites this method; give "
-            "the method another name"
+            f"{fsm.__name__}.{name}: tauraft sets the attribute {name!r} on every FSM, which overwrites this method; "
+            "give the method another name"
         )
         for name in fsm._lost_methods
     ]
