@@ -131,7 +131,9 @@ class Healing:
             except Unavailable as error:
                 why = str(error)
         raise Unavailable(
-            f"no member of the other cluster completed the request ({why}): check the status of both, and run this again, perhaps on another node"
+            f"no member of the other cluster completed the request ({why}). Check that both clusters have a leader, and "
+            "run this again. If the cluster to discard cannot elect a leader, stop its nodes and run "
+            "`tauraft set-aside` on each instead"
         )
 
     async def _dissolve_into(self, keep: bytes, contacts: Contacts, *, keep_ids: bool) -> list[str]:
