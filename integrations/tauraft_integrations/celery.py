@@ -157,7 +157,10 @@ class TauraftScheduler(Scheduler):
                 pass
 
     def _write_down_what_is_sent(self) -> None:
-        """At shutdown, record in the cluster the tasks that were sent but are not yet marked as sent."""
+        """Save the schedule entry of each task that went to the broker after the entry was last saved.
+
+        Called at shutdown, so that the next leader does not send these tasks again.
+        """
         if self._term is None:
             return
         for name, task_id in self._to_send.items():

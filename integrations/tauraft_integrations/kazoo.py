@@ -430,7 +430,11 @@ def _of_transaction(client: KazooClient, request: Any, done: Changed) -> Any:
 
 
 def _refusal(error: tauraft.Refused) -> tuple[int, int]:
-    """Return (ZooKeeper error code, index of the failed change) for a refusal. Any other refusal is re-raised."""
+    """Parse an error code of the form ``zookeeper.NUMBER.INDEX``.
+
+    Return the ZooKeeper error code and the index of the change that failed. If ``error`` has a code that does not begin
+    with ``zookeeper``, raise ``error``.
+    """
     kind, _, rest = error.code.partition(".")
     if kind != "zookeeper":
         raise error

@@ -4,11 +4,13 @@
 
 ``tooz`` finds the driver through an entry point. Each coordinator has its own cluster object, and so its own session.
 If its process dies, the cluster releases its memberships, leaderships and locks after ``session_ttl`` seconds, so no
-heartbeat calls are needed. Addresses are described in ``tauraft_integrations.clusters``. The extra option
-``breakable=1`` selects locks that can be broken but not shared.
+heartbeat calls are needed. Addresses are described in ``tauraft_integrations.clusters``.
 
-A tooz group can exist without members, but a tauraft group cannot. A key therefore records that the group exists, and a
-tauraft group of the same name holds its members.
+By default, locks support ``acquire(shared=True)`` but not ``break_()``. With ``breakable=1`` in the address, they
+support ``break_()`` but not ``acquire(shared=True)``.
+
+A tooz group can exist without members, but a tauraft group cannot. The driver therefore records each tooz group in the
+key-value store, and keeps its members in a tauraft group of the same name.
 """
 
 from __future__ import annotations
@@ -75,7 +77,9 @@ def _later(call: F) -> Callable[..., coordination.CoordinatorResult]:
 class TauraftLock(locking.Lock):
     """A tooz lock backed by a tauraft lock.
 
-    If ``shared`` is None, the lock has no shared mode, but another process can release it by force (``break_``).
+    There are two variants. By default, ``exclusive`` and ``shared`` are the write and read sides of a read-write lock,
+    and ``break_()`` is not supported. With ``breakable=1`` in the address, ``exclusive`` is a plain lock and ``shared``
+    is None. Then ``break_()`` works, and ``acquire(shared=True)`` is not supported.
     """
 
     def __init__(

@@ -1,16 +1,16 @@
 """The state machine that counts hits in time windows, for ``tauraft_integrations.limits``.
 
-Each hit is one command and is timed by the cluster's clock, so the hosts' clocks do not matter. Concurrent hits on one
-key need no retries, as they would with compare-and-set. ``cluster.rate_limit`` cannot be used instead, because a token
-bucket does not know how many hits a window had.
+Each hit is one command and is timed by the cluster's clock, so the hosts' clocks do not matter. Unlike a counter built
+on compare-and-set, this never has to retry when hits on one key are concurrent. ``cluster.rate_limit`` cannot be used
+instead, because a token bucket does not know how many hits a window had.
 
 There are three kinds of window:
 
 - A *fixed* window begins with its first hit and lasts ``seconds``.
 - A *sliding* window also counts the previous window, weighted by how much of that window lies within the last
   ``seconds``.
-- In a *moving* window, each hit counts for ``seconds``. Hits are separate rows, so the cost of a hit does not depend on
-  how many there are.
+- In a *moving* window, each hit counts for ``seconds``. Each hit is stored in its own row, so adding a hit does not
+  rewrite the earlier ones.
 
 A timer deletes each window once none of its hits count any more.
 """

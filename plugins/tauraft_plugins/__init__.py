@@ -10,6 +10,8 @@ Each primitive has a folder of the same name here and in ``primitives/tauraft_pr
     plugins/tauraft_plugins/locks/page.py              its page in the console
     plugins/tauraft_plugins/locks/doctor.py            its check in `tauraft doctor`
 
-Each hook imports what it returns only when it is called. A node therefore does not load the commands, and a command
-does not load the state machines. Leases are part of ``kv``.
+Each hook imports what it returns only when it is called. A node therefore does not import ``cli.py``, and the
+command-line tool does not import ``fsm.py``.
+
+Leases have no folder of their own: they are part of ``kv``.
 """

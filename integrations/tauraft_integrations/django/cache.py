@@ -45,7 +45,7 @@ class TauraftCache(BaseCache):
         return fitting(f"{PREFIX}{self.make_and_validate_key(key, version=version)}")
 
     def _ttl(self, timeout: Any) -> float | None:
-        """Convert a Django timeout to a TTL in seconds. None means that the entry never expires, and 0 that it has."""
+        """Convert a Django timeout to a TTL in seconds. Return None for "never expires" and 0 for "already expired"."""
         found = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if found is None else max(0.0, float(as_seconds(found)))
 

@@ -1,18 +1,26 @@
-"""The state machine for cyclic barriers, at which ``parties`` tasks or threads wait for each other in each round.
+"""The state machine for cyclic barriers, at which a fixed number of tasks or threads (*parties*) meet in each round.
 
-When all parties have arrived, the last one that has an action runs it while the others keep waiting. One commit then
-releases them all, and each gets its arrival index. A party that arrives in the meantime waits for the next round.
+When all parties have arrived, one commit releases them, and each gets its arrival index. A party that arrives after the
+round is full waits for the next round.
+
+A party may bring an *action*, a function to run before the parties are released. If several parties bring one, only the
+last of them to arrive runs its action.
 
 As with ``threading.Barrier``, a broken barrier rejects all current and future waiters until it is reset. It breaks when
-a party abandons its wait, when the action fails, on ``Abort``, and with ``on_loss="break"`` when a party's session is
-lost.
+a party abandons its wait, when the action fails, and on ``Abort``.
 
-A session may be lost between rounds, when none of its parties is waiting. The barrier therefore records which
-sessions took part in the last round (``members``), and expects those sessions in the next round.
+``on_loss`` decides what happens when a party's session is lost:
 
-With ``on_loss="shrink"``, lost parties are subtracted from ``parties``. With ``"ignore"``, other parties can take their
-places. Losing a party while it runs the action always breaks the barrier, because nobody knows how far the action got
-(docs/internals/commands.md). A barrier is deleted when no party is waiting or expected.
+- ``break`` breaks the barrier.
+- ``shrink`` reduces the number of parties that a round needs.
+- ``ignore`` lets another party take the lost party's place.
+
+Losing a party while it runs the action always breaks the barrier, because nobody knows how far the action got
+(docs/internals/commands.md).
+
+``on_loss`` also applies to a party that is lost between two rounds, while it is not waiting. To notice such a loss, the
+table ``members`` lists the sessions that took part in the last round. A barrier is deleted once nobody is waiting and
+all those sessions have ended.
 """
 
 from __future__ import annotations
@@ -219,8 +227,8 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
     def _break(self, name: str, who: Owner | None, context: Context, *, but: int = 0) -> None:
         """Break the barrier, and send ``BrokenBarrier`` to its waiters.
 
-        ``who`` is the party that caused the break. ``but`` is the revision of a waiter to skip, because it has given
-        up.
+        ``who`` is the party that caused the break. If that party has stopped waiting, it needs no error: pass the
+        revision of its ``Arrive`` command as ``but`` to skip it.
         """
         row = self.barriers[name]
         told = list(self.arrivals.under(name))

@@ -1,4 +1,4 @@
-"""The state machine for double barriers, which ``parties`` tasks or threads enter together and leave together.
+"""The state machine for double barriers: a fixed number of tasks or threads (*parties*) enter and leave together.
 
 When all parties have arrived, one commit lets them in. When the last party asks to leave, one commit lets them all out.
 A party that arrives in the meantime waits for the next round. A party's *place* is the revision of its ``Enter``. A

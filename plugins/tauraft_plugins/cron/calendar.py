@@ -195,7 +195,11 @@ class _Search:
         )
 
     def _first_within(self, seconds: int) -> int | None:
-        """Return the first matching time in an hour at or after ``seconds``, in seconds past the hour, or None."""
+        """Return the first time from ``seconds`` on that matches the schedule's minute and second fields.
+
+        Both ``seconds`` and the result count seconds since the start of the hour. Return None if the rest of the hour
+        has no match.
+        """
         minutes, of_minute = self._calendar.minutes, self._calendar.seconds
         place = bisect_left(minutes, seconds // 60)
         if place < len(minutes) and minutes[place] == seconds // 60:

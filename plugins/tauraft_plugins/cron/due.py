@@ -1,10 +1,10 @@
-"""Decides which ticks (scheduled runs) of a job are due, from its declaration (``JobRow``) and its progress
-(``Stand``).
+"""Decides which ticks (scheduled runs) of a cron job are due, which were missed, and how late each may start.
 
-``calendar.py`` computes the times of a schedule. The pure functions here work out which of those ticks are already
-*decided* (run or skipped), which were missed, and how late each may start. An *island* is a range of ticks that were
-already decided and must not run again if the clock is set back. Times are microseconds since 1970 on the cluster's wall
-clock.
+The functions are pure. They take the job's declaration (``JobRow``) and its progress so far (``Stand``), and get the
+scheduled times from ``calendar.py``. Times are microseconds since 1970 on the cluster's wall clock.
+
+If the clock is set back, ticks that have already run must not run again. ``Stand.islands`` lists the time ranges of
+those ticks.
 """
 
 from __future__ import annotations
@@ -52,9 +52,11 @@ def jitter_us(job: str, row: JobRow, stand: Stand, at_us: int) -> int:
 
 
 def what_is_due(job: str, row: JobRow, stand: Stand, wall_us: int) -> tuple[list[int], tuple[int, int] | None]:
-    """Return a pair: the scheduled times that are due now, and the (first, last) range of any other missed times.
+    """Return the scheduled times that the clock has reached since the job was last checked, as ``(due, folded)``.
 
-    Each due time is run or skipped individually. The times in the range are all skipped, and share one history row.
+    Usually ``due`` lists all of them, and ``folded`` is None. After a long outage there can be too many to list.
+    ``folded`` is then the (first, last) range of the times that are left out. They are all skipped, and share one
+    history row. The caller decides for each time in ``due`` whether to run or skip it.
     """
     most = MAX_CAUGHT_UP if row.policy.misfire == "all" else MAX_SKIPPED_ROWS
     due: list[int] = []
@@ -94,9 +96,10 @@ def set_back(stand: Stand, wall_us: int) -> Stand:
 
 
 def advanced(stand: Stand, due: list[int], folded: tuple[int, int] | None, chosen: list[int]) -> Stand:
-    """Return a job's updated progress. ``due`` has the scheduled times that were due, and ``chosen`` those that ran.
+    """Return a job's progress after the times in ``due`` and ``folded`` (see ``what_is_due``) have been dealt with.
 
-    Missed times are not recorded as handled, so they can still run if the clock is set back.
+    ``chosen`` lists the times that were picked to run, and the rest were skipped as too late. If the clock is set back
+    later, the chosen times do not run again, but the skipped times get another chance.
     """
     if not due:
         return stand

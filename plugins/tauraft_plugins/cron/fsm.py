@@ -1,22 +1,26 @@
 """The state machine for cron. It decides when a job is due and which process runs it, and records the outcome.
 
 A *tick* is one scheduled run of a job. It is a row of ``ticks``, keyed by job and scheduled time. A tick is FIRED when
-it is due and RUNNING once its runner has sent ``Start``. It ends as OK, FAILED, LOST or SKIPPED. The other tables are:
+it is due and RUNNING once a process has sent ``Start``. It ends as OK, FAILED, LOST or SKIPPED. The main tables are:
 
-    jobs, stands       each job's declaration, and its progress and next due time
-    pending, stuck     the ticks that wait for a runner, and the jobs whose first pending tick found none
-    live               the ticks that are running or waiting for a retry, which ``overlap`` checks
-    runs, by_session   the current runs, by token and by session
-    owed               the ``run_on="all"`` ticks that each process still has to run
-    runners, idle      the registered processes, and those waiting for a tick
-    ledger, ended      the finished ticks, oldest first, overall and per job; both are bounded
+    jobs         each job's declaration
+    stands       each job's progress through its schedule, and its next due time
+    pending      the ticks that are waiting for a process to run them
+    stuck        the jobs that have a pending tick, but no suitable process to run it
+    live         the ticks that are running or waiting for a retry, which ``overlap`` checks
+    runs         the current runs, by token
+    by_session   the current runs, by session
+    owed         the ``run_on="all"`` ticks that each process still has to run
+    runners      the processes that have registered to run jobs
+    idle         the registered processes that are waiting for work
+    ledger       a bounded list of finished ticks, oldest first
+    ended        the same for each job
 
 A *runner* is a process that has registered to run jobs. A *crew* is a group of runners that share a list of jobs. The
 list is stored once per crew, and not once per runner.
 
-No tick is fired twice. Each job stores a time, its *mark*, up to which every tick has been run or skipped. The mark
-moves back only if the cluster's wall clock is set back. The job then remembers the range of times that it has already
-handled (an *island*), and skips those ticks when the clock reaches them again.
+No tick is fired twice, even if the cluster's wall clock is set back. Each job remembers the time ranges that it has
+already handled (see ``Stand``), and skips those ticks when the clock reaches them again.
 
 A pending tick is assigned as soon as a suitable process is idle, because every command that adds a tick or frees a
 process also assigns the pending ticks (``_settle``). Handlers take O(log n) steps, plus at most ``MAX_CAUGHT_UP`` or
@@ -231,14 +235,17 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def _add_jobs(self, session: int, jobs: tuple[str, ...], who: Owner, context: Context) -> None:
         """Register further jobs for a runner, by adding it to one more crew (runners that share a list of jobs).
 
-        The new job list is merged with each existing list of the runner that has the same length or is shorter. With n
-        jobs, each job is therefore rewritten O(log n) times, and the runner is in O(log n) crews. Processes that add
-        the same jobs still end up in the same crews.
+        Rewriting the runner's whole job list on every call would take quadratic time. The runner therefore has several
+        lists, which merge like the digits of a binary counter: adding jobs one by one gives lists of sizes [1], [2],
+        [2, 1], [4] and so on. With n jobs, the runner has O(log n) lists, and each job is copied O(log n) times.
+
+        The merging is deterministic, so processes that add the same jobs in the same order share the same crews.
         """
         runner = self.runners.get(session)
         if runner is None:
             raise InvalidCommand(
-                "cannot extend this session's list of cron jobs, because it has none; register the full list instead"
+                "cannot add cron jobs, because this session has not registered any yet; send Register with all of "
+                "the session's jobs first"
             )
         new = tuple(job for job in jobs if not self._runs_job(runner, job))
         if not new:
@@ -523,8 +530,10 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def _is_open(self, job: str, at: datetime) -> bool:
         """Return whether this tick (scheduled run) still has to be either started or skipped.
 
-        That is the case if the tick has no row yet. It is also the case if the tick was skipped as missed because the
-        clock was wrongly ahead. The row of such a tick is deleted here.
+        Return True if the tick has no row yet.
+
+        Also return True if its row says that it was skipped for being too late, and delete that row. This happens when
+        the clock jumps ahead, past the tick, and is then corrected: the tick comes due again and should run.
         """
         tick = self.ticks.get((job, at))
         if tick is None:
@@ -635,7 +644,10 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         return True
 
     def _pay(self, session: int, context: Context) -> None:
-        """If the process is idle, assign it the next ``run_on="all"`` tick that it still has to run."""
+        """Give the process with this ``session`` its next entry from ``owed``, if the process is idle.
+
+        A job with ``run_on="all"`` runs in every process. ``owed`` lists the runs that each process has yet to start.
+        """
         first = next(self.owed.under(session), None)
         if first is not None and session in self.waiting:
             key, owed = first
@@ -719,7 +731,10 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._part_ended(key, self.ticks[key], context)
 
     def _part_ended(self, key: Key, tick: Tick, context: Context) -> None:
-        """Record that one process has ended its run of a ``run_on="all"`` tick. The tick ends with its last run."""
+        """Record that one process is done with a ``run_on="all"`` tick, a scheduled run that every process executes.
+
+        When the last process is done, record the outcome of the whole tick.
+        """
         tick = replace(tick, open_runs=tick.open_runs - 1)
         self.ticks[key] = tick
         if tick.open_runs:
@@ -822,9 +837,12 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             del self.members[crew, place, session]
 
     def _unregister(self, session: int, runner: Runner, kept: Collection[int] = ()) -> Ticket[Assigned] | None:
-        """Remove a runner. Delete each crew (group of runners) that this leaves empty, unless it is in ``kept``.
+        """Remove a process from the tables of processes that can run jobs.
 
-        If the runner was waiting for a tick, return the ticket of its ``Serve`` command.
+        Processes with the same jobs share one stored job list (a *crew*). Delete each list that no process uses any
+        more, unless its id is in ``kept``.
+
+        If the process was waiting for work, return the ticket with which the caller can answer that wait.
         """
         ticket = self._no_longer_idle(session) if session in self.waiting else None
         self._leave_places(session, runner)
@@ -895,10 +913,13 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
 
 def _places(runner: Runner) -> Iterator[tuple[int, str, int]]:
-    """Yield the (crew, key, rank) tuples under which this runner is indexed.
+    """Yield the index entries through which the scheduler finds this process, as ``(crew, key, rank)`` tuples.
 
-    A crew is a group of runners that share a list of jobs. The key is what a job's ``run_on`` selects: any runner, the
-    runners on one node, or those with one label. Among the runners under one key, the lowest rank is chosen first.
+    - ``crew`` is the id of a job list that the process has registered.
+    - ``key`` is matched against a job's ``run_on``. It is ``ANYWHERE``, ``peer/ID`` for the process's node, or
+      ``group/LABEL`` for its label.
+    - ``rank`` is a preference, lowest first. For ``peer/ID``, the process that runs the node has rank 0, and the other
+      processes that use the node have rank 1.
     """
     for crew in runner.crews:
         yield crew, ANYWHERE, 0

@@ -1,4 +1,6 @@
-"""The row types of cron's tables, except ``Tick``, which clients can watch.
+"""The row types of cron's tables.
+
+The row type ``Tick`` is defined in ``tauraft_primitives.cron.messages`` instead, because clients need it too.
 
 Names that end in ``_us`` are microseconds since 1970 on the cluster's wall clock.
 """
@@ -29,9 +31,12 @@ class JobRow:
 class Stand:
     """Records how far a cron job has progressed through its schedule.
 
-    All scheduled times up to ``mark_us`` have been handled, that is, run or skipped. The other fields keep a tick from
-    running twice after the clock is set back. The range (``since_us``, ``mark_us``] and the ranges in ``islands`` cover
-    the times that must not run again. Times that were missed are outside these ranges, so they may still run.
+    The job has run or skipped every scheduled time up to ``mark_us``, and continues from there.
+
+    If the clock is set back, ``mark_us`` moves back too, and some scheduled times come round again. To avoid running
+    them twice, the job remembers which periods it has covered: the current period is (``since_us``, ``mark_us``], and
+    ``islands`` lists the others. A time that was skipped for being too late belongs to no period, so it gets another
+    chance to run.
     """
 
     mark_us: int
@@ -47,9 +52,9 @@ class Runner:
 
     ``replica`` is the node that the process uses, and ``is_own`` says whether that node runs inside the process.
 
-    A *crew* is a group of runners that share a list of jobs. A process that registered its jobs in several steps
-    belongs to several crews, whose lists do not overlap. ``earlier`` has the crews of the earlier steps, longest list
-    first.
+    A *crew* is a group of runners that share a list of jobs. A process that registers all its jobs at once is in one
+    crew, whose id is ``crew``. If it adds jobs later, the added jobs may form a separate list, so the process is in
+    several crews. ``crew`` is then the newest, and ``earlier`` has the others, longest list first.
     """
 
     owner: Owner

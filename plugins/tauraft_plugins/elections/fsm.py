@@ -1,12 +1,14 @@
 """The state machine for elections. Each name has at most one leader and an ordered queue of candidates.
 
-Candidates are ordered by priority, highest first, and then by arrival. The command that ends a term also elects the
-first candidate, so a change of leader takes one commit. Each term has a fencing token that is greater than all earlier
-ones.
+Candidates are ordered by priority, highest first, and then by arrival. A *term* is one period of leadership. Each term
+has a fencing token that is greater than all earlier ones.
 
-A term ends on ``Resign``, on ``Transfer``, with its session, or when its caller gave up before it learned that it was
-elected. At least ``min_tenure`` seconds must pass between two elections, which limits how often leadership can change.
-Only a transfer skips that wait.
+A term ends on ``Resign``, on ``Transfer``, or when the leader's session ends. It also ends if the winner stopped
+waiting before the news of its election arrived.
+
+Normally, the command that ends a term also elects the first candidate, so a change of leader takes one commit. But if
+the term lasted less than ``min_tenure`` seconds, the election waits for the rest of that time. This limits how often
+leadership can change. Only a transfer skips the wait.
 """
 
 from __future__ import annotations

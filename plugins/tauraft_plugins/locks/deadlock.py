@@ -1,11 +1,12 @@
 """Detects deadlocks, which are cycles of lock requests that wait for each other.
 
-A request is identified by the revision of its command. An ``Edge`` leads from a waiting request to the request that
-blocks it, and ``via`` is the lock that it waits for. ``is_reserved`` means that this lock is free, but reserved for the
-blocking request. That request is first in the lock's queue, and is still waiting for other locks.
+Requests form a graph, in which each request is identified by the revision of its command. An ``Edge`` means that the
+request ``waiter`` wants the lock named ``via``, and the request ``blocker`` is in its way. Usually ``blocker`` holds
+the lock. If ``is_reserved`` is set, ``blocker`` has only reserved the lock, and is still waiting for other locks.
 
-The search depends only on ``edges``. It is depth-first with an explicit stack, because a handler must not hit Python's
-recursion limit. It stops after ``MAX_STEPS``, so longer cycles are resolved only by the callers' timeouts.
+``find_cycle`` searches this graph, and reads no other state. The search is depth-first with an explicit stack, because
+a handler must not hit Python's recursion limit. It stops after ``MAX_STEPS``, so longer cycles are resolved only by the
+callers' timeouts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The check that `tauraft doctor` runs for locks: it reports broken locks that their holders have not released."""
+"""The check that `tauraft doctor` runs for locks.
+
+When an operator revokes a lock with ``break_``, the lock stays unavailable until its holder releases it. This check
+reports the locks that are still waiting for that release.
+"""
 
 from __future__ import annotations
 

@@ -14,11 +14,13 @@ grant. The hold counts as *lost* only if its ttl or its session expired.
 An operator's ``Break`` invalidates the token at once and notifies the holder (``AwaitRecall``). The ttl can no longer
 be renewed. The lock is free when the holder releases it, or when its ttl or session expires (SAFETY 46).
 
-Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or what it waits for changes. If all locks
-in a cycle are held, the most recent request is refused with an error that names them. If the cycle includes a reserved
-lock, no request is refused. Instead, the reservation is overridden, because its owner could not proceed anyway, and the
-lock goes to the request in the cycle that waits for it. A hold with a ttl that is not being renewed will expire by
-itself, so it never counts as part of a cycle.
+Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or what it waits for changes. There are
+three cases:
+
+- If all locks in the cycle are held, the most recent request is refused, with an error that names the locks.
+- If a lock in the cycle is only reserved, nobody is refused. Suppose that A has reserved lock x and waits for lock y,
+  while B holds y and waits for x. A cannot proceed anyway, so B gets x.
+- If a lock has a ttl that is not being renewed, it will become free by itself, so waiting for it is no deadlock.
 """
 
 from __future__ import annotations

@@ -75,7 +75,9 @@ async def get_lock(call: Call, name: str) -> Lock:
 async def check_lock_token(call: Call, name: str, token: int) -> Validity:
     """Check whether `token` still holds the lock.
 
-    A holder should check this with each keepalive, and release the lock if an operator has broken it.
+    A holder should check this with each keepalive, because an operator can revoke (break) the lock. If the token is no
+    longer valid, stop working and release the lock. Nobody else can acquire a revoked lock until you release it, or it
+    expires.
     """
     return Validity(await call.query(Holds(check_name(name), token)))
 

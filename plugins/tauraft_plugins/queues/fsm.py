@@ -11,12 +11,16 @@ from its put until the ledger evicts it (docs/internals/queues-and-cron.md). The
     waiters, wanted      the blocked claim requests, by queue and by the group that they want ("" for any)
 
 A blocked request is served as soon as ``ready`` has an item for it, because a command that makes an item claimable also
-offers it to the first matching request. Each claim gets its own token (``new_revision``), since one command may create
-many claims.
+offers it to the first matching request.
 
-An item has at most one timer for its delay or its claim (``at/ORDER``), and one for its ttl (``ttl/ORDER``). A claimed
-item does not expire. If its ttl runs out during the claim, the item expires when the worker returns it to the queue.
-Likewise, a claimed item that is cancelled stays with its worker, and is removed when the worker returns it.
+One command may claim many items, so the command's revision cannot serve as a claim's token. Each claim gets a unique
+token from ``context.new_revision()``.
+
+An item has at most two timers. The timer ``at/N`` ends its delay or its claim, and ``ttl/N`` expires the item. N is the
+revision at which the item was put.
+
+A claimed item does not expire. If its ttl runs out during the claim, the item expires when the worker returns it to the
+queue. Likewise, a claimed item that is cancelled stays with its worker, and is removed when the worker returns it.
 """
 
 from __future__ import annotations
@@ -485,8 +489,9 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _take(self, queue: str, waiter: Waiter, context: Context) -> tuple[tuple[Claimed, ...], list[Place]]:
         """Claim the available items for a request.
 
-        Return the claims, and the positions of any items that became claimable as a result. The caller must pass those
-        positions to ``_offer``, which delivers the items to blocked requests.
+        Items that have no attempts left are dead-lettered on the way, which can unblock the next item of their group.
+        Return the claims, and the positions of those unblocked items. The caller must pass the positions to ``_offer``,
+        which delivers the items to waiting requests.
         """
         taken: list[Claimed] = []
         freed: list[Place] = []

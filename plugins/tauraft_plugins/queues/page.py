@@ -94,7 +94,8 @@ async def _max_attempts(view: View, queue: Mapping[str, Any]) -> Cell:
 async def _claims(view: View) -> Grid:
     """List this queue's claims.
 
-    The claims of all queues share one index, ordered by token, so only the newest claims in it are searched.
+    The claims of all queues are in one table, which may be too large to read in full. Only its newest ``MOST_CLAIMS``
+    rows are read, so on a busy cluster the list may lack this queue's older claims.
     """
     claims = await view.rows("tauraft_queues_claims", limit=MOST_CLAIMS, reverse=True, from_start=True)
     rows: list[Sequence[Cell]] = []

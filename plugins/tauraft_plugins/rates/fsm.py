@@ -7,7 +7,8 @@ nanoseconds, so all replicas round the same way.
 
 Waiters are served in order, with one timer set for when the first of them can be served. A full bucket with no waiters
 is the same as a new one, so it is deleted. Each request for tokens deletes at most two such buckets, oldest first. A
-limit per user therefore costs nothing for inactive users. Retuned buckets are never deleted.
+limit per user therefore costs nothing for inactive users. A bucket whose rate or burst was changed with ``retune()`` is
+kept, because the change would otherwise be lost.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ MAX_FORGOTTEN = 2  # full buckets deleted per command
 class Bucket:
     """The stored state of a token bucket.
 
-    ``made_with`` is its rate and burst before any retuning, and ``born`` is the revision at which it was created.
+    ``made_with`` is the (rate, burst) with which the bucket was created. ``rate`` and ``burst`` are the current values,
+    which ``retune()`` can change. ``born`` is the revision at which the bucket was created.
     """
 
     rate: float

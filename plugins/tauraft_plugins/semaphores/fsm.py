@@ -1,9 +1,11 @@
 """The state machine for semaphores, which grant permits first come, first served.
 
-The first use of a semaphore creates its pool with the caller's number of permits. Later callers must pass that number
-or the current size, and otherwise get ``Mismatch``. A request for more permits than are available waits and blocks the
-requests behind it, so that large requests do not starve. Permits return to the pool when they are released, when their
-holder's session ends, or when the caller gave up before it learned of the grant.
+The first use of a semaphore creates its pool with the caller's number of permits. ``Resize`` can change the size later.
+Every caller must pass either the original or the current size, and otherwise gets ``Mismatch``.
+
+A request for more permits than are available waits and blocks the requests behind it, so that large requests do not
+starve. Permits return to the pool when they are released, when their holder's session ends, or when the caller gave up
+before it learned of the grant.
 
 A pool that nobody uses is kept, so that its size is remembered. If there are more than ``MAX_IDLE`` such pools, the
 least recently used one is deleted.

@@ -111,15 +111,16 @@ class Latch:
     def count_down(self, n: int = 1) -> int:
         """Decrease the count by ``n``, and return the remaining count, which is never below 0.
 
-        Raises ``Mismatch`` if the latch was created with a different count.
+        Raises ``Mismatch`` if the latch already exists, and its initial count is not the ``count`` that you passed to
+        ``cluster.latch()``.
         """
         return self._holder.submit(CountDown(self.name, self._count, n))
 
     def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the count reaches zero.
 
-        Raises ``BrokenBarrier`` if the latch is reset during the wait, and ``Mismatch`` if it was created with a
-        different count.
+        Raises ``BrokenBarrier`` if the latch is reset during the wait. Raises ``Mismatch`` if the latch already exists,
+        and its initial count is not the ``count`` that you passed to ``cluster.latch()``.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
@@ -148,8 +149,8 @@ class DoubleBarrier:
     exception, the party leaves without waiting for the others. Creating the handle does no I/O, and tasks and threads
     may share it.
 
-    The next round starts only after all parties have left. The cluster deletes a barrier that has no parties and
-    expects none to return.
+    The next round starts only after all parties have left. The cluster deletes the barrier when no party is inside it
+    or waiting to enter.
     """
 
     def __init__(self, holder: Holder, name: str, parties: int, *, on_loss: OnLoss = "break") -> None:
@@ -165,11 +166,11 @@ class DoubleBarrier:
     def enter(self, timeout: float | timedelta | None = None) -> None:
         """Enter the barrier, and wait until all parties have entered.
 
-        After a timeout, this party has not entered. Raises ``BrokenBarrier`` if a waiting party is lost and ``on_loss``
-        is ``"break"``, and ``Mismatch`` if the barrier is in use with different options.
+        Raises ``BrokenBarrier`` if ``on_loss`` is ``"break"`` and another waiting party loses its session. Raises
+        ``Mismatch`` if the barrier is in use with different options.
 
-        If this call times out or is cancelled, the other parties wait for a replacement. This party may enter again at
-        once, and is not counted twice.
+        A timeout or a cancellation does not break the barrier. This party stays outside, and the others keep waiting
+        for one more party. You can call ``enter()`` again at once.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
@@ -189,14 +190,14 @@ class DoubleBarrier:
 
     @Here.remembers_caller
     def leave(self, timeout: float | timedelta | None = None) -> None:
-        """Leave the barrier, and wait until all parties inside are leaving too.
+        """Wait until every party inside the barrier has called ``leave()``, and then leave together.
 
         Raises ``BrokenBarrier`` if another party inside was lost, and ``NotHolder`` if this task or thread has not
         entered. Whether the call returns or raises, this party has left and the others no longer wait for it.
 
-        You may wrap ``enter()`` and ``leave()`` in ``asyncio.wait_for`` or ``shield``, although those run the call in
-        another task. If the task or thread that entered through this handle has finished, any other task or thread may
-        call ``leave()`` for it.
+        Call ``leave()`` from the task or thread that called ``enter()``. Wrapping either call in ``asyncio.wait_for``
+        or ``shield`` is fine. Once the task or thread that entered has finished, any other may call ``leave()`` on the
+        same handle in its place.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
@@ -277,8 +278,10 @@ class CyclicBarrier:
     passed an action, only the last of them to arrive runs its action. If the action raises, the barrier stays broken
     until ``reset``, like a ``threading.Barrier``. Creating the handle does no I/O, and tasks and threads may share it.
 
-    A failed action is never retried, and its exception is raised by ``wait`` in the party that ran it. The cluster
-    deletes a barrier that has no parties and expects none to return.
+    A failed action is never retried, and its exception is raised by ``wait`` in the party that ran it.
+
+    The cluster deletes the barrier when nobody is waiting and the sessions of all parties from the last round have
+    ended.
     """
 
     def __init__(

@@ -86,7 +86,8 @@ class AdmitOperator(Checked, Command[None], fsm=CONSOLE, by_operator=True):
 class Enter(Checked, Command[bool], fsm=CONSOLE):
     """Exchange a sign-in code for a browser session (a visit). Returns False if the code is unknown, used or expired.
 
-    ``code`` is the secret itself, not its hash. The hash would prove nothing, because every client can read it.
+    ``code`` is the secret itself. The replicated state stores only its hash, which every client can read, so sending
+    the hash would not prove that the caller knows the code.
     """
 
     code: Name

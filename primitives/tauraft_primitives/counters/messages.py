@@ -47,9 +47,9 @@ class Count(Checked, Query[int], fsm=COUNTERS):
 
 @dataclass(frozen=True, slots=True)
 class Reserve(Checked, Command[int], fsm=IDS):
-    """Reserve the next ``n`` consecutive ids, and return the first of them.
+    """Reserve the next ``n`` consecutive ids from the id generator ``name``, and return the first of them.
 
-    With ``forget``, delete the name instead, and return the last id that was reserved, or 0 if there was none.
+    With ``forget``, delete the generator instead, and return the last id that was reserved, or 0 if there was none.
     """
 
     name: Name

@@ -134,7 +134,10 @@ class Calendar:
                 raise InvalidSpec("a weekday must be from 0 (Sunday) to 6", option="spec", field="day-of-week")
         if not self.weekdays or len(self.weekdays) > 49:
             raise InvalidSpec(
-                "a cron schedule must have 1 to 49 day-of-week values", option="spec", field="day-of-week"
+                "the day-of-week field of a cron schedule is empty or has too many entries; list each entry, such as "
+                "MON or FRI#2, only once",
+                option="spec",
+                field="day-of-week",
             )
 
 
@@ -304,10 +307,11 @@ class Register(Command[None], fsm=CRON, declares=True):
 
 @dataclass(frozen=True, slots=True)
 class Serve(Command[Assigned], fsm=CRON, declares=True, takes_work=True):
-    """Wait until a run of one of this session's registered jobs is assigned to it.
+    """Wait until the calling process is assigned a run of one of the jobs that it has registered.
 
-    ``replica`` is the node whose data directory the process uses, or "" if there is none. ``is_own`` says whether that
-    node runs inside the process.
+    The fields let the scheduler place jobs that must run on a particular node. Processes with the same data directory
+    share one node, which runs inside one of them. ``replica`` is the peer id of the caller's node, or "" for a remote
+    client. ``is_own`` is true if the node runs inside the calling process.
     """
 
     waits: ClassVar[bool] = True

@@ -9,7 +9,9 @@ It lasts as long as the session, and this process marks it as lost before the cl
 only after the block has exited, so that the next leader does not overlap with it. If another task or thread calls
 ``resign`` or ``transfer``, the block is cancelled first, and the command is sent once it has exited.
 
-``RaftLeadership`` is an election among the processes that use the Raft leader's node (docs/internals/commands.md).
+``RaftLeadership`` makes an application's leader follow the Raft leader. A process campaigns only while its own
+node is the Raft leader. Several processes can share that node, so an ordinary election picks one of them
+(docs/internals/commands.md).
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -261,10 +263,12 @@ class Election:
     def leadership(
         self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
     ) -> Leading:
-        """Return a context manager that leads for the length of a block: ``with election.leadership() as term``.
+        """Return a context manager that waits until this process is elected, and resigns when the block exits.
 
-        If leadership is lost, a coroutine is cancelled, while blocking code must check ``term.lost`` itself. The block
-        then raises ``LeadershipLost``, unless it raised another error.
+        Use it as ``with election.leadership() as term``.
+
+        If leadership is lost, code inside the block is cancelled. Blocking code cannot be interrupted, and must
+        check ``term.lost`` itself. The block then raises ``LeadershipLost``, unless it raised another error.
 
         - ``value``: Data that others can read while this process leads, such as its address.
         - ``priority``: Candidates with a higher priority are elected first.
@@ -375,7 +379,11 @@ class RaftLeadership(Leading):
         return _under(self, main)
 
     def leader(self) -> Leader | None:
-        """Return the leading process, or None. Its ``owner.peer_id`` is the id of the Raft leader."""
+        """Return the process that has won ``raft_leadership()``, or None.
+
+        The winner is one of the processes that use the Raft leader's node, so its ``owner.peer_id`` identifies that
+        node.
+        """
         return self._election.leader()
 
     def info(self) -> ElectionInfo:
@@ -403,9 +411,9 @@ class RaftLeadership(Leading):
                 raise
 
     def _following(self, term: Term, standing: RaftStanding) -> Term:
-        """Arrange for the term's block to be cancelled when another node becomes the Raft leader.
+        """Arrange to cancel the caller's ``raft_leadership()`` block when another node becomes the Raft leader.
 
-        The next process is elected only after the block has exited.
+        This process resigns only after its ``with`` block has exited, so its successor's block cannot overlap with it.
         """
 
         def cut() -> None:

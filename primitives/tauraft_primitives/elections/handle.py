@@ -8,7 +8,9 @@ It lasts as long as the session, and this process marks it as lost before the cl
 only after the block has exited, so that the next leader does not overlap with it. If another task or thread calls
 ``resign`` or ``transfer``, the block is cancelled first, and the command is sent once it has exited.
 
-``AsyncRaftLeadership`` is an election among the processes that use the Raft leader's node (docs/internals/commands.md).
+``AsyncRaftLeadership`` makes an application's leader follow the Raft leader. A process campaigns only while its own
+node is the Raft leader. Several processes can share that node, so an ordinary election picks one of them
+(docs/internals/commands.md).
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -260,10 +262,12 @@ class AsyncElection:
     def leadership(
         self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
     ) -> AsyncLeading:
-        """Return a context manager that leads for the length of a block: ``async with election.leadership() as term``.
+        """Return a context manager that waits until this process is elected, and resigns when the block exits.
 
-        If leadership is lost, a coroutine is cancelled, while blocking code must check ``term.lost`` itself. The block
-        then raises ``LeadershipLost``, unless it raised another error.
+        Use it as ``async with election.leadership() as term``.
+
+        If leadership is lost, async code inside the block is cancelled. Blocking code cannot be interrupted, and must
+        check ``term.lost`` itself. The block then raises ``LeadershipLost``, unless it raised another error.
 
         - ``value``: Data that others can read while this process leads, such as its address.
         - ``priority``: Candidates with a higher priority are elected first.
@@ -374,7 +378,11 @@ class AsyncRaftLeadership(AsyncLeading):
         return await _under(self, main)
 
     async def leader(self) -> Leader | None:
-        """Return the leading process, or None. Its ``owner.peer_id`` is the id of the Raft leader."""
+        """Return the process that has won ``raft_leadership()``, or None.
+
+        The winner is one of the processes that use the Raft leader's node, so its ``owner.peer_id`` identifies that
+        node.
+        """
         return await self._election.leader()
 
     async def info(self) -> ElectionInfo:
@@ -402,9 +410,9 @@ class AsyncRaftLeadership(AsyncLeading):
                 raise
 
     def _following(self, term: AsyncTerm, standing: RaftStanding) -> AsyncTerm:
-        """Arrange for the term's block to be cancelled when another node becomes the Raft leader.
+        """Arrange to cancel the caller's ``raft_leadership()`` block when another node becomes the Raft leader.
 
-        The next process is elected only after the block has exited.
+        This process resigns only after its ``with`` block has exited, so its successor's block cannot overlap with it.
         """
 
         def cut() -> None:

@@ -162,7 +162,8 @@ class AsyncGroup:
 
         The watch survives reconnects. Changes made at the same revision are reported together.
 
-        If a session with many members ends, they leave in batches of up to 100 per revision.
+        One process can join a group under many ids. If its session ends, those members are removed up to 100 at a time,
+        so the watch may report several changes.
         """
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)

@@ -57,8 +57,10 @@ class PutResult:
 class Compare:
     """A condition for ``kv.transaction``, such as ``Compare("k", "value", "==", b"x")``.
 
-    ``Compare("k", "exists", "==", True)`` tests whether a key exists. A missing key counts as having ``revision``,
-    ``created_revision`` and ``version`` 0. A condition on its ``value`` is true only if the operator is ``!=``.
+    ``Compare("k", "exists", "==", True)`` tests whether a key exists.
+
+    If the key does not exist, its ``revision``, ``created_revision`` and ``version`` count as 0. Comparing the
+    ``value`` of a missing key gives true for ``!=``, and false for every other operator.
     """
 
     key: str

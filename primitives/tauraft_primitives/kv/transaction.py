@@ -1,8 +1,8 @@
 """Encodes a ``kv.transaction`` and decodes its results. The async and sync handles share this code.
 
-The operations are encoded in the caller's process, so an operation that cannot be sent raises an error there. Each
-result is decoded with the message that produced it. The state machine decides which branch runs
-(docs/internals/commands.md).
+The operations are encoded in the caller's process, so an operation that cannot be sent raises an error there. The state
+machine decides which branch runs (docs/internals/commands.md), and returns one encoded result for each operation of
+that branch. Each result is decoded to the type that its operation declares.
 """
 
 from __future__ import annotations

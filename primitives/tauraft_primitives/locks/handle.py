@@ -54,8 +54,8 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
     object, such as a generator expression, a ``map`` or a Django ``QuerySet``, the items are computed after the lock is
     released. Return a list instead.
 
-    You cannot decorate a generator or a ``@contextmanager`` function. Acquire the lock in a block inside its body
-    instead. Such a generator may be resumed in another thread or task.
+    You cannot decorate a generator or a ``@contextmanager`` function. Use a ``with`` block inside its body instead.
+    That block works even if the generator is later resumed in another thread or task.
 
     In an asynchronous generator that its caller may abandon, pass ``on_loss="signal"``. Otherwise, losing the lock
     cancels the task that started the generator.
@@ -116,9 +116,9 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
     async def release(self) -> None:
         """Release the hold that the current task or thread most recently acquired through this handle.
 
-        You may wrap ``acquire()`` and ``release()`` in ``asyncio.wait_for`` or ``shield``, although those run the call
-        in another task. If the task or thread that acquired the lock has finished, any other task or thread may release
-        it.
+        Call ``release()`` from the task or thread that called ``acquire()``. Wrapping either call in
+        ``asyncio.wait_for`` or ``shield`` is fine. Once the task or thread that acquired the lock has finished, any
+        other may release it.
 
         A reentrant lock may be released through any reentrant handle for its name. Raises ``NotHolder`` if the caller
         has no hold to release.

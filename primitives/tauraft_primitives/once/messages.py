@@ -68,7 +68,10 @@ class Begin(Checked, Command[Begun], fsm=ONCE):
 
 @dataclass(frozen=True, slots=True)
 class Finish(Checked, Command[None], fsm=ONCE):
-    """Store the work's result, and send it to all waiters. Raises ``NotHolder`` unless ``token`` has the turn.
+    """Store the work's result, and send it to all waiters.
+
+    ``token`` is the token that ``Begin`` returned. Raises ``NotHolder`` if it no longer gives the right to run the
+    work.
 
     The result is deleted after ``ttl`` seconds, or never if that is None.
     """
@@ -81,7 +84,11 @@ class Finish(Checked, Command[None], fsm=ONCE):
 
 @dataclass(frozen=True, slots=True)
 class GiveUpTurn(Command[None], fsm=ONCE):
-    """Abandon the work, so that the next waiter runs it. Raises ``NotHolder`` unless ``token`` has the turn."""
+    """Abandon the work, so that the next waiter runs it.
+
+    ``token`` is the token that ``Begin`` returned. Raises ``NotHolder`` if it no longer gives the right to run the
+    work.
+    """
 
     name: str
     token: int

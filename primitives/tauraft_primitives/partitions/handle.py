@@ -46,19 +46,24 @@ class AsyncPartition(AsyncHold):
 
     When the partition is reassigned or the session is lost, ``lost`` is set and ``check`` raises.
 
-    Used with ``async with``, the partition is released when the block exits. If the partition is reassigned meanwhile,
-    a coroutine is cancelled, while blocking code must check ``lost`` or call ``check`` itself. The block then exits
-    without an error. Entering the block raises ``LockLost`` if the partition was already released or the session was
-    lost.
+    Use it in ``async with`` to release the partition when the block exits. Entering the block raises ``LockLost`` if
+    the partition was already released or the session was lost.
+
+    If ``lost`` is set during the block, async code inside the block is cancelled. Blocking code must check ``lost`` or
+    call ``check`` itself. After a reassignment, the block exits without an error. After the loss of the session, it
+    raises ``LockLost``.
     """
 
     partition: int
     _guard: AsyncLossGuard | None = None
 
     async def release(self) -> None:
-        """Release the partition. The worker that it is assigned to can then acquire it, and that may be this worker.
+        """Release the partition.
 
-        Raises ``NotHolder`` if it was already released or the session was lost.
+        Releasing does not change which worker the partition is assigned to. If it is still assigned to this worker,
+        this worker will receive it again.
+
+        Raises ``NotHolder`` if the partition was already released or the session was lost.
         """
         if self._is_released or not self._is_kept():
             self._end()

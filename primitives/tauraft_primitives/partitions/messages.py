@@ -93,7 +93,10 @@ class TakePartition(Command[TakenPartition], fsm=PARTITIONS, takes_work=True):
 
 @dataclass(frozen=True, slots=True)
 class ReleasePartition(Command[None], fsm=PARTITIONS):
-    """Release a partition. The worker that it is assigned to can then acquire it, and that may be the same worker.
+    """Release a partition.
+
+    Releasing does not change which worker the partition is assigned to. If it is still assigned to the caller, the
+    caller can acquire it again.
 
     Raises ``NotHolder`` unless ``token`` holds the partition.
     """

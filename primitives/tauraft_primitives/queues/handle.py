@@ -1,9 +1,11 @@
 """The handles for work queues: ``AsyncQueue``, and ``AsyncClaim`` for a claimed item.
 
 Claiming is a single command that blocks in the cluster. If anything fails before the caller receives the claim, the
-engine returns the item to the queue (``submit_soon``), and the attempt is not counted. This process marks a claim as
-lost before the cluster gives the item to another worker (SAFETY 2). If the claim arrives after a long wait, this
-process extends it before returning it to the caller.
+engine returns the item to the queue (``submit_soon``), and the attempt is not counted.
+
+This process marks a claim as lost before the cluster gives the item to another worker (SAFETY 2). To be sure of that,
+it counts the visibility timeout from when it sent the request. A long wait for an item uses up that time, so after such
+a wait the claim is extended before the caller receives it.
 
 The cluster decides whether a claim is still valid, by its token. An acknowledgement is therefore accepted even after
 this process has marked the claim as lost, as long as the claim has not ended in the cluster. Once the cluster has ended
@@ -265,15 +267,15 @@ AsyncClaiming: TypeAlias = AsyncOpening[AsyncClaim]
 class AsyncQueue:
     """A named, durable work queue with at-least-once delivery. Putting the first item creates it.
 
-    An item that has been claimed ``max_attempts`` times without an acknowledgement is dead-lettered. This handle sends
-    ``max_attempts`` to the cluster when it is first used. The value applies to the whole queue, and replaces any
-    earlier value. None keeps the queue's current limit, which is 20 by default. Creating the handle does no I/O, and
-    tasks and threads may share it.
+    An item that has been claimed ``max_attempts`` times without an acknowledgement is dead-lettered. The limit belongs
+    to the queue, and is 20 by default. If you pass ``max_attempts``, this handle sets the queue's limit on first use,
+    for all processes. It logs a warning if that overwrites a different value.
 
     Putting, claiming and acknowledging an item take O(log n) time. An empty queue takes no space, unless it is paused
     or has its own ``max_attempts``.
 
-    A change of ``max_attempts`` is logged. Methods that need cluster level 3 raise ``InvalidCommand`` at a lower level.
+    Creating the handle does no I/O, and tasks and threads may share it. ``get``, ``cancel`` and ``reschedule`` need
+    cluster level 3, and raise ``InvalidCommand`` at a lower level.
     """
 
     def __init__(self, holder: AsyncHolder, name: str, *, max_attempts: int | None = None) -> None:
@@ -414,12 +416,14 @@ class AsyncQueue:
     async def reschedule(self, id: str, delay: float | timedelta = 0, *, if_revision: int | None = None) -> ItemChange:
         """Make a ready, delayed or dead-lettered item available ``delay`` seconds from now.
 
-        A ready or delayed item keeps its position, its attempts and its ``ttl``. A dead-lettered one goes to the end of
-        the queue with its attempts reset, as with ``redrive``. The result is false if the item is claimed, finished or
-        unknown, and its ``previous_state`` says which. This needs cluster level 3.
+        A ready or delayed item keeps its position, its attempts and its ``ttl``. While it is delayed, the later items
+        of its group wait for it.
 
-        Later items of the same group wait for a delayed item. A dead-lettered item gets a new ``revision`` when it is
-        rescheduled.
+        A dead-lettered item starts afresh, as with ``redrive``: it goes to the end of the queue, with no attempts and a
+        new ``revision``.
+
+        The result is false if the item is claimed, finished or unknown, and its ``previous_state`` says which. This
+        method needs cluster level 3.
 
         - ``id``: The item's id.
         - ``delay``: Seconds before the item can be claimed. This replaces any earlier delay.
@@ -589,7 +593,8 @@ class AsyncQueue:
     async def _confirmed(self, taken: Sequence[Claimed], visibility: float, started: float) -> list[AsyncClaim]:
         """Build the claims for the items in ``taken``.
 
-        If the answer arrived late, extend the claims first, and leave out any claim that has already expired.
+        This process counts the visibility timeout from ``started``, when it asked for the items. After a long wait,
+        little of that time is left. In that case, extend the claims first, and leave out any that have already expired.
         """
         holder = self._holder
         claims: list[AsyncClaim] = []
@@ -644,7 +649,11 @@ class AsyncQueue:
 
 @contextmanager
 def _needs_level(action: str) -> Iterator[None]:
-    """Translate an "unknown field" error into an error that asks the user to upgrade all members."""
+    """Reword an ``InvalidCommand`` from the block to say that ``action`` needs a higher cluster level.
+
+    Until all members have been upgraded, the cluster refuses commands that use newer fields. Its own error only names
+    the unknown field.
+    """
     try:
         yield
     except errors.InvalidCommand as error:

@@ -311,8 +311,11 @@ class Pause(Checked, Command[None], fsm=QUEUES):
 class Swept:
     """The result of one batch of ``Redrive`` or ``Purge``, which changed ``count`` items.
 
-    To continue, pass ``after`` and ``up_to`` to the next command. ``after`` is None once the last batch is done. To
-    continue a ``Purge`` that has ``everything`` set, pass ``after_id`` instead.
+    To get the next batch, send the command again with this result's ``after`` and ``up_to``. ``after`` is the revision
+    at which this batch stopped, or None if no batch is left. ``up_to`` is the revision at which the first batch ran, so
+    that newer items are left alone.
+
+    A ``Purge`` with ``everything`` goes through the items by id, so it uses ``after_id`` in place of ``after``.
 
     If the command named one item by its ``id``, ``found`` is the state that the item had before the command.
     """
@@ -326,13 +329,13 @@ class Swept:
 
 @dataclass(frozen=True, slots=True)
 class Redrive(Checked, Command[Swept], fsm=QUEUES):
-    """Requeue one batch of at most ``limit`` dead-lettered items.
+    """Make items available for delivery again. The command has two modes, each with its own fields.
 
-    The batch includes only items whose revision is greater than ``after`` and at most ``up_to``. If ``up_to`` is None,
-    the current revision is used.
+    By default, requeue one batch of at most ``limit`` dead-lettered items. The batch covers the items that were put
+    after revision ``after``, up to revision ``up_to`` (None means now).
 
-    With ``id``, reschedule that item instead: if it is ready, delayed or dead-lettered, make it available in ``delay``
-    seconds. With ``if_revision``, an item that was put at another revision is treated as unknown.
+    With ``id``, make that one item available in ``delay`` seconds. It must be ready, delayed or dead-lettered. If
+    ``if_revision`` is set too, nothing happens unless the item was put at that revision.
     """
 
     queue: Name
@@ -346,17 +349,17 @@ class Redrive(Checked, Command[Swept], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Purge(Checked, Command[Swept], fsm=QUEUES):
-    """Delete one batch of ready and delayed items or, with ``dead``, of dead-lettered items.
+    """Delete items from a queue. The command has three modes, each with its own fields.
 
-    The batch includes only items whose revision is greater than ``after`` and at most ``up_to``. If ``up_to`` is None,
-    the current revision is used.
+    By default, delete one batch of ready and delayed items, or of dead-lettered items if ``dead`` is set. The batch
+    covers the items that were put after revision ``after``, up to revision ``up_to`` (None means now).
 
-    With ``everything``, delete the whole queue: its items in any state, and the ids that it remembers for
-    deduplication. The batches go in order of id, starting after ``after_id``. The last batch also deletes the queue's
-    settings.
+    With ``everything``, delete one batch of items in any state, including the ids that are remembered for
+    deduplication. The batch covers the ids that follow ``after_id``, and spares items that were put after revision
+    ``up_to``. The last batch also deletes the queue's settings.
 
-    With ``id``, cancel only that item. It must be ready, delayed or dead-lettered; ``interrupt`` also allows a claimed
-    one. With ``if_revision``, an item that was put at another revision is treated as unknown.
+    With ``id``, cancel that one item. A claimed item is cancelled only if ``interrupt`` is set. If ``if_revision`` is
+    set too, nothing happens unless the item was put at that revision.
     """
 
     queue: Name
@@ -372,14 +375,22 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Stats(Checked, Command[QueueStats], fsm=QUEUES):
-    """Return a queue's statistics. This is a command because the age of items needs a log entry's timestamp."""
+    """Return a queue's statistics.
+
+    This only reads, but it is a command and not a query. Computing the age of items needs the cluster's current time,
+    which only a command receives.
+    """
 
     queue: Name
 
 
 @dataclass(frozen=True, slots=True)
 class Peeked(Item):
-    """The answer to ``Peek``. If ``info`` is not set, the encoding is that of ``Item``, which older clients expect."""
+    """The answer to ``Peek``: an ``Item`` with one extra field.
+
+    ``info`` describes the item that ``Peek`` asked for by ``id``, and is None for a ``Peek`` without an id. In that
+    case, the answer is encoded exactly like an ``Item``, so older clients can read it.
+    """
 
     info: ItemInfo | None = None
 
@@ -418,7 +429,7 @@ class AckedBy(Checked, Query[int | None], fsm=QUEUES):
 class DeadItems:
     """One page of dead-lettered items, oldest first.
 
-    Pass ``after`` to ``Dead`` to get the next page. It is None on the last page.
+    To get the next page, send the query ``Dead`` again with this page's ``after``. On the last page, ``after`` is None.
     """
 
     items: tuple[Item, ...]
@@ -470,12 +481,13 @@ ItemState: TypeAlias = Literal["ready", "delayed", "claimed", "dead", "acked", "
 class ItemRow:
     """The stored state of a queue item, without its body.
 
-    ``order`` is the revision at which the item was put. ``due_ns`` is when its delay or its claim expires. ``token``,
-    ``session`` and ``sequence`` identify the claim and the command that made it, and an acknowledged item keeps its
-    ``token``.
-
-    ``ended`` is the revision at which the item moved to the ledger of finished items, which frees its id for reuse. It
-    is None while the item is unfinished, and during its ``dedupe_for`` period.
+    - ``order``: The revision at which the item was put.
+    - ``due_ns``: When its delay or its claim expires.
+    - ``token``: The token of its claim. An acknowledged item keeps it, so that ``AckedBy`` can report which claim
+      finished the item.
+    - ``session``, ``sequence``: The command that claimed the item.
+    - ``ended``: The revision at which its id became free for reuse, or None until then. The id becomes free when the
+      item has finished and its ``dedupe_for`` period, if any, is over.
     """
 
     state: ItemState
