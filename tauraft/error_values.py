@@ -39,7 +39,9 @@ _found: dict[tuple[str, bytes], type] = {}
 
 
 def pack_value(value: Any) -> Any:
-    """Return the plain form of ``value``. Objects of unsupported types become None.
+    """Convert ``value`` to types that MessagePack can encode. For example, ``(1, 2)`` becomes ``["tuple", 1, 2]``.
+
+    Objects of unsupported types become None.
 
     Raises ``ValueError`` if the value is nested too deeply or has too many items.
     """
@@ -115,11 +117,13 @@ def origin_of(kind: type) -> bytes:
 
 
 def best_match(candidates: list[type], origin: bytes) -> type | None:
-    """Choose which of several classes with the same name a received value belongs to.
+    """Choose the local class for a received value, among ``candidates`` that all have the right ``__name__``.
 
-    Prefer the newest class that has the same module and qualified name as the sender's class. If there is none, the
-    class may have moved, or its module may be ``__main__`` on one side. In that case, choose a candidate only if the
-    choice is unambiguous: all candidates must have the same module and qualified name.
+    ``origin`` identifies the module and qualified name of the sender's class. Return the newest candidate that matches
+    it.
+
+    There may be no match, because the class has moved or its module is ``__main__`` on one side. If the candidates are
+    then just redefinitions of one class, return the newest. If they are different classes, return None.
     """
     newest = {origin_of(kind): kind for kind in candidates}
     return newest.get(origin, candidates[-1] if len(newest) == 1 else None)

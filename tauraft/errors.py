@@ -118,12 +118,12 @@ class Refused(TauraftError):
     error's class, it gets the nearest base class that it has imported, with the same code, message and attributes.
     Likewise, an unknown enum arrives as its value, and an unknown dataclass as a dict.
 
-    If the client or any member runs tauraft 0.3.0 or earlier, two limits apply. The caller gets only the attributes
-    that the class lists in ``wire_attributes``. The error also keeps its class only if its code is the class name in
-    kebab-case.
+    ``wire_attributes`` exists for compatibility with tauraft 0.3.0 and earlier. An attribute that a class lists there
+    reaches callers of every version, but always in a simplified form: a dataclass becomes a dict, and a list becomes a
+    tuple.
 
-    In every tauraft version, the attributes listed in ``wire_attributes`` arrive in plain form: a dataclass as a dict,
-    and a list as a tuple.
+    While the client or any member runs such an old version, all other attributes are dropped. The error then keeps its
+    class only if its code is the class name in kebab-case, such as ``out-of-stock`` for ``OutOfStock``.
     """
 
     def __init__(self, code: str, message: str = "", **attributes: Any) -> None:

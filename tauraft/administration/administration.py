@@ -152,9 +152,11 @@ class Administration:
         return [[one.name, one.kind, one.value, one.labels] for one in self._around.measurements()]
 
     async def _keys(self, arguments: dict[str, Any]) -> Any:
-        """Return the names of each member's keys, as the fields of ``tauraft.types.MemberKeys``.
+        """Return one dict for each member, with the names of the encryption keys that the member accepts.
 
-        If the request was forwarded by another member, return only this member's keys.
+        Each dict has the same fields as ``tauraft.types.MemberKeys``.
+
+        If another member forwarded the request, return only this member's dict.
         """
         found: list[dict[str, Any]] = []
         forward = self._around.forward

@@ -94,7 +94,9 @@ class Backups:
         replica = self._replica
         index = arguments.get("index", replica.applied_index)
         if type(index) is not int:
-            raise InvalidArgument("index must be the int that the first call returned", option="index")
+            raise InvalidArgument(
+                f"the log index of a snapshot or backup must be an int, got {type(index).__name__}", option="index"
+            )
         try:
             return await replica.compaction.snapshot_from(index, ASK_AGAIN_S)
         except SnapshotNotFound:

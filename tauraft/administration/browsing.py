@@ -56,7 +56,9 @@ def browse(
         under = [from_wire(part) for part in under]
     except (ArithmeticError, AttributeError, KeyError, TypeError, ValueError) as error:
         raise InvalidArgument(
-            f"under= must list the first parts of a key, got {under!r:.200}", option="under"
+            f"under= must be a list of the values that a key begins with, such as ['mail'] for the key ('mail', 7); "
+            f"got {under!r:.200}",
+            option="under",
         ) from error
     if under and not shape.has_key_parts:
         return _the_one(table, shape, under, longest), None
@@ -85,7 +87,10 @@ def browse(
 
 
 def _the_one(table: Table[Any, Any], shape: TableShape, key: Sequence[Any], longest: int | None) -> list[bytes]:
-    """Look up a single row by its full key. If the table's keys have only one part, ``under`` holds that key."""
+    """Look up a row in a table whose keys are single values, not tuples.
+
+    ``key`` is a list that contains the one value to look up. Return a list with the packed row, or an empty list.
+    """
     row = table.get(key[0], ABSENT) if len(key) == 1 and isinstance(key[0], _KEYS) else ABSENT
     return [] if row is ABSENT else [_packed(shape, key[0], row, longest)]
 

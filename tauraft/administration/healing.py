@@ -1,14 +1,14 @@
 """Resolves a split brain by keeping the cluster that the operator chose (`tauraft heal`, docs/internals/forming.md).
 
-Any member of either cluster accepts the request. A member of the kept cluster passes it to a member of the discarded
-one, which then drives these steps:
+Any member of either cluster accepts the request, but a member of the discarded cluster carries it out. A member of the
+kept cluster therefore forwards the request. There are two steps:
 
 1. The kept cluster commits ``Keep``, which raises its revision and its ids above the discarded cluster's.
 2. The discarded cluster commits the same ``Keep``, and then ``Dissolve``. From then on it accepts no commands, and its
    members leave it (``node.namespace``).
 
-If a step fails, both clusters keep running. The request can be repeated, and the new decision then has a higher number
-than the earlier one.
+If a step fails, both clusters keep running, and the operator can run the command again. Each ``Keep`` is numbered and
+the highest number wins, so the new attempt overrides what the failed attempt committed.
 """
 
 from __future__ import annotations
@@ -50,9 +50,14 @@ class Healing:
     async def heal(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Keep one cluster and dissolve the others.
 
-        ``keep`` is the id of the cluster to keep, or a prefix of it. ``contacts`` lists that cluster's members if one
-        of them passed the request on. ``keep_ids`` leaves the kept cluster's ids as they are. Raises ``SplitBrain`` if
-        there are two clusters and ``keep`` is empty, and otherwise ``Refused`` or ``Unavailable``.
+        ``arguments`` has these items:
+
+        - ``keep`` is the id of the cluster to keep, or a prefix of that id.
+        - ``contacts`` lists the members of the kept cluster. It is set only when that cluster forwards the request.
+        - ``keep_ids`` stops the kept cluster from advancing its id generators (``cluster.ids``).
+
+        Raises ``SplitBrain`` if there are several clusters and ``keep`` is empty. Other failures raise ``Refused`` or
+        ``Unavailable``.
         """
         contacts = _contacts(arguments.get("contacts", ()))
         if not contacts:
@@ -83,7 +88,11 @@ class Healing:
         """
         cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
         if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:
-            raise InvalidArgument("a heal decision's number and floor must be ints in the valid range", option="number")
+            raise InvalidArgument(
+                "invalid request to keep this cluster after a split brain: `number` must be an int of at least 1, "
+                "`floor` must be an int of at least 0, and both must be below 2**62",
+                option="number",
+            )
         if cluster_id != self._replica.cluster_id.hex():
             raise Refused(
                 "another-cluster", f"this node is in cluster {self._replica.cluster_id.hex()}; nothing was done"
@@ -167,7 +176,11 @@ class Healing:
 
         await self._commit(command, lambda: newest() >= wanted)
         if newest() != wanted:
-            raise Refused("overtaken", "another `tauraft heal` is in progress, so this command dissolved no cluster")
+            raise Refused(
+                "overtaken",
+                "this `tauraft heal` stopped without discarding a cluster, because another one is in progress; "
+                "check the result with `tauraft status`",
+            )
 
     async def _commit(self, command: Message[Any], is_done: Callable[[], bool]) -> None:
         replica = self._replica

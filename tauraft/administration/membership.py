@@ -182,8 +182,8 @@ class MembershipChanges:
         if known is None:
             raise Refused(
                 "not-a-member",
-                f"{peer_id} is not a member; nothing changed. Pass its address, or start that node with `peers` or "
-                "`discovery` so that it joins by itself",
+                f"{peer_id} is not a member; nothing changed. To invite that node to join, call "
+                "add_voter(peer_id, address). Or start it with `peers` or `discovery`, so that it joins by itself",
             )
         await self._settle(SETTLE_TIMEOUT_S)
         if known in self._replica.raft.membership.voters:

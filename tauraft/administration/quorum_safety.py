@@ -93,9 +93,10 @@ def objection_to_stop(membership: Membership, member: Member, standings: Standin
 def _objection_to_election(membership: Membership, leader: Member, standings: Standings) -> Objection | None:
     """Return an ``Objection`` unless the other voters could certainly elect a successor to ``leader``.
 
-    An election needs more than replication does: the remaining voters must be connected to each other. A voter that
-    cannot become the leader does not count. If its log is the longest, it refuses every other candidate and cannot win
-    itself.
+    The healthy voters other than ``leader`` must form a majority, and one of them must be connected to such a majority.
+
+    A voter with a ``problem``, such as a missing plugin, is not counted, even though it may still vote. It may be
+    unable to lead. If its log is the longest, it also refuses to vote for any other candidate.
     """
     remaining = _voters(membership) - {leader}
     fit = {member for member in remaining if not standings[member].problem}

@@ -54,8 +54,9 @@ def facts(replica: Replica) -> dict[str, Any]:
 def warnings(replica: Replica) -> dict[str, str]:
     """Return warnings about the size of the state, keyed by topic (see ``report.topics``).
 
-    There is a warning if the state is close to the quota. There is also a warning for each member whose memory is
-    nearly used up and is not protected by a low enough quota.
+    There is a warning if the state is close to the quota. There is also a warning for each member whose memory the
+    state has nearly filled. That warning is omitted if the quota will stop the state from outgrowing the member's
+    memory.
     """
     tables, limit_bytes = replica.machine.tables, quota_bytes(replica)
     used_bytes, said = tables.size_bytes(), {}

@@ -127,7 +127,10 @@ class RollCall:
             await trio.sleep(ASK_AGAIN_S)
 
     async def _call(self, member: Member, index: Index) -> None:
-        """Mark ``member`` as working once it has stored the entry ``index`` and reported any stop reservation."""
+        """Wait until ``member`` has stored the log entry ``index``, and then mark the member as working.
+
+        Also record the member's reply to ``_answer_of``, which says whether an operator is about to stop it.
+        """
         replica = self._replica
         if member == replica.me:
             self._confirm(member, own_answer(replica, self._reservations))
@@ -146,7 +149,10 @@ class RollCall:
         self._cut_off_from[member] = frozenset(answer.get("cut_off_from", ()))
 
     async def _answer_of(self, member: Member) -> dict[str, Any]:
-        """Ask ``member`` for its stop reservation and connectivity. Return an empty answer if it cannot report them."""
+        """Ask ``member`` whether an operator is about to stop it, and which other members it cannot reach.
+
+        Return the member's ``own_answer``, or an empty dict if the member does not support this request.
+        """
         health = self._replica.health.members().get(member)
         if self._around.ask is None or (health is not None and health.state is HealthState.MISSING_PLUGIN):
             return {}  # a member that lacks a plugin answers no requests, so nobody can have reserved its stop

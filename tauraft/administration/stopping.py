@@ -5,9 +5,9 @@ with it. For each namespace, that node sends ``judge_stop`` to the leader, which
 (``roll_call``).
 
 Two operators must not both be told to go ahead if the cluster can tolerate the loss of only one voter. The leader
-therefore records the planned stop on the member first (``stop_reservation``) and reads the other members' reservations
-afterwards. If two such requests overlap, at least one sees the other's reservation, even if different leaders handle
-them.
+therefore works in two steps. First it tells the member to remember that it is about to be stopped (the request
+``stop_reservation``). Then it asks the other members whether they have such a reservation. If two checks overlap, at
+least one sees the other's reservation, even if different leaders handle them.
 """
 
 from __future__ import annotations
@@ -163,7 +163,11 @@ class Stopping:
         return self._verdict(member, objection) | {"is_reserved": objection is None and bool(is_reserved)}
 
     async def reservation(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Add or release this member's stop reservation as requested, and return its reply to a quorum check."""
+        """Record (``add``) or forget (``release``) that an operator is about to stop this member.
+
+        With neither argument, change nothing. Always return ``own_answer``, which says for how much longer the stop is
+        reserved and which other members this member cannot reach.
+        """
         if arguments.get("add") is not None:
             self._reservations.add(arguments["add"])
         if arguments.get("release") is not None:

@@ -209,7 +209,11 @@ def transfer_leadership(client: Client, member: str | None) -> Output:
         if leader is not None and leader.peer_id in acceptable:
             return {"transferred": True, "leader": leader.peer_id}, f"the leader is now {_in_words(leader)}"
         time.sleep(POLL_S)
-    raise Refused("no-successor", f"the transfer failed; the leader is {_in_words(leader) if leader else 'unknown'}")
+    raise Refused(
+        "no-successor",
+        "the transfer failed, because no successor took over in time; "
+        f"the leader is {_in_words(leader) if leader else 'unknown'}. Check `tauraft members`, and retry",
+    )
 
 
 @click.command("resume-plugin")

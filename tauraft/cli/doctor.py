@@ -75,7 +75,7 @@ def _plugin_findings(client: Client) -> list[Finding]:
         thread.start()
         thread.join(PLUGIN_TIMEOUT_S)
         if not result.done():
-            raise TimeoutError(f"its check did not finish within {PLUGIN_TIMEOUT_S:g} s")
+            raise TimeoutError(f"the plugin's tauraft_doctor check did not finish within {PLUGIN_TIMEOUT_S:g} s")
         return result.result()
 
     def report(error: TauraftError) -> None:

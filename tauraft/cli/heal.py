@@ -83,7 +83,10 @@ def _import_missing_keys(target: Target, kept: str) -> int:
 
 
 def _wait_until_joined(target: Target, kept: str) -> None:
-    """Wait until the target node has joined the cluster ``kept``, since it may still be leaving the dissolved one."""
+    """Wait until the target node has joined the cluster whose id is ``kept``.
+
+    Right after a heal, the node may still belong to the cluster that was discarded.
+    """
     from tauraft.errors import Unavailable
 
     give_up = time.monotonic() + max(target.timeout, 30.0)

@@ -91,8 +91,9 @@ def members(client: Client) -> Output:
 def rotate(target: Target, file: str) -> None:
     """Rotate the member key in FILE without stopping the cluster.
 
-    Run this twice, and copy FILE to all hosts after each step. The first step adds a new key beside the old one. The
-    second removes the old key, and is refused until all members accept both.
+    A rotation takes two runs of this command. The first run adds a new key to FILE, and the second run removes the old
+    key. Copy FILE to all hosts after each run. The second run is refused until every member has loaded both the old key
+    and the new key.
     """
     keys = read_keys(file)
     if keys[0].rank is not Rank.MEMBER:
@@ -113,8 +114,8 @@ def rotate(target: Target, file: str) -> None:
             f"{one.host or one.peer_id} accepts {' '.join(one.keys) or f'? ({one.problem})'}" for one in lacking
         )
         raise click.ClickException(
-            f"the old key is still needed, because not all members accept the keys in {file} ({who}); nothing was "
-            "changed"
+            f"the old key is still needed, because some members have not loaded both keys in {file} ({who}); "
+            "nothing was changed. Copy the file to those members, and run this command again"
         )
     _replace(file, keys[1:])
     target.show(

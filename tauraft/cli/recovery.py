@@ -159,8 +159,9 @@ def recover(
     Use this command when a majority of the voters is lost for good, when a plugin is lost for good, or when a log entry
     crashes the nodes at each start.
 
-    First run it with --dry-run on each surviving node. Then recover the node with the highest term. If several have
-    that term, choose the one with the highest entry. That node has all the data that any survivor has.
+    First run this command with --dry-run on each surviving node, which prints a Raft term and a log entry number. Then
+    recover the node with the highest term. If there is a tie, choose the highest entry number. That node has all the
+    data that any survivor has.
 
     Writes that only the lost nodes had are lost. New fencing tokens and ids start at the current time in microseconds,
     above the old ones, so this host's clock must be right.
@@ -189,9 +190,11 @@ def recover(
 def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], snapshot_dir: str | None) -> None:
     """Convert the data of tauraft 0.1.0 to the current format.
 
-    Stop all nodes first. If the cluster has several members, run this with --dry-run on each. Then run it for real on
-    only the member with the highest term. If several have that term, choose the one with the highest entry. That member
-    has all the data. The others join when you start them without their old data (see `tauraft set-aside`).
+    Stop all nodes first. If the cluster has several members, migrate only the one that has all the data. To find it,
+    run this command with --dry-run on each member, which prints a Raft term and a log entry number. Choose the member
+    with the highest term. If there is a tie, choose the highest entry number.
+
+    The other members join when you start them without their old data (see `tauraft set-aside`).
     """
     from tauraft.node import new_cluster
 

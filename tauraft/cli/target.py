@@ -81,13 +81,13 @@ class Target:
     def client(self, *, stale: bool = False, waits: bool = False, connect_s: float | timedelta = 0) -> Iterator[Client]:
         """Connect to the cluster for the duration of a ``with`` block. Raises ``NoLeader`` after ``timeout``.
 
-        With ``stale``, the client only reads, from one node's own state, and needs no leader. If this host's node is
-        not running, such a client fails after one second. With ``--timeout`` or ``connect_s``, it waits for the node
-        instead.
+        With ``stale``, the client only reads, from one node's own state, and needs no leader. It fails after one second
+        if this machine's node is not running, unless ``--timeout`` or ``connect_s`` asks for a longer wait.
 
-        Set ``waits`` for a command in which ``--timeout`` limits a wait, such as the wait for a lock. Connecting may then
-        take at least the default timeout, even with ``--timeout 0``. ``connect_s`` is the minimum time to wait for a
-        node that is still starting.
+        Set ``waits`` if the command uses ``--timeout`` for something else, such as waiting for a lock. The timeout for
+        connecting is then never below the default, so that ``--timeout 0`` can still connect.
+
+        ``connect_s`` extends the timeout for connecting to this many seconds, for a node that is still starting.
         """
         import tauraft
         from tauraft.types import as_seconds
@@ -136,7 +136,9 @@ def _must_have_node(data_dir: str | None, namespace: str) -> None:
 
 
 def pass_target(function: Callable[Concatenate[Target, P], int | None]) -> Callable[..., int | None]:
-    """Give a command the global options, and pass them to it as a ``Target`` in its first argument.
+    """Decorate a command so that it accepts the global options, such as ``--namespace``.
+
+    The decorated function receives their values in one ``Target`` object, as its first argument.
 
     The command prints its own output, and may return an exit code. Its own parameters must not have the name of a
     global option or of a field of ``Target``.
@@ -190,7 +192,10 @@ def pass_client(function: Any = None, /, *, stale: bool = False) -> Any:
 
 
 def global_options(function: F, *, of_root: bool = False) -> F:
-    """Add the options that become a ``Target``. An option after the command's name overrides the one before it."""
+    """Add the global options, such as ``--namespace``, to a click command.
+
+    Users may write them before or after the subcommand. In ``tauraft -n A status -n B``, the later value ``B`` wins.
+    """
     for option in (
         click.option("--json", "as_json", is_flag=True, default=None, help="Print one JSON object on stdout."),
         click.option(

@@ -92,7 +92,7 @@ class CommandUnderLock:
             pause.wait(10 * LOOK_AGAIN_S)
 
     def _works(self) -> bool:
-        """Return whether the group has any process that is not a zombie.
+        """Return whether the child's process group still contains a process that is not a zombie.
 
         Zombies are ignored because a container without an init process never reaps them.
         """

@@ -73,7 +73,11 @@ class Acknowledging:
         return below, tuple(kept)
 
     def all_before(self, sequence: int, outstanding: Collection[int]) -> tuple[int, tuple[int, ...]]:
-        """Return the ``acked_below`` and ``kept`` that acknowledge every finished command before ``sequence``."""
+        """Acknowledge every finished command whose number is below ``sequence``.
+
+        Return two fields for the message to the cluster. ``acked_below`` is ``sequence`` itself. ``kept`` lists the
+        exceptions: the lower numbers whose commands are still unfinished.
+        """
         kept = sorted([wanted for wanted in outstanding if wanted < sequence])
         self._told.add(sequence, kept)
         return sequence, tuple(kept)

@@ -1,13 +1,16 @@
 """Keeps a session connected to a replica: in this process, through the host's socket, or at a network address.
 
 A ``Dialer`` creates links, and ``Connector`` keeps the session on one of them. After a failure it redials with
-exponential backoff, up to 2 s, and with jitter so that clients do not all return at once. A client that dials addresses
-moves to the leader when its replica names one. It dials the leader before it drops the old link, so the session is
-barely interrupted.
+exponential backoff, up to 2 s, and with jitter so that clients do not all return at once.
 
-If other replicas are available, the client also switches in two more cases: its replica cannot attach the session in
-time, or its replica has had no leader for a while and another replica has one. Such a replica may be cut off from a
-majority which the client can still reach.
+A client that connects over the network moves to the leader as soon as its replica reports who the leader is. It dials
+the leader before it drops the old link, so the session is barely interrupted.
+
+The current replica may be cut off from a majority that the client can still reach. The client therefore also switches
+to another replica, if there is one, in two cases:
+
+- The current replica cannot attach the session in time.
+- The current replica has had no leader for a while, and the other replica knows a leader.
 
 Everything here runs in the engine's loop. The clock and the random numbers are parameters.
 """
@@ -268,9 +271,11 @@ class _Attempt:
 class Connector:
     """Keeps ``session`` attached to a replica and runs the session's timers, for as long as ``run`` runs.
 
-    With ``waits_for_plugins``, the connector keeps waiting for a replica that lacks a plugin, instead of failing. Such
-    a replica still votes. The function ``start_error`` returns an error if a new client must not start. That error does
-    not affect a client that has been served before.
+    A new client fails at once if its replica lacks a plugin. With ``waits_for_plugins``, the connector keeps retrying
+    instead, so that a node in the same process stays up and votes.
+
+    The argument ``start_error`` is a function that is called after each dial until the client has been served for the
+    first time. If it returns an error, the client fails to start with that error.
     """
 
     def __init__(
@@ -404,7 +409,7 @@ class Connector:
                 attempt.changed.set()
 
     async def _with_leader(self, nursery: trio.Nursery) -> _Attempt | None:
-        """Dial another replica, and return the link if that replica knows a leader."""
+        """Connect to another replica. Return the connection if that replica knows a leader, and None otherwise."""
         other = await self._connect(None, nursery)
         if other is not None and other.is_leaderless:
             assert other.link is not None

@@ -26,7 +26,10 @@ class Declared:
         self._payloads: dict[bytes, None] = {}
 
     def note(self, submission: Submission) -> None:
-        """Record an answered command if it is a declaration."""
+        """Remember an answered command, so that it can be resent if the client moves to another cluster.
+
+        Only commands marked with ``declares=True`` are remembered, such as the definition of a cron job.
+        """
         # A waiting command is never resent, because no caller would be there to take its answer.
         if submission.declares and not submission.waits:
             self._payloads.pop(submission.payload, None)
@@ -43,9 +46,10 @@ class Declared:
 
 
 def unanswered(outstanding: Iterable[Submission]) -> list[Submission]:
-    """Return the commands that must be resent because their cluster was dissolved before it answered them.
+    """Return the commands that were sent to a cluster that has since been dissolved, and that got no answer.
 
-    All other commands in ``outstanding`` are marked as done.
+    These commands must be resent to the new cluster. The rest of ``outstanding`` were already answered or were being
+    cancelled. They need no resending, so they are marked as done.
     """
     again: list[Submission] = []
     for submission in outstanding:

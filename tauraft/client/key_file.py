@@ -30,7 +30,8 @@ async def follow_key_file(path: str, keys: Sequence[Key], use: Callable[[tuple[K
             found = await run_in_thread(lambda: read_key_file(path), abandon_on_cancel=True)
             if found[0].rank is not used[0].rank:
                 raise ValueError(
-                    f"the rank of the file's keys changed from {used[0].rank.word} to {found[0].rank.word}"
+                    f"the file now has {found[0].rank.word} keys, but this process started with {used[0].rank.word} "
+                    "keys and must be restarted to use another kind of key"
                 )
         except (OSError, ValueError) as error:
             if str(error) != complaint:

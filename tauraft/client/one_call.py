@@ -49,7 +49,7 @@ def ask_node(
 
 
 def is_listening(directory: str) -> bool:
-    """Return False if it is certain that no process listens on the socket of ``directory``."""
+    """Return whether a process listens on the Unix socket in ``directory``. If in doubt, return True."""
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
             sock.settimeout(TIMEOUT_S)

@@ -111,7 +111,7 @@ class AddressHost:
 
 
 class _AddressDialer:
-    """A stream dialer that records in ``AddressHost.seen`` what its links reveal about the cluster."""
+    """Dials replicas at network addresses, and records the leader and members they report in ``AddressHost.seen``."""
 
     has_choice = True
 

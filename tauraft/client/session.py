@@ -8,8 +8,9 @@ and calls ``on_time`` when a timer is due.
 A submitted command is in one of these states (``Step``):
 
 - *Unsent*: it has no sequence number yet, so giving it up has no effect on the cluster.
-- *Sent*: it is resent with the same bytes after each attach, until it is answered.
-- *Withdrawing*: its ``Withdraw`` is resent until the answer is WITHDRAWN, STANDS or ERROR.
+- *Sent*: it is resent with the same bytes after each reconnect, until it is answered.
+- *Withdrawing*: its caller was cancelled or timed out, so a ``Withdraw`` message asks the cluster to cancel the
+  command. That message is resent until the answer is WITHDRAWN, STANDS or ERROR.
 - *Answered*: its value has arrived, but its caller has not taken it yet.
 - *Done*: its caller has the value or an error.
 
@@ -17,9 +18,9 @@ An answer is acknowledged only after its caller has taken it, so that a grant ca
 cancelled just as it arrived (SAFETY 4). The next command carries the acknowledgement (``acknowledging.py``). A session
 that is idle or closing sends a separate acknowledgement instead.
 
-A withdrawal can enter the log after a command that was sent later. If a caller continues before its withdrawal is
-confirmed, all later commands and queries are held back until the confirmation arrives. Otherwise a barrier could count
-the same caller twice: once for its cancelled wait, and once for its next one.
+A ``Withdraw`` can enter the log after a command that was sent later. Suppose that a caller cancels its wait at a
+barrier and at once waits there again. The barrier could then count that caller twice. So if a caller does not wait for
+its ``Withdraw`` to be confirmed, the session holds back later commands and queries until the confirmation arrives.
 
 A read-only session is unknown to the cluster: nothing is opened, renewed or held. It works as soon as any replica
 answers, even without a majority. It accepts no commands, and its queries are stale reads.
@@ -253,12 +254,12 @@ class Session:
         """Accept one command, and call ``done`` with its answer or error later.
 
         If ``timeout_ns`` is None, a command that waits, for example for a lock, has no timeout. Any other command then
-        times out after ``plain_timeout_ns``. ``remind`` is a pair of a delay in ns and a function. The function is
-        called once if the command waits for that long.
+        times out after ``plain_timeout_ns``.
 
-        ``is_unwatched`` means that no caller waits for the answer, so later queries are held back until it arrives.
-        ``is_upkeep`` means that the command renews something the session holds, such as a lease. Such a command
-        overtakes the commands that are waiting for capacity or for a withdrawal.
+        - ``remind`` is a delay in ns and a function. The function is called once if the command waits for that long.
+        - ``is_unwatched`` means that the caller continues without waiting for the answer. Its later queries must still
+          see the command's effect, so they are held back until the answer arrives.
+        - ``is_upkeep`` means that the command renews something, such as a lease. It is sent ahead of queued commands.
 
         Raises ``Overloaded``, ``SessionLost`` or ``AlreadyClosed`` if the command is not accepted.
         """
@@ -301,7 +302,7 @@ class Session:
         return submission
 
     def taken(self, submission: Submission) -> None:
-        """Note that the caller has the value, so the answer may be acknowledged."""
+        """Record that the caller has received the command's answer, which may now be acknowledged to the cluster."""
         if submission.step is Step.ANSWERED:
             self._done_with(submission)
             submission.step = Step.DONE
@@ -536,7 +537,7 @@ class Session:
             self._send_unsent()
 
     def _order_after(self, withdrawn: Submission) -> None:
-        """Hold back all later commands and queries until the cluster has confirmed this withdrawal."""
+        """Hold back later commands and queries until the cluster confirms that ``withdrawn`` is cancelled."""
         if withdrawn.sequence not in self._withdrawals:
             self._withdrawals[withdrawn.sequence] = self._requests.wait_for_command()
 
@@ -736,9 +737,11 @@ class Session:
         submission.finish(None, error)
 
     def _refuse_held_back(self, refusal: bytes) -> None:
-        """Fail the commands that are queued behind a withdrawal, after a suspended replica has refused that withdrawal.
+        """Fail the commands that are held back until a ``Withdraw``, which cancels an earlier command, is confirmed.
 
-        The replica would refuse these commands too, so their callers need not wait for a timeout to learn the reason.
+        This is called when the replica has refused the ``Withdraw`` with ``Suspended``, meaning that it applies no
+        commands for now. It would refuse these commands too, so their callers get the error now instead of a timeout
+        later.
         """
         for submission in list(self._unsent):
             if submission.step is Step.UNSENT and submission.after and not submission.is_unwatched:
@@ -757,10 +760,10 @@ class Session:
         self._reschedule()
 
     def _acknowledge(self) -> None:
-        """Acknowledge the answers that callers have taken.
+        """Tell the cluster which answers have reached their callers.
 
-        If the session is closing and everything is acknowledged, send ``Close``. ``Close`` is sent only after the
-        cluster has confirmed the acknowledgement, because otherwise it could enter the log first.
+        If the session is closing, send ``Close`` once the cluster has confirmed the last acknowledgement. If ``Close``
+        were sent sooner, it could enter the log before the acknowledgement.
         """
         if self.state not in (State.OPEN, State.CLOSING) or self._acknowledgement is not None or self._is_close_due:
             return

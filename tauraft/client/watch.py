@@ -4,11 +4,15 @@ A watch follows the rows of one table within a range of keys. It yields a ``Fram
 of those rows. It yields a ``State`` with all current rows at the start, if requested, and whenever frames were missed.
 A ``State`` replaces everything that the user has seen before, and is followed by the frames after its revision.
 
-``Subscription`` is one watch in the engine's loop. It registers with the session's current replica, reassembles frames
-that arrive in parts, and keeps a *cursor*, the revision up to which everything has arrived. On a new link it resumes
-from the cursor. Its ``feed`` passes frames to the caller's loop or thread. For flow control, the replica may send more
-only as the caller takes frames, so the buffer is bounded. ``Subscriptions`` holds all watches of a session, and tells
-them when they are cut off (``leader_contact.py``).
+``Subscription`` is one watch in the engine's loop. It registers with the session's current replica and reassembles
+frames that arrive in parts. It remembers the revision up to which everything has arrived (the *cursor*), and resumes
+from there after a reconnect.
+
+Frames reach the caller's loop or thread through a queue, ``Subscription.feed``. That queue is bounded, because the
+replica may send more frames only as the caller takes them.
+
+The class ``Subscriptions`` holds all watches of a session. It notifies them when contact with the leader is lost
+(``leader_contact.py``).
 
 ``handle.AsyncWatch`` is how a caller iterates, and ``service.watch_service`` is the replica's side.
 """
@@ -111,9 +115,13 @@ def watch_request(
     if since_revision is not None:
         if isinstance(since_revision, bool) or not isinstance(since_revision, int):
             raise TypeError(f"since_revision must be int, not {type(since_revision).__name__}")
-        if since_revision < 0 or with_state:
+        if since_revision < 0:
             raise errors.InvalidArgument(
-                "since_revision must be at least 0, and cannot be combined with with_state; nothing was sent",
+                f"since_revision must be at least 0, got {since_revision}; nothing was sent", option="since_revision"
+            )
+        if with_state:
+            raise errors.InvalidArgument(
+                "pass either since_revision or with_state=True, not both; nothing was sent",
                 option="since_revision",
             )
     if not isinstance(table, TableName):
@@ -138,7 +146,10 @@ Arrived: TypeAlias = tuple[bool, int, int | None, int, list[Any]]
 
 
 def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, Any] | State[Any, Any]:
-    """Decode an item of a feed, in the caller's thread. Raises ``InvalidCommand`` if it does not fit ``table``."""
+    """Decode the raw rows that a watch has received into a ``Frame`` or ``State``. This runs in the caller's thread.
+
+    Raises ``InvalidCommand`` if the keys or rows do not have the types that ``table`` declares.
+    """
     is_state, revision, session, now_ns, rows = arrived
     key_of, row_of = compile_codec(table.key).decode, compile_codec(table.row).decode
     try:
@@ -150,7 +161,8 @@ def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, A
         )
     except CodecError as error:
         raise errors.InvalidCommand(
-            f"the rows of {table.full} have different types in the cluster than in this process: {error}; update its plugin"
+            f"the rows of {table.full} have different types in the cluster than in this process: {error}; "
+            "install the plugin version that the cluster runs, and restart this process"
         ) from error
     return Frame(revision, session, now_ns, changes)
 

@@ -209,7 +209,7 @@ class Console:
                 if await self._door("query", WhoVisits(hash_of(secret))) is not None:
                     await self._door("submit", Leave(secret))
             except TauraftError as error:
-                raise HTTPException(503, f"You are still signed in: {error}") from error
+                raise HTTPException(503, f"Signing out failed, so you are still signed in: {error}") from error
         response = RedirectResponse(ROOT, 303, HEADERS)
         response.delete_cookie(self._cookie, path=ROOT)
         return response

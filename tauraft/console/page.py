@@ -182,7 +182,8 @@ class Change:
     def cluster(self) -> Any:
         """This process's cluster object, which may be blocking or async.
 
-        ``Reach`` calls either kind: ``await Reach(change.cluster.queue("mail"))("redrive")``.
+        To call a method without knowing which kind you have, wrap the object or one of its handles in ``Reach``. For
+        example, ``await Reach(change.cluster.queue("mail"))("redrive")`` calls the queue's ``redrive`` method.
         """
         return self.reach.cluster
 
@@ -197,12 +198,14 @@ Act: TypeAlias = Callable[[Change], Awaitable[str]]
 
 @dataclass(frozen=True, slots=True)
 class ConsolePage:
-    """A page that a plugin adds to the console. ``show`` returns its content, and ``title`` appears in the menu.
+    """A page that a plugin adds to the console.
 
-    ``name`` is used in URLs and links. A page about a state machine should have that state machine's name. ``actions``
-    holds the functions that the page's forms call; each returns a sentence that says what it did. Set ``is_open`` if
-    the page shows no stored values and so needs no sign-in. If ``follows`` is true, the browser reloads the page
-    whenever the state changes.
+    - ``name`` is used in URLs and links. For a page about a state machine, set it to the state machine's name.
+    - ``title`` appears in the menu.
+    - ``show`` is the function that returns the page's content.
+    - ``actions`` holds the functions that the page's forms call. Each returns a sentence that says what it did.
+    - ``is_open`` lets visitors see the page without signing in. Set it only if the page shows no stored values.
+    - ``follows`` makes the browser reload the page whenever the cluster's state changes.
     """
 
     name: str

@@ -16,7 +16,8 @@ Advancing the commit index does not by itself cause a disk write. The commit ind
 entries or vote (SAFETY 25), and a restarted replica learns the current value from its leader.
 
 Membership changes are the exception: before a change is applied, a commit index that includes it is written to disk.
-Otherwise, after a restart, the members that the change removed might be the only ones that know that it was committed.
+Without this write, a restarted replica would fall back to the old membership. It might then need the votes of members
+that have been removed and are gone.
 
 All calls come from the thread of the driver (``tauraft/replica``). An incoming message can raise only
 ``CommittedEntryConflict`` or ``AcknowledgedEntriesLost``. Both mean that one of Raft's guarantees has already been
@@ -358,12 +359,13 @@ class Raft:
         if state.pending_config_index > self.log.applied:
             raise MembershipChangeRefused(
                 "pending",
-                f"log entry {state.pending_config_index} may be an earlier membership change, and only entries up to "
-                f"{self.log.applied} are applied; retry shortly",
+                "an earlier membership change may still be in progress: the leader must first apply log entry "
+                f"{state.pending_config_index}, and has only reached entry {self.log.applied}; retry shortly",
             )
         if not change.steps and not self.membership.is_joint:
             raise MembershipChangeRefused(
-                "not-joint", "a change without steps leaves the joint configuration, but the cluster is not in one"
+                "not-joint",
+                "an empty membership change is only valid to end a joint configuration, and the cluster is not in one",
             )
         if change.steps and self.membership.is_joint:
             raise MembershipChangeRefused(
@@ -484,8 +486,11 @@ class Raft:
     def withhold_from_all_but(self, peer_ids: frozenset[str]) -> None:
         """Let the leader delay messages to followers in order to batch them. The peers in ``peer_ids`` are exempt.
 
-        Pass the peers on which clients are waiting. The other followers learn of a commit only together with their next
-        entries. They get entries and read confirmations immediately only if the leader needs them for a majority.
+        Pass the peers on which clients are waiting. For every other follower, the leader delays two things:
+
+        - A new commit index is sent only together with the follower's next entries.
+        - New entries, and the heartbeats that confirm a read, are delayed unless this follower is needed for a
+          majority.
 
         Delayed messages are sent with the next heartbeat or by ``send_withheld``. The driver calls that method soon
         after ``withholds`` becomes true.

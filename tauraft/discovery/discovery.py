@@ -80,9 +80,11 @@ class Way(ABC):
 
     @staticmethod
     def check(way: str) -> str | None:
-        """Validate an entry of ``discovery=`` and return it normalized, or None if it does not have this method's form.
+        """Validate one entry of ``discovery=``, such as ``lan`` or ``dns:NAME:PORT``, and return it normalized.
 
-        Raises ``ValueError`` if the PLACE part is invalid. The default implementation accepts only entries without one.
+        Return None if the entry does not have the form that this discovery method expects. Raise ``ValueError`` if the
+        form is right but the text after the first colon is invalid. By default, only entries without a colon are
+        accepted.
         """
         return None if ":" in way else way
 

@@ -255,7 +255,10 @@ class LanDiscoverer:
 
     @property
     def minimum_s(self) -> float:
-        """How long formation must wait. It is infinite until a search has run for ``SEARCH_S`` on a live network."""
+        """The number of seconds that a new node must search the LAN before it may form a cluster.
+
+        This is ``SEARCH_S`` once a search has run for that long on a working network. Until then it is infinite.
+        """
         return SEARCH_S if self._has_searched else inf
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:

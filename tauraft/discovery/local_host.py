@@ -4,14 +4,17 @@
 file is written under a temporary name and then renamed, so readers never see a partial file.
 
 A file is ignored and removed once its process has exited, which means that the pid is unused or belongs to a process
-with another start time or boot id. A pid is meaningless in another container, so each process also holds a lock on its
-file for as long as it lives. If a node runs in a container with its own network and listens only on loopback, it cannot
-be reached, and a warning is logged. Symbolic links, files and directories of other users, and directories that others
-can write to are never trusted.
+with another start time or boot id. A pid cannot be checked from another container. Each process therefore also locks
+its file for as long as it lives, and readers in other containers test that lock instead.
+
+If a node runs in a container with its own network and listens only on loopback, it cannot be reached, and a warning is
+logged.
+
+Symbolic links, files and directories of other users, and directories that others can write to are never trusted.
 
 The directory is polled every 50 ms at first, backing off to ``SLOWEST_S``. The first poll finds every node that
-announced itself earlier, and nodes that announce themselves later find this one. ``minimum_s`` can therefore be 0,
-provided that ``announce`` is called before ``find``.
+announced itself earlier, and nodes that announce themselves later find this one. A new node therefore needs no time to
+search before it forms a cluster (``minimum_s`` is 0), provided that ``announce`` is called before ``find``.
 """
 
 from __future__ import annotations

@@ -152,9 +152,10 @@ class RendezvousDiscoverer:
 
     @property
     def minimum_s(self) -> float:
-        """The time that formation must wait. It is infinite until the rendezvous has answered twice.
+        """The number of seconds that a new node must look for other nodes before it may form a cluster.
 
-        The first answer may omit a node that asked at the same moment.
+        This is ``MEET_S`` once the rendezvous server has answered twice, and infinite until then. One answer is not
+        enough, because it may omit a node that registered at the same moment.
         """
         return MEET_S if self._answers > 1 else inf
 

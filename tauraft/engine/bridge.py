@@ -5,11 +5,14 @@ lock. The engine completes the reply from its own thread. The expensive part is 
 system call and a GIL handover. Wakeups are therefore batched: all posts from one iteration of an asyncio loop wake the
 engine once, and all completions from one engine turn wake each caller's loop once.
 
-If cancellation or Ctrl-C ends a wait early, the caller posts ``abandon``. The engine then withdraws the waiting
+When the caller has received the value, it posts ``taken``. This is not urgent, so it does not wake the engine.
+
+If cancellation or Ctrl-C ends a wait early, the caller posts ``abandon`` instead. The engine then withdraws the waiting
 command, or releases a lock that was granted in the meantime. For a command that does not wait, it just discards the
-answer. ``taken`` tells the engine that the caller has received the value. That post does not wake the engine, because
-it is not urgent. A cancellation posts ``abandon`` at once, without waiting for the cancelled task to run. The
-withdrawal is therefore ordered before the next call of the task that did the cancelling.
+answer.
+
+When task A cancels task B, ``abandon`` is posted at once, before B runs again. The engine therefore withdraws B's
+command before it handles A's next call.
 
 ``SignalState`` is a flag that is set once. Any thread may read it, and any loop may wait for it. A ``Feed`` delivers
 items in order. Waiting for an item and taking it are separate calls, so a cancelled wait loses nothing.
@@ -378,7 +381,11 @@ _scopes: WeakValueDictionary[int, Any] = WeakValueDictionary()  # the task or ``
 
 
 class Completions:
-    """Tracks which mailboxes have completed waiters, so that the engine wakes each one once at the end of its turn."""
+    """Batches the wakeups of callers whose results are ready.
+
+    Each caller's event loop has a ``Mailbox`` that collects results. At the end of each iteration of its own loop, the
+    engine wakes every event loop that has new results, once.
+    """
 
     def __init__(self, request_flush: Callable[[], object]) -> None:
         self.dirty: list[Mailbox] = []  # the mailboxes to wake at the end of this turn
@@ -445,8 +452,9 @@ class EnginePort(Protocol):
 class Reply(Waiter):
     """A result that the engine will provide later. Tasks wait on an ``AsyncPending``, and threads on a ``Pending``.
 
-    The engine calls ``ask(session, reply)`` to start the request, and stores the return value in ``held``. The engine
-    later passes ``held`` to the same session to abandon or acknowledge the reply.
+    The engine starts the request by calling ``ask(session, reply)``. That call returns the session's record of the
+    request, such as a ``Submission``, which is stored in ``held``. The engine needs this record later, to cancel the
+    request or to acknowledge its answer. The result itself arrives in ``data`` or ``error``.
     """
 
     __slots__ = ("_abandon", "_is_given_up", "_taken", "_way", "ask", "blocks", "data", "error", "held", "session")
@@ -677,7 +685,7 @@ class SignalState(OfThisProcess, Awaited):
 
 
 class _SignalOfThreads(SignalState):
-    """A signal that other threads complete, so waiting for it takes real time even when the clock is simulated."""
+    """A flag whose waits use real time even under a simulated clock, because it depends on work in other threads."""
 
     __slots__ = ()
 
@@ -766,9 +774,9 @@ class InFlightWork:
         return bool(self._scopes) and scope_here() in self._scopes.values()
 
     def rests(self, completions: Completions) -> SignalState:
-        """Return a signal that is set once all other tasks and threads have finished their work.
+        """Return a flag that is set once every ``Work`` that was started with ``begin`` has ended.
 
-        The caller's own work is excluded, because waiting for it would deadlock.
+        A ``Work`` that the calling task or thread started is ignored, because waiting for it would deadlock.
         """
         rests = _SignalOfThreads(completions)
         self._closers.append((scope_here(), rests))
@@ -811,10 +819,9 @@ class Feed(Awaited):
         self._wake_takers()
 
     def set_interrupted(self, is_interrupted: bool) -> None:
-        """Set whether the feed is interrupted. While it is, a wait for an item returns at once even if the feed is
-        empty.
+        """Pass True to make every wait for an item return at once, even without an item. Pass False to undo this.
 
-        Call this on the engine thread.
+        A watch uses this to wake its reader when contact with the leader is lost. Call this on the engine thread.
         """
         self._is_interrupted = is_interrupted
         if is_interrupted:

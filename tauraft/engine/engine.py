@@ -181,8 +181,8 @@ class Engine:
         The wakeup is normally deferred to the end of the loop's current iteration. If the engine's previous results
         resumed only one task, there is nothing to batch, and the engine is woken immediately.
 
-        Posts from other threads and loops do not rely on the deferred wakeup, because this loop may be stopped before
-        its iteration ends.
+        A deferred wakeup may never happen, because the loop may be stopped before its iteration ends. Other threads and
+        loops therefore wake the engine themselves, even while this loop has a wakeup pending.
         """
         self._inbox.append((call, argument))
         is_alone, mailbox.has_woken_one = mailbox.has_woken_one, False
@@ -316,9 +316,10 @@ class Engine:
             self._drain()
 
     def _wait_for_post(self, seconds: float) -> None:
-        """Block until a post arrives or ``seconds`` have passed.
+        """Block the engine thread until another thread calls ``post``, or until ``seconds`` have passed.
 
-        The caller must check the inbox afterwards, because a post made during the wait does not wake the loop.
+        Check the inbox afterwards. A ``post`` during this wait only ends the wait, and does not schedule the usual
+        processing of the inbox.
         """
         while not self._bell.empty():
             self._bell.get_nowait()  # discard a signal that arrived too late for the previous wait
@@ -373,7 +374,7 @@ class Engine:
             self.end_turn()
 
     def has_posts(self) -> bool:
-        """Return whether more posts are waiting to be processed."""
+        """Return whether any calls that were queued with ``post`` are still waiting to run on the engine thread."""
         return bool(self._inbox)
 
     def _take_posts(self) -> None:

@@ -53,10 +53,11 @@ def close_at_worker_exit(close: Callable[[], object]) -> None:
 def _close_in_celery_child(close: Callable[[], object]) -> None:
     """Call ``close`` in a process of Celery's pool that is exiting, and keep Linux from killing the process meanwhile.
 
-    Celery asks Linux to send SIGKILL to a pool process when its parent dies, and Linux treats the forking thread as the
-    parent. With some brokers, a supervisor thread forks the replacement processes, and that thread ends as soon as a
-    warm shutdown begins. This function therefore cancels Celery's request. That cannot leave an orphan behind, because
-    this process is already exiting and ``close`` has a timeout.
+    Celery sets ``PR_SET_PDEATHSIG``, so that Linux kills a pool process when the thread that forked it ends. With some
+    brokers, that can be a supervisor thread which ends as soon as a warm shutdown begins. The process would then be
+    killed during ``close``, so this function clears the setting.
+
+    This cannot leave an orphan behind, because the process is already exiting and ``close`` has a timeout.
     """
     if sys.platform == "linux":
         import ctypes

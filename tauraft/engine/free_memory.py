@@ -6,7 +6,7 @@ import ctypes
 
 
 def return_free_memory() -> None:
-    """Return the free pages that glibc's malloc retains to the operating system. Do nothing with other C libraries.
+    """Make glibc's malloc return its unused memory to the operating system. Do nothing with other C libraries.
 
     glibc keeps a heap for each thread, so memory that one thread has freed is otherwise not reused by another. This
     changes no setting of the process.

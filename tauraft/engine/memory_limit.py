@@ -23,8 +23,8 @@ def memory_limit_bytes(root: str = "/") -> int | None:
 def sql_memory_bytes(configured_bytes: int, root: str = "/") -> int:
     """Return the memory limit for the SQL child process.
 
-    The default is capped at half of the host's or cgroup's memory, which it shares with the node. Resource limits
-    (``ulimit``) are ignored, because they apply to each process separately.
+    The child shares the memory of the machine or cgroup with the node, so the default limit is capped at half of that
+    memory. Resource limits (``ulimit``) are ignored, because they apply to each process separately.
     """
     if configured_bytes != SQL_MEMORY_BYTES:
         return configured_bytes

@@ -22,9 +22,14 @@ _callers: Final[dict[int, int]] = {}  # for each helper task that is running a c
 class Acquisitions(Generic[T]):
     """Records which task or thread owns each acquisition of one handle, such as a lock object. It is thread-safe.
 
-    Decorate the handle's methods that acquire and release with ``AsyncHere.remembers_caller``, and begin each of them
-    with ``caller(AsyncHere.scope())``. Call ``add`` when an acquire has succeeded, and ``discard`` when the acquisition
-    is over. To find the acquisition to release, try ``own`` first and then ``orphan``.
+    With this record, ``release()`` on a shared handle releases what the calling task acquired. Use it as follows:
+
+    1. Decorate the handle's acquire and release methods with ``AsyncHere.remembers_caller``.
+    2. In both methods, identify the calling task: ``me = acquisitions.caller(AsyncHere.scope())``.
+    3. After a successful acquire, record the result: ``acquisitions.add(hold, me)``.
+    4. To release, look up the task's own hold with ``acquisitions.own(me)``. If there is none, use
+       ``acquisitions.orphan()``, which finds a hold that a finished task left behind.
+    5. When the hold has ended, forget it: ``acquisitions.discard(hold)``.
     """
 
     __slots__ = ("_scopes",)
@@ -53,14 +58,14 @@ class Acquisitions(Generic[T]):
         self._scopes.pop(acquired, None)
 
     def own(self, caller: int) -> T | None:
-        """Return the newest acquisition of ``caller``, or None."""
+        """Return what the task or thread ``caller`` acquired most recently, such as a hold on a lock, or None."""
         return next((one for one, owners in reversed(list(self._scopes.items())) if caller in owners), None)
 
     def orphan(self) -> T | None:
-        """Return the oldest acquisition whose owners have all finished, or None.
+        """Return the oldest acquisition that was left behind by tasks or threads that have finished, or None.
 
-        A lock may have been lost and then acquired again. A late ``release`` call is then meant for the older
-        acquisition, and must not release the newer one.
+        Any caller may release such an acquisition. There can be two if a lock was lost and then acquired again. The
+        oldest is returned, so that a late ``release`` for the lost lock does not release the new one.
         """
         return next((one for one, owners in list(self._scopes.items()) if all(map(has_ended, owners))), None)
 
@@ -68,9 +73,9 @@ class Acquisitions(Generic[T]):
 class RemembersCaller:
     """Wraps an async method to record which task called it, because another task may run the resulting coroutine.
 
-    An ``async def`` wrapper would run too late, and a plain function would not be recognized as a coroutine function.
-    This object therefore imitates the wrapped function, so that ``inspect`` and ``unittest.mock`` still see a coroutine
-    function.
+    The wrapper cannot be an ``async def``, because its body would run in the task that runs the coroutine, not in the
+    task that made the call. It cannot be a plain function either, because ``inspect`` and ``unittest.mock`` must still
+    see a coroutine function. It is therefore an object that imitates the wrapped function.
     """
 
     __wrapped__: Callable[..., Any]

@@ -85,7 +85,7 @@ class Host(Protocol):
 
 
 class Life:
-    """The state of a cluster object that belongs to one session. It is replaced when a new session opens."""
+    """The per-session part of a cluster object's state. Each new session gets a new ``Life``."""
 
     __slots__ = ("began_ns", "holds_ended", "lost", "renewals", "session")
 
@@ -190,7 +190,7 @@ class CallerCore(OfThisProcess):
 
     @property
     def may_follow(self) -> bool:
-        """Whether this caller was started and has since closed, so that the cluster object may be restarted."""
+        """Whether the cluster object was started and has since closed, so that it may be started again."""
         return self.phase == _CLOSED and self._engine is not None
 
     def successor(self) -> Self:
@@ -224,7 +224,9 @@ class CallerCore(OfThisProcess):
         if self.phase == _CLOSED:
             if self.failure is not None:
                 raise errors.Shutdown(f"this object stopped: {self.failure}; nothing was sent") from self.failure
-            raise errors.AlreadyClosed("this object was closed; nothing was sent: start it again, or make a new one")
+            raise errors.AlreadyClosed(
+                "this object was closed, so nothing was sent; call start() again, or create a new object"
+            )
         if self.phase == _NEW or self._engine is None:
             raise errors.Shutdown("this object is not started yet: use `with`, or call start(); nothing was sent")
         self._engine.must_be_usable()
@@ -477,7 +479,10 @@ class CallerCore(OfThisProcess):
             reply.complete(None, None)
 
     def _served(self, result: Any, error: BaseException | None) -> None:
-        """Complete the calls that are waiting for the start or the close. Called when the task ``_serve`` has ended."""
+        """Mark the cluster object as closed, and wake the callers that are waiting in its ``start()`` or ``close()``.
+
+        This is called when the task ``_serve`` has ended.
+        """
         if isinstance(error, errors.TauraftError):
             # Drop the traceback. It shows only the engine's internal tasks, and would distract from the message.
             error = error.with_traceback(None)

@@ -1,9 +1,11 @@
 """The objects that users create: ``AsyncCluster``, ``AsyncNode`` and ``AsyncClient``.
 
 The constructors validate all options and do no I/O. ``tauraft.config`` takes each option from the argument, the
-environment, the file or the preset, in that order. ``start`` makes the engine enter a *host*:
-``tauraft.node.host.open_host`` for a cluster, or ``tauraft.facade.client_host.open_host`` for a client. These two
-modules are imported only at the start, so that a client never loads the code of a member.
+environment, the file or the preset, in that order.
+
+``start`` opens a ``Host``, the object through which the process reaches a replica. A cluster gets it from
+``tauraft.node.host.open_host``, and a client from ``tauraft.facade.client_host.open_host``. These two modules are
+imported only in ``start``, so that a client never loads the code of a member.
 
 The sync version, ``tauraft/facade/_blocking/cluster.py``, is generated from this file.
 """
@@ -298,8 +300,9 @@ class AsyncAdministration(AsyncPrimitives):
     async def _begin_backup(self) -> Mapping[str, Any]:
         """Ask the node to begin a backup, and return its answer.
 
-        If this is a stale client and there is no leader, return ``{"index": ...}`` with the node's applied index
-        instead. The caller repeats the request with that index, which needs no leader.
+        A client with ``stale=True`` can take a backup without a leader. If there is no leader, this method only returns
+        ``{"index": ...}`` with the node's applied index. The caller then asks for a backup at that index, and the node
+        serves such a request on its own.
         """
         try:
             if not await self._is_stale_and_leaderless():
@@ -339,8 +342,8 @@ class AsyncCluster(AsyncAdministration):
     - ``session_ttl`` is how many seconds the cluster keeps this process's locks and other holds after losing contact
       with it, 10 by default.
     - ``on_session(session)`` is called, on a thread of its own, when a new session has replaced a lost one.
-    - ``signals=True`` makes SIGTERM leave the ``async with`` block, which releases all holds at once, and end the
-      program.
+    - ``signals=True`` handles SIGTERM with a graceful shutdown. The program leaves the ``async with`` block, releases
+      all holds at once, and exits.
     - ``switch_interval`` is the value to which ``sys.setswitchinterval`` is lowered until ``close``, 0.0005 by default,
       so that busy threads do not delay calls. None leaves it alone.
 
@@ -376,7 +379,8 @@ class AsyncCluster(AsyncAdministration):
     - ``max_voters`` is the maximum number of voters, 5 by default.
     - ``forget_after`` is the number of seconds after which an unreachable member is removed.
     - ``preset`` is ``local``, ``regional`` or ``global``, and sets how soon a leader counts as lost.
-    - ``max_level`` limits the cluster's level, so that a downgrade to an older tauraft version stays possible.
+    - ``max_level`` keeps the cluster from enabling the features of newer tauraft versions, which are numbered in
+      *levels*. Set it so that a downgrade stays possible.
     - ``bootstrap_timeout``, ``bootstrap_threshold`` and ``force_bootstrap`` control how long a new node looks for
       others before it forms a cluster alone.
     - ``lease_reads`` accepts only False, and exists only for backward compatibility.

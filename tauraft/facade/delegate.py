@@ -165,8 +165,8 @@ class Delegate:
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
         """Watch the rows of ``table``. The arguments are those of the cluster object's ``watch``.
 
-        If ``keeps_state_rows`` is False, a ``State`` has no rows, which avoids copying all rows into this process when
-        the watch has missed changes.
+        A watch that has missed changes yields a ``State``, which normally contains all current rows. Pass
+        ``keeps_state_rows=False`` to get a ``State`` without rows, so that they are not all copied into this process.
         """
         request = watch_request(
             table, key=key, low=low, high=high, since_revision=since_revision, with_state=with_state

@@ -65,8 +65,9 @@ def _health(facts: Facts) -> MemberHealth:
 def _clock_off_s(facts: Facts) -> float | None:
     """Estimate how many seconds a member's clock is ahead of the asking member's (negative if it is behind).
 
-    Any difference that the duration of the round trip could explain is subtracted, so the true offset is at least this
-    large.
+    The member read its clock at some point between the request and the answer. If the reading lies within that
+    interval, return 0. Otherwise return its distance from the interval, so that network delay never inflates the
+    estimate.
     """
     if "wall_ns" not in facts:
         return None

@@ -66,7 +66,10 @@ class HoldRenewals:
         self._stirred: trio.Event | None = None  # None while the renewal task is not running
 
     def look_at(self, held: EngineTenure) -> None:
-        """Schedule the next check of a hold that is new, or whose ttl or renewal has changed."""
+        """Schedule the next check of whether ``held`` needs to be renewed or has expired.
+
+        Call this for a new hold, and again when the hold gets a new ttl or a new renewal command.
+        """
         self._push(held)
         if self._stirred is None:
             self._stirred = trio.Event()

@@ -108,8 +108,9 @@ class AsyncPast:
         consistency: Consistency = "linearizable",
         timeout: float | timedelta | None = None,
     ) -> Rows:
-        """Run an SQL query on the state and history of that moment. ``parameters`` and ``consistency`` are as for
-        ``cluster.sql``.
+        """Run an SQL query on the cluster's state and history as of the time or revision passed to ``cluster.as_of``.
+
+        ``parameters`` and ``consistency`` are as for ``cluster.sql``.
 
         Raises ``Compacted`` if the history does not reach back that far, and ``Refused`` for a revision that does not
         exist yet. A time in the future counts as now.
@@ -319,8 +320,10 @@ class AsyncPrimitives(AsyncWith):
         """Start tracking a lock or other hold that was just granted. This is for the authors of plugins.
 
         With ``ttl=None`` the hold lasts as long as the session. Otherwise the command ``renewal`` is sent to keep it
-        alive. ``started`` is the value of ``now()`` from before the hold was requested. Pass ``recall`` if the hold can
-        be revoked.
+        alive. ``started`` is the value of ``now()`` from before the hold was requested.
+
+        If the cluster can revoke the hold, pass a ``Recall`` object as ``recall``. It names the commands with which
+        this process learns of the revocation and releases the hold.
         """
         ttl_s = None if ttl is None else check_ttl(ttl)
         return self._caller.tenure(ttl=ttl_s, started=started, renewal=renewal, recall=recall)
@@ -405,14 +408,14 @@ class AsyncPrimitives(AsyncWith):
     ) -> tauraft.AsyncLock | tauraft.AsyncHoldDecorator:
         """Return the distributed lock with this name. Use it as ``async with cluster.lock("x") as hold``.
 
-        It can also decorate a function. ``name`` may then be a function that computes the name for each call. That
-        function takes either all of the call's arguments, or some of them by name:
-        ``@cluster.lock(lambda user: f"user/{user}")``.
+        The lock can also decorate a function. To use a different lock for each call, pass a function as ``name``. For
+        example, ``@cluster.lock(lambda user: f"user/{user}")`` builds the name from the decorated function's ``user``
+        argument. The name function may take all of the call's arguments, or only some, which are matched by name.
 
         - ``timeout`` is how long ``with`` waits, and the default for ``acquire``. None waits forever.
         - ``ttl`` makes the hold expire after this many seconds, unless it is renewed. By default the hold lasts as long
           as the session.
-        - ``renew`` renews a hold with a ``ttl`` automatically. With False, the hold expires.
+        - ``renew`` applies only if ``ttl`` is set. True renews the hold automatically, and False lets it expire.
         - ``lock_delay`` keeps the lock unavailable for this many seconds after a hold was lost.
         - ``reentrant`` lets the same ``task``, ``thread`` or ``session`` acquire the lock again without blocking.
         - ``priority`` orders the waiters, highest first. Equal priorities are served in order of arrival.

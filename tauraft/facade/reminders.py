@@ -1,9 +1,10 @@
 """Logs what this process's callers are waiting for when a wait takes long (``tauraft.handle.Reminder``).
 
-Someone who wonders why a program hangs needs one log line, not one from each of thousands of callers. A process
-therefore sends one query at a time to find out who is blocking it. The pause between queries grows from
-``FIRST_PAUSE_S`` to ``LAST_PAUSE_S``, and each line says how many other callers are waiting. Callers that wait for the
-same thing share a line.
+Someone who wonders why a program hangs needs one log line, not one from each of thousands of callers. Callers that wait
+for the same thing therefore share a line, and each line says how many other callers are waiting.
+
+Each line takes one query, which asks the cluster who is blocking the caller. These queries are sent one at a time, with
+a pause that grows from ``FIRST_PAUSE_S`` to ``LAST_PAUSE_S``.
 
 This runs in the engine. ``client/session.py`` decides when a wait counts as long, and each handle supplies the query.
 """
@@ -48,7 +49,7 @@ class Reminders:
         self._next_s = 0.0  # the earliest time at which the next query may be sent
 
     def add(self, caller: CallerCore, reply: Reply, reminder: Reminder) -> None:
-        """Queue a log line for the call ``reply``, which has now waited for ``reminder.after`` seconds."""
+        """Queue a log line about a caller that has been waiting on ``reply`` for ``reminder.after`` seconds."""
         self._callers.add(caller)
         self._due.setdefault((caller, reminder.what), deque()).append((reply, reminder))
         if not self._is_working:

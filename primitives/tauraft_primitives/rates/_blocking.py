@@ -53,10 +53,13 @@ class RateLimit:
         return self._holder.submit(TryTokens(self.name, self._rate, self._burst, n))
 
     def retune(self, rate: float, burst: int) -> None:
-        """Change the ``rate`` and ``burst`` for all users. Handles created with the old values keep working.
+        """Change the limit's ``rate`` and ``burst`` for all users.
 
-        The cluster stores a retuned limit permanently. It may forget any other limit once the bucket is full, and the
-        next caller can then pass a new rate and burst without getting ``Mismatch``.
+        Normally a handle gets ``Mismatch`` if its rate or burst differs from the limit's. After ``retune``, handles
+        that have the limit's original values keep working, and are limited by the new values.
+
+        The cluster stores a retuned limit permanently. A limit that was never retuned may be forgotten once its bucket
+        is full. The next caller then creates it again, with that caller's own rate and burst.
         """
         check_bucket(rate, burst)
         self._holder.submit(Retune(self.name, float(rate), burst, self._rate, self._burst))

@@ -90,7 +90,11 @@ class TryTokens(Checked, Command[bool], fsm=RATES):
 
 @dataclass(frozen=True, slots=True)
 class Retune(Checked, Command[None], fsm=RATES):
-    """Change a limit's rate and burst for all users. Requests with the old values are still accepted."""
+    """Change a limit's rate and burst for all users.
+
+    Each request for tokens carries the rate and burst that its sender expects. A request that still carries the limit's
+    original values is accepted, and is limited by the new values.
+    """
 
     name: Name
     rate: float

@@ -37,8 +37,9 @@ class SemaphoreInfo:
 class AcquirePermits(Checked, Command[Grant], fsm=SEMAPHORES):
     """Wait for ``count`` permits, and acquire them.
 
-    ``permits`` is the total that the caller expects. Raises ``Mismatch`` if that number is neither the semaphore's
-    current size nor its original size.
+    ``permits`` is the size that the caller expects the semaphore to have, that is, its total number of permits. If
+    ``Resize`` has changed the size, both the original size and the current size are accepted. Any other number raises
+    ``Mismatch``.
     """
 
     name: Name

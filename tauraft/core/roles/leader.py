@@ -212,9 +212,11 @@ class Leader:
     def leave_office(self) -> None:
         """Transfer leadership to a voter that has the whole log, because this leader is no longer a voter.
 
-        If no voter has the whole log yet, do nothing. Stepping down earlier could block the election: a voter that does
-        not know that the membership change is committed still needs this member's vote, and this member would refuse a
-        candidate with a shorter log.
+        This follows a membership change that removed or demoted the leader.
+
+        If no voter has the whole log yet, do nothing, because stepping down now could block the election. The other
+        voters may still use the old membership, in which they may need this member's vote. This member would refuse to
+        vote for them, because their logs are shorter than its own.
         """
         self.is_leaving = True
         raft = self._raft
@@ -523,7 +525,7 @@ class Leader:
     def _lacks_commit(self, progress: Progress) -> bool:
         """Return whether the member can be sent a newer commit index now.
 
-        A paused member gets it with its next Append.
+        Return False while flow control has paused sending to the member. The next Append will carry the commit index.
         """
         return (
             progress.sent_commit < min(self._raft.log.commit, progress.next_index - 1)

@@ -33,7 +33,11 @@ class Background:
         self._phase: Literal["new", "running", "closing"] = "new"
 
     def get(self, kind: type[W], holder: Holder, *, create: bool) -> W | None:
-        """Return the instance of the class ``kind``. A new instance starts at once if the cluster object is running."""
+        """Return the cluster object's single instance of ``kind``, a subclass of ``BackgroundWork``.
+
+        If there is none yet, create it, or return None if ``create`` is False. If the cluster object is already
+        running, the new instance's ``on_start`` is scheduled at once.
+        """
         if not (isinstance(kind, type) and issubclass(kind, BackgroundWork)):
             raise TypeError(f"expected a subclass of tauraft.handle.BackgroundWork, got {kind!r}")
         work: W | None = self._instances.get(kind)
