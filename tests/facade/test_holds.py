@@ -485,11 +485,18 @@ def test_closing_gives_permits_and_readers_back(cluster: Primitives, host: Machi
 
 def test_readers_share_and_a_writer_waits_its_turn(cluster: Primitives, other: Primitives) -> None:
     rwlock = cluster.rwlock("r")
+
+    def is_kept_out() -> bool:
+        hold = rwlock.read.try_acquire()
+        if hold is not None:  # the writer has not asked yet
+            hold.release()
+        return hold is None
+
     with rwlock.read as first, other.rwlock("r").read as second:
         assert first.token != second.token
         again = rwlock.read.acquire()
         writes = InThread(lambda: other.rwlock("r").write.acquire(timeout=10))
-        wait_until("readers are kept out", lambda: InThread(lambda: rwlock.read.try_acquire()).value() is None)
+        wait_until("readers are kept out", lambda: InThread(is_kept_out).value())
         one_more = rwlock.read.acquire(timeout=0)  # who reads already may read again
         again.release()
     assert writes.is_alive()

@@ -209,7 +209,7 @@ def test_a_member_whose_id_another_has_taken_stays_lost(
         assert heir.value().token > me.token
         wait_until("it is about to join again", lambda: returns)
         returns[0]()
-        wait_until("it is refused", lambda: "has a member 'a' already" in caplog.text)
+        wait_until("it is refused", lambda: "already has a member with the id 'a'" in caplog.text)
         with pytest.raises(errors.LockLost):
             me.check()
 

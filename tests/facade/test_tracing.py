@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.fsm import Command
 from tauraft.testing import MemoryCluster
 from tauraft_primitives.queues.messages import MAX_HEADERS_BYTES
+from tests.facade.test_facade import wait_until
 from tests.facade.test_holds import InThread
 
 
@@ -127,16 +127,13 @@ def test_a_block_that_ends_in_another_thread_ends_its_span(cluster: Primitives, 
 
 
 def test_waits_and_cron_runs_have_spans(cluster: Primitives, spans: Recorder) -> None:
-    ran = threading.Event()
-
     @cluster.cron("@every 1h", name="nightly")
     def job(tick: Any) -> None:
         with spans.start_as_current_span("inside"):
             pass
-        ran.set()
 
     cluster.schedules.trigger("nightly")
-    assert ran.wait(5)
+    wait_until("the run's span has ended", lambda: bool(spans.named("run nightly")))
     with spans.start_as_current_span("request"), cluster.lock("x"), cluster.lock_all(["a", "b"]):
         InThread(lambda: cluster.gate("g").open()).value()
         cluster.gate("g").wait()
