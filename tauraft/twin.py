@@ -78,8 +78,8 @@ def blocking(
                 edits.append((token.start, stop, ""))
             elif token.string in ("asyncio", "anyio", "trio"):
                 raise NoTwin(
-                    f"{origin}:{token.start[0]}: {token.string} has no blocking form, so this module cannot be "
-                    "converted to sync code; await only what tauraft.handle provides"
+                    f"{origin}:{token.start[0]}: cannot generate a sync version of this async module, because it "
+                    f"uses {token.string}; use the async helpers in tauraft.handle instead"
                 )
             elif RENAMED.get(token.string):
                 edits.append((token.start, token.end, RENAMED[token.string]))

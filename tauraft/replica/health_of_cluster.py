@@ -1,7 +1,8 @@
 """Runs on the leader: assesses each member's health, shares the result, and decides which learners may be promoted.
 
-The leader sends its ``View`` when an assessment changes and in answer to each ``Report``. It repeats a changed view
-until the member has confirmed it, so an idle cluster exchanges nothing.
+The leader sends its summary of all members' health (a ``View``) to the followers whenever the summary changes. It
+resends the summary to a follower only until that follower confirms it. It also answers each follower's ``Report`` with
+the summary. An idle cluster has no changes and no reports, so it exchanges no health messages.
 """
 
 from __future__ import annotations
@@ -131,7 +132,10 @@ class ClusterHealth:
         self._channel.send(member.peer_id, frame, bulk=is_bulk)
 
     def ask_for_reports(self) -> None:
-        """Request a health report from each follower. The request is sent with a new view at the next ``assess``."""
+        """Request a health report from each follower.
+
+        The request goes out at the next call of ``assess``, together with the leader's summary of the cluster's health.
+        """
         self._summary = []
 
     def reported(self, member: Member, report: Report, now_ns: int) -> None:

@@ -19,7 +19,10 @@ MAX_MARKS: Final = 256
 
 
 class HealthLimits:
-    """The time limits for assessing a member's health. They scale with an election timeout of more than a second."""
+    """The time limits for assessing a member's health.
+
+    Each limit is a multiple of one second, or of the election timeout if that is longer.
+    """
 
     def __init__(self, timing: Timing) -> None:
         unit_ns = int(max(1.0, timing.election_s) * SECOND_NS)
@@ -56,7 +59,7 @@ class Timeline:
         times_ns.append(now_ns)
 
     def next_after_ns(self, index: Index) -> int | None:
-        """Return when the entry after ``index`` became known, or None if there is no such entry."""
+        """Return when this replica first learned of the entry after ``index``, or None if there is no such entry."""
         return None if index >= self.newest else self._times_ns[bisect_right(self._indexes, index)]
 
 

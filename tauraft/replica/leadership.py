@@ -74,7 +74,8 @@ class Leadership:
     def heard(self, member: Member, says: MemberSays, now_ns: int) -> Finding:
         """Process a heartbeat reply from the current term, even a delayed one.
 
-        Return what it shows about the member's disk.
+        Return whether the member's disk seems sound, has lost the end of its log, was restored from a backup, or was
+        cloned. ``Watch`` works this out by comparing the reply with the member's earlier replies.
         """
         self.heard_clocks(member, says, now_ns)
         voters = self._raft.membership.voters
@@ -85,7 +86,10 @@ class Leadership:
         return self._watch.heard(member, says)
 
     def heard_clocks(self, member: Member, says: MemberSays, now_ns: int) -> None:
-        """Process the round number and clock readings of a heartbeat reply. Coalesced replies contain nothing else."""
+        """Process the round number and clock readings of a heartbeat reply.
+
+        This is separate from ``heard`` because an idle cluster uses shorter replies, which need only this step.
+        """
         self._watch.answered(member, says.round)
         self._heard_ns[member.peer_id] = self._cluster_clock.greatest_now_ns
         voters = self._raft.membership.voters
@@ -97,11 +101,12 @@ class Leadership:
             self._proposer.look_at_timers()
 
     def lapsed_rests(self) -> list[EndRest]:
-        """Return an ``EndRest`` command for any resting sessions whose member has gone silent or was removed.
+        """Return an ``EndRest`` command for the idle sessions whose member has gone silent or was removed.
 
-        An idle session *rests* at a member, which answers the session's keepalives without writing them to the log. A
-        silent or removed member can no longer report that the keepalives have stopped, so its sessions must return to
-        normal expiry.
+        A member answers the keepalives of an idle session without writing them to the log, and the session gets a much
+        later deadline. The session is then said to *rest*. If the keepalives stop, that member normally proposes
+        ``EndRest``, which restores the usual deadline. A silent or removed member cannot do so, and the leader proposes
+        the command in its place.
         """
         now_ns = self._cluster_clock.greatest_now_ns
         if now_ns < self._check_rests_ns:

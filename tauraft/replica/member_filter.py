@@ -8,10 +8,11 @@ However, an unknown sender may be legitimate. If this replica has missed a membe
 that the change added (Raft thesis 4.1). So when the replica drops a frame from an unknown sender, it also asks the
 members that it knows for the current member list.
 
-A joining node starts with the member list that it received when it was admitted. If none of the members that a node
-knows remains, ``node.cluster_detector`` searches for the current members.
+A joining node starts with the member list that it received when it was admitted. A node may find that all members on
+its list have left the cluster. ``node.cluster_detector`` then searches for the current members.
 
-This module does no I/O, and checks only peer ids. ``disk_trust`` checks incarnations.
+This module does no I/O, and checks only peer ids. ``disk_trust`` detects a member that kept its peer id but lost its
+data.
 """
 
 from __future__ import annotations

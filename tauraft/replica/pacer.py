@@ -79,7 +79,10 @@ class Pacer:
         self.is_quiescent, self.next_tick_ns, self._pace = True, next_tick_ns, IDLE_PACE
 
     def heard_brief_heartbeat(self, now_ns: int) -> None:
-        """Record a coalesced heartbeat: mark this follower as idle, and postpone its next tick."""
+        """Mark this follower as idle, and postpone its next tick.
+
+        Call this when a ``BriefHeartbeat`` arrives. A leader sends that kind of heartbeat only while it is idle.
+        """
         self.is_quiescent, self._heard_ns, self._pace = True, now_ns, IDLE_PACE * 3 // 2
         self.leader_heard_ns, self.next_tick_ns = now_ns, now_ns + self._pace * self._heartbeat_ns
 

@@ -14,10 +14,12 @@ A transaction with a thousand parts is therefore never assumed to be as fast as 
 busy. The log is strictly ordered, whereas this queue serves sessions round-robin. A session with one command therefore
 does not wait behind thousands of commands from another session.
 
-**Entries are smaller while several sessions write.** The log counts as *shared* for ``SHARED_S`` after a command
-arrives from a different session than the previous one, or while other sessions have commands waiting. While the log is
-shared, one session may delay another by at most ``SHARED_NS``. A command is *heavy* if it alone takes longer than
-``SHARED_NS`` (a 1 MB value, for example), or if its session has a large backlog.
+**Entries are smaller while several sessions write.** The log counts as *shared* while more than one session is sending
+commands, and for ``SHARED_S`` afterwards. An entry then holds only as many commands as can be applied in ``SHARED_NS``,
+so that the sessions take turns quickly.
+
+Small entries do not help if a single command takes longer than ``SHARED_NS`` (a 1 MB value, for example). Such a
+command is called *heavy*. The commands of a session with a large backlog count as heavy too.
 
 **Heavy commands are throttled while the log is shared.** Only one entry with heavy commands is in flight at a time. It
 is followed by a pause that is two or three times as long as the time that the replicas spent on it. The replicas are
@@ -223,13 +225,20 @@ class ProposalQueue:
         return self._take(float("inf"), True, MAX_QUEUED_ITEMS)[0]
 
     def _take(self, most_ns: float, may_be_heavy: bool, many: int) -> tuple[list[Item], float, int, bool]:
-        """Remove a batch of commands with an estimated cost of up to ``most_ns``, serving sessions round-robin.
+        """Remove a batch of commands from the queue, serving sessions round-robin.
 
-        Return (batch, estimated cost, pause factor, whether any heavy command was held back).
+        The estimated time to apply the batch is at most ``most_ns``, unless a single command takes longer.
 
-        A command is *heavy* if it is slow to apply, or if its session has a large backlog. A batch of heavy commands is
-        followed by a pause, whose length is the pause factor times the time that the replicas spent on the batch. Other
-        batches have a pause factor of 0.
+        A command is *heavy* if it is slow to apply, or if its session has more than ``many`` commands waiting. Heavy
+        commands stay in the queue unless ``may_be_heavy`` is true.
+
+        Return a tuple of four values:
+
+        - The batch.
+        - The estimated time to apply it.
+        - The pause factor, which is 0 unless the batch is heavy. A factor of 2 means that the next heavy batch must
+          wait twice as long as the replicas spent on this one.
+        - Whether a heavy command was left in the queue.
         """
         batch: list[Item] = []
         size, cost_ns, turn, has_backlog, has_left = 0, 0.0, 0, False, False
@@ -352,8 +361,9 @@ def _waits(item: Item, queue: deque[Item]) -> bool:
     The check may miss a duplicate that was queued out of order. That is harmless, because the state machine runs each
     command only once.
 
-    The result is always False if ``item.kept`` lists answers that the cluster must keep, because the queued copy may
-    lack that list.
+    A client may resend a command with a list of earlier answers that the cluster must keep (``item.kept``). Such an
+    item never counts as a duplicate. The queued copy may lack the list, so dropping the new copy could lose those
+    answers.
     """
     if not item.session or item.sequence > queue[-1].sequence or item.kept:
         return False

@@ -99,10 +99,10 @@ class Proposer:
         self.no_timer_before_ns = 0
 
     def entries_applied(self) -> None:
-        """Force a new check for due timers after entries were applied, if necessary.
+        """Schedule a new check for due timers, if the entries that were just applied make one necessary.
 
-        A check is necessary if the entries changed the next timer deadline, or if a due timer is still waiting for a
-        log entry to fire it.
+        A timer fires only when a log entry is applied, so the leader must propose an entry when a timer is due. It must
+        check again if the applied entries changed the next deadline, or if a due timer has not fired yet.
         """
         if self._timers_wait or self._machine.timers.next_deadlines_ns() != self._deadlines_ns:
             self.no_timer_before_ns = 0

@@ -69,9 +69,12 @@ class Quiescence:
     # On the leader.
 
     def leader_ticked(self, leadership: Leadership, now_ns: int) -> None:
-        """Switch an idle leader to coalesced heartbeats if possible. Call this after each of its ticks.
+        """Move an idle leader to the node's shared heartbeat timer, if possible.
 
-        The ordinary heartbeats of that tick have told the followers that the whole log is committed.
+        On that timer, the heartbeats of all idle namespaces are combined into one message for each peer.
+
+        Call this right after each tick of the leader. The followers accept combined heartbeats only once they know that
+        the whole log is committed, and the ordinary heartbeats of the tick tell them so.
         """
         raft, coalescer = self._raft, self.coalescer
         if not coalescer.is_worthwhile or now_ns < self._not_before_ns or not self._is_leader_idle(leadership):
@@ -99,9 +102,10 @@ class Quiescence:
         return is_idle
 
     def beat(self, now_ns: int) -> BriefHeartbeat | None:
-        """Perform an idle replica's tick on the shared timer, and return the heartbeat to send, if any.
+        """Perform one tick of an idle replica, and return the heartbeat to send, if any.
 
-        If the replica is no longer idle, return it to its own timer instead.
+        The idle replicas of a node share one timer, which calls this method. A replica that is no longer idle switches
+        back to its own timer, and the result is None.
         """
         raft, leadership = self._raft, self._leadership
         if not raft.is_leader:

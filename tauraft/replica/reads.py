@@ -56,9 +56,9 @@ class Reads:
         return waiting
 
     def tick(self) -> None:
-        """Requeue the reads of requests that have timed out.
+        """Retry the reads whose ``read_index`` request to the Raft core has timed out.
 
-        If there is no leader, complete the waiting reads with None.
+        If there is no leader, give up instead: the callback of each waiting read is called with None.
         """
         lost_before_ns = self._clock.monotonic_ns() - self._timeout_ns
         for context, (asked_ns, waiting) in list(self.asked.items()):

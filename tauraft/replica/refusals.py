@@ -1,8 +1,8 @@
 """Remembers the peers that were recently refused because their key did not match, to show them in the status.
 
-Anyone who can reach the port can cause refusals under any number of peer ids. To limit memory use, at most ``MOST``
-refusals are kept, and each expires after ``KEPT_S``. Refusals of members are kept in preference to refusals of other
-peers. The refusals appear only in the status and in startup errors.
+Anyone who can reach the port can get refused under any number of peer ids. To limit memory use, at most ``MOST`` peers
+are remembered, each for ``KEPT_S``. When the list is full, peers that are not cluster members are forgotten first. The
+list appears only in the status and in startup errors.
 """
 
 from __future__ import annotations

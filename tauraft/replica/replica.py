@@ -474,7 +474,8 @@ class Replica:
     def _may_idle(self) -> bool:
         """Return whether this replica is an idle leader, which may send fewer heartbeats.
 
-        That requires active plugins, no recent writes, no learners and no membership change in progress.
+        A leader is idle if it has finished activating its plugins and has had no recent writes. The cluster must also
+        have no learners and no membership change in progress.
         """
         if not self.is_leader or self.clock.monotonic_ns() - self.applying.news_ns <= QUIET_NS:
             return False

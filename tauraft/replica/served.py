@@ -123,9 +123,9 @@ class ServedReplica(Protocol):
         """Call ``done`` once this replica has applied entry ``index``, or immediately if it already has."""
 
     def attend(self) -> None:
-        """Ask the leader to update this replica promptly, because a client is watching, waiting or reading here.
+        """Ask the leader to send new entries and commit indexes to this replica promptly.
 
-        The effect lasts until the next heartbeat.
+        Call this when a client is watching, waiting or reading here. The effect lasts until the next heartbeat.
         """
 
     def now_of_reads_ns(self, seen_now_ns: int) -> int:

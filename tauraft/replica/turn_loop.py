@@ -43,7 +43,11 @@ class TurnLoop:
         self._looks_at_ns = math.inf  # when the lane calls ``_look``
 
     async def run(self) -> None:
-        """Run the replica's turns until cancelled. If a turn fails, in any task, raise its exception."""
+        """Run a *turn* (one round of the replica's processing) at each deadline, until cancelled.
+
+        Other tasks also run turns, when they deliver input to the replica. If any turn fails, this method raises its
+        exception.
+        """
         self._is_running, self._lane = True, lane_here()
         try:
             while True:
@@ -111,7 +115,8 @@ class TurnLoop:
     def _sleep_until(self, deadline_ns: int) -> None:
         """Move the next wakeup of ``run`` to ``deadline_ns``.
 
-        A wakeup is not postponed if resetting the timer would cost more than waking too early.
+        Resetting the timer can cost more than waking too early. If the new deadline is only slightly later, or the
+        wakeup is about to happen, the timer is therefore left as it is.
         """
         if self._sleep is None:
             if deadline_ns < self._sleeps_until_ns:

@@ -62,11 +62,11 @@ class DueChange:
 class Upkeep:
     """Decides which maintenance commands and membership changes one replica should propose.
 
-    The leader removes a learner that has been unreachable for ``forget_after_s`` (0 means never). Otherwise every host
-    that was ever replaced would remain a member.
+    ``forget_after_s`` is how long a learner may be unreachable before the leader removes it. This keeps replaced hosts
+    from remaining members forever. A value of 0 turns the removal off.
 
-    This member announces support for cluster levels up to ``max_level`` only, so the cluster cannot move to a higher
-    level.
+    ``max_level`` is the highest cluster level (the version of the replicated behaviour) that this member offers to run.
+    The cluster cannot move to a higher level than that.
     """
 
     def __init__(
@@ -171,8 +171,9 @@ class Upkeep:
         return due
 
     def _announces(self, row: ReplicaRow) -> bool:
-        """Return whether ``row`` matches this replica's announcement. A match is cached, since this runs at every
-        tick.
+        """Return whether ``row`` holds this replica's current details, such as its addresses and plugin versions.
+
+        A match is cached, because this runs at every tick.
         """
         present = row, self.whereabouts, self._machine.level
         if present != self._announced:
@@ -297,7 +298,11 @@ class Upkeep:
         return [step for activation in wanted if (step := self._next_step(activation)) is not None]
 
     def _due_resumptions(self) -> list[Resume]:
-        """Return a ``Resume`` command for each plugin that is suspended because it was missing during a restore."""
+        """Return a ``Resume`` command for each plugin that was suspended when a backup was restored.
+
+        A restore suspends the plugins that the restoring process does not have installed. This replica has loaded the
+        restored state, which requires those plugins, so they can run again.
+        """
         return [Resume(name) for name, active in self._machine.system.manifest.items() if active.suspended == AWAITED]
 
     def _next_step(self, activation: Activate) -> Activate | TryVersion | None:
@@ -313,11 +318,13 @@ class Upkeep:
         return TryVersion(name, version, digest) if name in self._machine.system.manifest else activation
 
     def settles(self) -> bool:
-        """Return True once, when a new leader may start accepting client commands. Call this after ``commands``.
+        """Return True at the moment when a new leader becomes ready for client commands, and False before and after.
 
         Client commands are held back until the plugins are active, because they would otherwise be refused for a
-        missing plugin. In a new cluster, the commands wait indefinitely. In an existing cluster, they wait at most
-        ``SETTLE_TICKS``, so that an activation that keeps failing cannot block them forever.
+        missing plugin. In a new cluster, this wait has no time limit. In an existing cluster, it lasts at most
+        ``SETTLE_TICKS``, so that an activation that keeps failing cannot block clients forever.
+
+        Call this after ``self.commands()``.
         """
         machine = self._machine
         if self.is_settled or (not machine.active_fsms() and not machine.system.trials and self._registry.supported()):

@@ -8,7 +8,8 @@ preferred followers stalls, a write is therefore delayed by ``WITHHELD_NS``.
 During a steady stream of writes, the followers that the majority does not need are updated every ``WITHHELD_NS``. The
 interval grows to ``UNATTENDED_NS`` if all followers have reported that no client is watching or waiting on them.
 
-The replica reports each proposal, each heartbeat and the end of each turn, and calls ``send`` at ``due_ns``.
+The replica calls ``before_entry`` before each proposal, ``tick`` at each heartbeat, and ``plan`` after each round of
+processing. It calls ``send`` when the time ``due_ns`` is reached.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ class Withheld:
     def may_lag(self) -> bool:
         """Return whether this follower can tolerate delayed updates from the leader. Call this once per heartbeat.
 
-        The result is True if writes have arrived since the last heartbeat, but no local client was watching or waiting
-        for them.
+        The result is True if writes have arrived since the last heartbeat and no local client was watching or waiting
+        for them. If there were no writes, the result is False, because the leader has no updates to delay.
         """
         may_lag = not self._is_attended and self._applying.news_ns != self._news_ns
         self._is_attended, self._news_ns = False, self._applying.news_ns
@@ -70,10 +71,11 @@ class Withheld:
             self._since_ns, self.due_ns = now_ns, now_ns + WITHHELD_NS
 
     def before_entry(self, now_ns: int) -> None:
-        """Decide whether the messages that were deferred for some followers go out with the next log entry.
+        """Decide whether to update all followers with the entry that is about to be proposed.
 
-        Sending them with an entry saves a separate message. Under a steady write load, they are sent with the first
-        entry that is proposed after the allowed delay has passed.
+        A new entry normally goes only to enough followers to form a majority, and the others are updated later.
+        Updating them together with a new entry saves a separate message. This method does so once they have waited for
+        ``_lag_ns``.
         """
         if self.due_ns == NEVER_NS:
             return

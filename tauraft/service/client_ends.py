@@ -160,9 +160,9 @@ class StreamConnection:
         self._sent_bytes = 0  # bytes sent since other tasks last ran
 
     def slice_begins(self) -> None:
-        """Reset the count of bytes sent since other tasks last ran.
+        """Reset the count of sent bytes to zero, because other tasks have just had a chance to run.
 
-        When the count gets too high, the service yields to the event loop. Counting requests would not be enough,
+        The service yields to the event loop whenever this count gets too high. It counts bytes rather than requests,
         because a small query can have a large answer, which takes time to produce.
         """
         self._sent_bytes = 0

@@ -8,12 +8,17 @@ When the replica applies an entry (``applied``), each answer goes to the connect
 stores no answers. If an answer is lost, the client asks again, and the service reads the answer from the replicated
 state.
 
-The service tracks four kinds of unfinished work: unanswered commands, sessions that are being opened or closed,
-keepalives, and queries that no leader has confirmed yet. Each kind has a limit. At the limit, the client gets
-``Overloaded``; a request is never accepted and then dropped.
+The service tracks four kinds of unfinished work:
 
-An unanswered command is kept in ``_pending``. It is proposed again periodically, and whenever a leader is elected. Once
-the command waits for something, such as a lock, it moves to ``_tickets``.
+- Commands that have no answer yet.
+- Sessions that are being opened or closed.
+- Keepalives.
+- Queries that are waiting for a read index from the leader.
+
+Each kind has a limit. At the limit, the client gets ``Overloaded``; a request is never accepted and then dropped.
+
+An unanswered command is kept in ``_pending``, and is proposed again periodically and whenever a leader is elected. A
+command may be applied and still have no answer, for example because it waits for a lock. It then moves to ``_tickets``.
 
 When a client on this host disconnects and its process is proven to have exited, its sessions are closed at once (see
 ``dead_processes``). While this replica cannot serve requests, ``relay`` forwards the messages of this host's clients to
@@ -147,22 +152,21 @@ class _Changing:
 class CommandService:
     """Serves the clients of one replica. It works only while ``run`` is running.
 
-    ``clock`` returns monotonic nanoseconds. ``call`` performs administrative calls (``Administration.call``).
-    ``at_end_of_turn`` is ``Engine.at_end_of_turn``, which lets messages from in-process clients be handled without
-    another pass of the loop.
-
-    ``authority`` is called with (peer id, rank, action) for each request. It returns an error if the action is not
-    allowed.
-
-    ``before`` lists the clusters that this node belonged to earlier, as pairs of a cluster id and whether it had data.
-    The service tells the clients of those clusters, which now connect here, that their cluster was dissolved.
-
-    ``has_ended`` reports whether the process with a given presence id (``storage.presence``) has exited. It is None if
-    there is no data directory.
-
-    ``rests`` answers the keepalives of idle sessions that hold nothing. If it is None, every keepalive is written to
-    the log. ``relay`` forwards the requests of this host's clients to another member while this replica cannot serve
-    them. If it is None, those clients wait.
+    Args:
+        replica: The replica that commands are proposed to.
+        clock: Returns monotonic nanoseconds.
+        call: Performs administrative calls (``Administration.call``).
+        at_end_of_turn: ``Engine.at_end_of_turn``. It lets the service handle messages from in-process clients without
+            another pass of the event loop.
+        authority: Called with (peer id, rank, action) for each request. It returns an error if the action is not
+            allowed.
+        has_ended: Returns whether a local process has exited, given the name of the file lock that the process holds
+            while it lives (``storage.presence``). None if there is no data directory.
+        before: The clusters that this node belonged to earlier, as pairs of (cluster id, whether it had data). A
+            client of such a cluster is told that its cluster was dissolved.
+        rests: Answers the keepalives of idle sessions that hold nothing. If None, every keepalive goes to the log.
+        relay: Forwards the requests of local clients to another member while this replica cannot serve them. If None,
+            those clients wait.
     """
 
     def __init__(
@@ -427,7 +431,8 @@ class CommandService:
     async def _watch_sessions(self) -> None:
         """Run the tasks that close the sessions of dead or silent clients.
 
-        The tasks are stopped if the replica stops applying entries, because they would otherwise retry forever.
+        Each task proposes a command and retries until the command has been applied. The tasks are therefore cancelled
+        if this replica stops applying entries, since they could never finish.
         """
         with self._watching_sessions:
             async with trio.open_nursery() as nursery:
@@ -686,14 +691,13 @@ class CommandService:
         end.deliver(Attached(message.session, self._replica.applied_index))
 
     def _is_attached(self, end: ClientConnection, session: int) -> bool:
-        """Return whether the connection ``end`` is the session's current connection.
+        """Return whether ``end`` is the current connection of ``session``.
 
-        If the session was never attached to this connection, the client has violated the protocol, and the connection
-        is closed. The connection stays open if the session has just ended, because the client may not have known that
-        yet.
+        The result is False in three cases:
 
-        Callers ignore messages that arrive late on an older connection, because the client sends them again on the
-        newer one and expects the answers there.
+        - The session has moved to a newer connection. The message can be ignored, because the client resends it there.
+        - The session has just ended, which the client may not know yet. This method sends it ``Gone``.
+        - The session was never attached to ``end``. This violates the protocol, so this method closes the connection.
         """
         if session not in end.sessions:
             if self._last_ended.get(end) == session:

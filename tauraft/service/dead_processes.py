@@ -4,16 +4,16 @@ Each process that uses this replica's data directory holds a byte-range lock on 
 (``storage.presence``). The process's sessions store a *presence id*, which names that lock. If the lock is free, the
 process has exited.
 
-This module checks every session that has no connection. At startup, that includes all sessions of this host. Later, it
-includes each session whose connection closes. The check is repeated with exponential backoff until the session
-reconnects, the cluster ends it, or its process is found to have exited. In the last case, the module proposes a command
-that closes the session.
+A session is checked whenever it has no connection: at startup, and after its connection closes. The check is repeated
+with exponential backoff until the session reconnects or ends. If a check finds that the process has exited, this module
+proposes a command that closes the session.
 
-At startup, new sessions from this host wait until the sessions of dead processes have been found and closed
-(``when_over``). A restarted program therefore never blocks on the locks that it held when it was killed.
+At startup, new sessions from this host wait until the sessions of dead processes have been found and closed. A
+restarted program therefore never blocks on the locks that it held when it was killed.
 
-The check at startup follows a linearizable read, so it sees every session whose opening was confirmed to a process. It
-may miss a session whose process died before getting that confirmation, but such a session holds nothing.
+Before the first check, this module performs a linearizable read, so that the local state has every session that a
+process could have used. The check may miss a session whose process died while opening it, but such a session holds
+nothing.
 """
 
 from __future__ import annotations
@@ -56,7 +56,10 @@ class DeadProcesses:
         self._new_suspects = trio.Event()
 
     def when_over(self, begin: Callable[[], object]) -> None:
-        """Call ``begin`` once the dead sessions found at startup have been closed, which may be immediately."""
+        """Register the callback ``begin``, to run when the cleanup at startup is over.
+
+        The cleanup closes the sessions of processes that have exited. If it is already over, ``begin`` runs at once.
+        """
         if self._left is not None and not self._left:
             begin()
         else:
@@ -68,7 +71,7 @@ class DeadProcesses:
             self._new_suspects.set()
 
     def suspect_all(self) -> None:
-        """Check every session of this host again.
+        """Schedule a check of every session of this host, to find those whose process has exited.
 
         Call this when this member stops forwarding its clients' requests to another member. Some sessions may have
         been connected only to that other member.

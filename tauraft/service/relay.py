@@ -144,7 +144,7 @@ class Relay:
     def answer(self, end: ClientConnection, call: Call, close: Callable[[int], object]) -> Response | Failed:
         """Answer one of ``RELAY_CALLS`` from a member that uses this one as its relay target.
 
-        ``close`` closes a session.
+        ``call`` may ask to close sessions. The callback ``close`` is then called with the id of each one.
         """
         return answer_relay_call(end, call, self._replica.machine.sessions.presences, close)
 
@@ -234,11 +234,12 @@ class Relay:
     # New sessions.
 
     def _may_open(self, end: ClientConnection) -> bool:
-        """Return whether a new session may be opened through the relay now.
+        """Return whether the client on ``end`` may open a session now, while its requests go to another member.
 
-        Every new session waits until the sessions of dead processes are closed (SAFETY 44). After startup, a session in
-        the node's own process also waits until the local member has caught up, because programs expect an up-to-date
-        member when ``start()`` returns.
+        Every client must wait until the sessions left by this host's exited processes have been closed (SAFETY 44).
+
+        A client in this process must also wait while the local replica is catching up after startup. Programs expect
+        that replica to be up to date when ``start()`` returns.
         """
         replica = self._replica
         can_catch_up = replica.leader is not None and replica.suspension is None and replica.missing_plugin is None

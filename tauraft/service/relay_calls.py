@@ -1,15 +1,19 @@
 """Implements both sides of the calls from a relaying member to its *relay target*, the member that serves its clients.
 
-A relay is an ordinary client connection, so a member of any tauraft version can be the target. Two extra calls let the
-relaying member close the sessions of its host's dead processes (SAFETY 44). A target that runs version 0.3.0 or earlier
-refuses both calls as unknown, so with such a target, a dead process's sessions last until their TTL expires.
+A relay is an ordinary client connection, so a member of any tauraft version can be the target. However, only the
+relaying member can tell that one of its clients has exited. Each client process holds a file lock while it lives, and a
+*presence id* names that lock (``storage.presence``). Two extra calls let the relaying member find the sessions of
+exited processes and close them (SAFETY 44):
 
-- ``SET_PRESENCE`` sends the presence id (``storage.presence``) of the client's process. The target stores it with the
-  client's new sessions.
-- ``HOST_SESSIONS`` closes the listed sessions of the caller's host, and returns those that are still open.
+- ``SET_PRESENCE`` sends the presence id of the client's process. The target stores it with the client's new sessions.
+- ``HOST_SESSIONS`` closes the listed sessions of the caller's host, and returns the host's open sessions with their
+  presence ids.
 
 ``SET_PRESENCE`` and ``HOST_SESSIONS`` both need a member key, and concern only sessions that the calling peer has
 opened itself.
+
+A target that runs tauraft 0.3.0 or earlier refuses both calls as unknown. With such a target, the sessions of an exited
+process last until their TTL expires.
 """
 
 from __future__ import annotations
@@ -52,9 +56,10 @@ CLOSING_PAUSE_S: Final = 0.05
 def answer_relay_call(
     end: ClientConnection, call: Call, presences: Callable[[str], Mapping[int, str]], close: Callable[[int], object]
 ) -> Response | Failed:
-    """Answer one of ``RELAY_CALLS`` on the relay target.
+    """Answer one of ``RELAY_CALLS`` from a member that forwards its clients' requests to this one.
 
-    ``presences(peer_id)`` maps the sessions of that peer's host to their presence ids. ``close`` closes a session.
+    ``presences(peer_id)`` returns the sessions of that member's host. It maps each session id to a *presence id*, which
+    identifies the process that owns the session. ``close(session_id)`` closes a session.
     """
     if end.rank is not Rank.MEMBER or end.is_of_host:
         refused = errors.Refused("not-authorized", f"only another member may call {call.method}; nothing changed")
@@ -98,8 +103,10 @@ class MemberCalls:
     async def close_dead_sessions(self, has_ended: Callable[[str], bool]) -> bool:
         """Close the sessions of this host's processes that have exited, and wait until they are gone.
 
-        Call ``probe`` first, so that the member knows every session. Return False if the member refuses the call, as
-        tauraft 0.3.0 and earlier do.
+        The list of sessions comes from the remote member. Call ``probe`` first, which waits until that member is up to
+        date, or the list may be incomplete.
+
+        Return False if the remote member refuses the call, as tauraft 0.3.0 and earlier do.
         """
         dead: list[int] = []
         while (sessions := await self._host_sessions(dead)) is not None:
@@ -120,7 +127,7 @@ class MemberCalls:
             if isinstance(message, Response):
                 with suppress(ValueError, TypeError, msgpack.UnpackException):
                     return {int(session): str(presence) for session, presence in msgpack.unpackb(message.data)}
-                raise MalformedFrame(f"expected pairs of a session and a presence in the answer to {HOST_SESSIONS}")
+                raise MalformedFrame(f"expected (session id, presence id) pairs in the answer to {HOST_SESSIONS}")
 
     def _send(self, message: ToReplica) -> None:
         self._stream.send(encode(message))

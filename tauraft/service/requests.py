@@ -160,7 +160,11 @@ class Requests:
                 waiting.do()
 
     def _serve(self, end: ClientConnection, ask: Ask) -> None:
-        """Run a query once the connection has capacity for its answer, since a client may request more than fits."""
+        """Run a query once the connection has buffer space for its answer.
+
+        A client may send queries faster than it reads the answers. If too many are already waiting, the query fails
+        with ``Overloaded``.
+        """
         if not end.postpone(partial(self._serve_now, end, ask), len(ask.payload) + 100):
             self.fail(
                 end,

@@ -93,9 +93,9 @@ class Rests:
     def command_refused(self, session_id: int, link: int) -> None:
         """Record that this replica refused a command that the session sent on the connection ``link``.
 
-        Later keepalives from that connection are written to the log instead of being answered locally. The reason is
-        that the client may have sent the same command on an earlier connection. That earlier copy could still be
-        applied and acquire a lock, and a session that holds a lock must not rest.
+        From now on, keepalives from that connection are written to the log. Skipping the log is safe only for a session
+        that holds nothing, and this session may yet get a lock. Its client may have sent the same command on an earlier
+        connection, and that copy could still be applied.
         """
         self._refused[session_id] = link
 
@@ -103,7 +103,10 @@ class Rests:
         self._refused.pop(session_id, None)
 
     def commands(self, keepalives: Mapping[int, int]) -> list[KeepAlive | Rest]:
-        """Return the commands that renew the sessions in ``keepalives``, which maps their ids to serial numbers."""
+        """Return the commands that renew the sessions in ``keepalives``.
+
+        ``keepalives`` maps each session id to the serial number of the session's latest keepalive.
+        """
         renewed, resting = list[tuple[int, int]](), list[tuple[int, int, int]]()
         for session_id, serial in sorted(keepalives.items()):
             quiet = self._quiet.get(session_id)

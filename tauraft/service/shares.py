@@ -1,8 +1,8 @@
 """A fair quota: divides a limited number of slots so that no single client can use them all.
 
-A client may hold at most as many slots as remain free. The first client can therefore get half of the total, the second
-client half of the remainder, and so on. No slots are reserved in advance, yet a new client still finds a free slot.
-Network switches divide their buffers in the same way, known as dynamic thresholds (docs/internals/fairness.md).
+A client gets another slot only if it holds fewer slots than are currently free. With 100 slots, a greedy client
+therefore stops at 50, and a second one at 25. No slots are reserved in advance, yet a new client still finds a free
+slot. Network switches divide their buffers in the same way, known as dynamic thresholds (docs/internals/fairness.md).
 """
 
 from __future__ import annotations

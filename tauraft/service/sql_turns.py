@@ -1,8 +1,8 @@
 """Limits how many SQL queries each client may run on a replica at the same time.
 
 A running query occupies a thread of the node and one of a few slots in the SQL process, for as long as its client's
-timeout allows. A client may hold only as many slots as remain free, so no client can take all of them. A client's
-queries are cancelled when it disconnects, since nobody would read the answers.
+timeout allows. One client can take at most half of the slots that the other clients are not using. A client's queries
+are cancelled when it disconnects, since nobody would read the answers.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ BOOKMARK_BYTES: Final = 16 << 20  # after so many bytes of changes, idle watcher
 
 
 class End(Protocol):
-    """The part of a client connection that watches use."""
+    """The interface that the watch service needs from a client connection."""
 
     is_closed: bool
 
@@ -66,7 +66,11 @@ class End(Protocol):
 
 
 class _Link:
-    """The watchers of one connection, its unacknowledged bytes, and the watchers that wait for an acknowledgement."""
+    """The state of the watches on one connection.
+
+    ``in_flight`` counts the bytes that the client has not acknowledged yet. ``blocked`` lists the watchers that cannot
+    send more until it does.
+    """
 
     def __init__(self, end: End) -> None:
         self.end = end

@@ -161,7 +161,10 @@ class SimulatedNode:
 
     @property
     def presence(self) -> str:
-        """The simulated name of the current process's liveness lock (``storage.presence``). It changes at restart."""
+        """An id for this simulated process, which changes at each restart.
+
+        It stands in for the id that a real process gets from ``storage.presence``, which is used to detect its exit.
+        """
         return f"life {self.lives}"
 
     def pause(self) -> None:
@@ -210,9 +213,10 @@ class SimulatedNode:
             await trio.sleep_until(self.clock.busy_until_s)
 
     async def _run_in_worker(self, work: Callable[[], Any]) -> Any:
-        """Run ``work`` in the calling task, and then wait for as long as its syncs take.
+        """Simulate a worker thread: run ``work`` in the calling task, and return its result.
 
-        A real worker thread would make the order of events nondeterministic.
+        A real thread would make the order of events nondeterministic. The simulated ``fsync`` calls in ``work`` return
+        at once, so this method then sleeps for the time that they would have taken.
         """
         await trio.lowlevel.checkpoint()
         self._worker_sync_s = 0.0

@@ -1,12 +1,17 @@
 """An in-memory DuckDB copy of the state and its history. It is created for the first SQL query and never saved.
 
-    internal.state (view, key, value)                      each row of each plugin table, as JSON
-    internal.recent (revision, at, view, key, old, new)    the changes that are not in a sealed history file yet
-    <fsm>_<table>, short names, history                    the views that users query
+The database has two tables:
 
-The inputs are rows and changes in the line format of ``sql.history`` (``load_rows``, ``add_changes``), the view
-definitions, and the paths of the sealed files. ``cursor().run`` runs one read-only statement and returns its rows,
-packed for the wire.
+- ``internal.state (view, key, value)`` holds each row of each plugin table, as JSON.
+- ``internal.recent (revision, at, view, key, old, new)`` holds the latest row changes. Older changes are read from the
+  *sealed* history files, which are the ones that are full and have been converted to Parquet.
+
+Users query views of these tables: ``<fsm>_<table>`` for each plugin table, ``history`` for the changes, and any views
+that plugins declare in ``sql_views``.
+
+Rows and changes arrive as lines of text, in the format of ``sql.history`` (``load_rows``, ``add_changes``). The caller
+also supplies the view definitions and the paths of the sealed files. ``cursor().run`` runs one read-only statement and
+returns its rows, packed for the wire.
 
 A past state is computed by undoing changes: the value of a key at revision r is the value that the first change after r
 replaced. No old state has to be stored, and ``as_of`` reaches back to the most recent gap in the history.
@@ -16,9 +21,10 @@ transaction. DuckDB cannot open files other than the history files, load extensi
 configuration is locked. A node runs all this in a child process (``sql.process``) that has a memory limit and cannot
 write files.
 
-Lines are passed to DuckDB in strings of about ``_PIECE_BYTES``, which DuckDB splits without holding the GIL (4,096
-lines take 7 ms, and other threads wait at most 2 ms). Queries run concurrently, each with its own cursor. Writes come
-from one thread at a time.
+Loading data hardly blocks other threads. DuckDB receives the text in pieces of about ``_PIECE_BYTES``, and splits them
+into lines without holding the GIL. Loading 4,096 lines takes 7 ms, during which other threads wait at most 2 ms.
+
+Queries run concurrently, each with its own cursor. Writes come from one thread at a time.
 """
 
 from __future__ import annotations
@@ -148,9 +154,10 @@ class Database:
             self._writer.execute(f"INSERT INTO internal.recent {_CHANGES}", {"lines": piece})
 
     def stage_changes(self, lines: bytes) -> None:
-        """Store the first change lines of a revision that is too large for one call.
+        """Store part of a revision's row changes, when there are too many for one call of ``add_changes``.
 
-        Queries see these lines only after the next ``add_changes``.
+        ``lines`` has one line of text for each changed row. Queries see these changes only after the next
+        ``add_changes``, which passes the last part.
         """
         for piece in _pieces(lines):
             self._writer.execute(f"INSERT INTO incoming {_CHANGES}", {"lines": piece})
@@ -455,7 +462,7 @@ def _compacted(oldest: int) -> Compacted:
 
 
 def _in_a_line(error: Exception) -> str:
-    """Return DuckDB's error message and its suggested names on one line, without the excerpt of the query."""
+    """Return DuckDB's error message on one line. Keep a "Did you mean" hint, but drop the excerpt of the query."""
     first, *more = [line.strip() for line in str(error).splitlines()] or [type(error).__name__]
     text = " ".join([first, *(line for line in more[:1] if line.startswith(("Did you mean", "Candidate ")))])
     return text if len(text) <= _MAX_ERROR_CHARACTERS else f"{text[:_MAX_ERROR_CHARACTERS]}..."

@@ -5,15 +5,18 @@ The current file is ``history-<number>-<start>-<c|g>.tsv``. A full file is *seal
 changes begin. ``c`` means that the file continues the previous one, and ``g`` that changes are missing in between (a
 *gap*). The oldest files are deleted when the total size exceeds ``max_bytes``.
 
-The current file consists of one block for each ``append``. A block starts with a header line
-(``revision, at, #, bytes, crc32c, index``), followed by one line for each change
-(``revision, at (us), view, key, old, new``). Fields are separated by tabs. The last three fields of a change are JSON,
-or empty if there is no row. The header says up to which revision the history is complete. Its CRC covers the block, so
-``open`` discards a torn write, and everything after a damaged block.
+The current file consists of one block for each ``append``. A block is a header line followed by one line for each
+changed row, with tabs between the fields::
 
-A large revision takes several blocks, and only the header of the last one advances the position. The earlier blocks are
-called *unfinished*, and ``open`` discards them if the file ends with them. All lines of a revision are in the same
-file.
+    header:  revision  time  "#"   block size  crc32c  log index
+    change:  revision  time  view  key         old     new
+
+Times are in microseconds. ``key``, ``old`` and ``new`` are JSON, and ``old`` or ``new`` is empty if the row did not
+exist. A header's revision says how far the history is complete. Its CRC covers the block, so ``open`` discards a torn
+write, and everything after a damaged block.
+
+A revision with many changes takes several blocks, all in the same file. Only the header of the last block declares that
+revision complete. The earlier blocks are called *unfinished*, and ``open`` discards them if the file ends with them.
 
 Nothing else depends on these files (SAFETY 24). Appends are not synced, because replaying the log after a crash records
 the lost changes again. ``sync`` only has to be called before the log is compacted. Files of another cluster or format
@@ -303,8 +306,9 @@ def _finished_blocks(file: File) -> Iterator[tuple[HistoryEnd, int]]:
 def _read(file: File, start: int, end: int) -> Iterator[bytes]:
     """Yield a byte range of a file in pieces of 1 MiB, because the range may be too large for memory.
 
-    A file can be arbitrarily large, because it holds all lines of a revision. In files from older tauraft versions, a
-    single block can be arbitrarily large too.
+    History files have no strict size limit. One command can change any number of rows, and all those changes go into
+    the same file. Older tauraft versions even wrote them under a single checksum, so verifying it can take an equally
+    large read.
     """
     for offset in range(start, end, MIB):
         yield file.read(offset, min(MIB, end - offset))

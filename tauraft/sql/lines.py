@@ -28,9 +28,10 @@ _SYSTEM_TABLES: Final = f"{SYSTEM}/"
 
 
 class Block(NamedTuple):
-    """A batch of complete history lines.
+    """A batch of text for the history file, with one line for each changed row.
 
-    ``last`` is the last change set that the batch completes, or None if the batch ends in the middle of a revision.
+    The changes of one revision may span several batches. If this batch ends together with a revision, ``last`` holds
+    the final ``RevisionChanges`` of that revision. Otherwise ``last`` is None.
     """
 
     lines: bytes

@@ -8,14 +8,19 @@ the log after a crash records the lost changes again.
 The first query starts DuckDB in a child process (``sql.process``). DuckDB is loaded from a copy-on-write view of the
 tables, and receives all later changes. If the child exits for any reason, the next query starts a new one.
 
-The engine's loop never waits for this work. If the worker falls ``MAX_CHANGES`` or ``MAX_BYTES`` behind, the pending
-changes are dropped, which leaves a *gap* in the history. They are also dropped if they are larger than the whole history
-may be. Installing a snapshot from the leader leaves a gap too. Older changes remain in ``history``, but ``as_of`` only
-reaches back to the gap, and the next query reloads DuckDB.
+The engine's loop never waits for this work, so the history can have *gaps*. A gap has one of three causes:
 
-When a plugin is upgraded or retired, its older rows no longer fit its tables. A ``RESHAPED`` line records that, and
-limits ``as_of`` for that plugin alone. Earlier tauraft versions cannot read such a line. Below cluster level 3, the
-upgrade therefore leaves a gap for all plugins.
+- The worker fell ``MAX_CHANGES`` or ``MAX_BYTES`` behind, and the pending changes were dropped.
+- The pending changes exceeded the size limit of the whole history, and were dropped.
+- The replica installed a snapshot from the leader.
+
+After a gap, the next query reloads DuckDB. The ``history`` view still lists the changes before the gap, but ``as_of``
+cannot reconstruct a state from before it.
+
+When a plugin is upgraded or retired, its older rows no longer fit its tables. The history records this in a
+``RESHAPED`` line, and ``as_of`` cannot go back past that line for that plugin. Below cluster level 3, a member may
+still run a tauraft version that cannot read such a line. The recorder then leaves a gap instead, which affects all
+plugins.
 
 No failure here may stop the replica (SAFETY 24), because the entry that caused it would be replayed at each start. If
 writing the history fails for any reason, the node logs a warning and resumes after a gap, at most once in ``RESUME_NS``.

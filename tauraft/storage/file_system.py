@@ -415,7 +415,7 @@ class MemoryFileSystem:
         self._look_up(sector.path).write_back(start, start + size)
 
     def write_back_names(self, directory: str) -> None:
-        """Make the entries of a directory durable without a sync, as a real disk may."""
+        """Simulate the operating system writing a directory's entries to disk, although nobody called ``fsync``."""
         inode = self._look_up(directory)
         inode.durable_children = dict(inode.children)
         inode.unsynced_children.clear()

@@ -92,9 +92,9 @@ def remember(path: str, machine_id: str) -> None:
 
 
 def has_stayed(path: str, machine_id: str) -> bool:
-    """Return whether the data directory ``path`` is the original, not a copy, although the machine id has changed.
+    """Return whether the data directory ``path`` is the original rather than a copy.
 
-    ``machine_id`` is the old id, to which the directory's identity is bound.
+    Call this when the machine's id has changed since the directory was created. ``machine_id`` is the old id.
     """
     lines = _read(path).decode(errors="replace").splitlines()
     # An older tauraft version last used this directory, and wrote no such record. Accept the directory in a container,

@@ -78,7 +78,8 @@ def load_member(files: FileSystem, directory: str) -> MemberRecord | None:
 def save_member(files: FileSystem, directory: str, record: MemberRecord) -> None:
     """Durably write the member record.
 
-    From then on, the directory never forms or joins another cluster of that name.
+    The record ties ``directory`` to one cluster. A node that starts with it never forms or joins a different cluster,
+    even one with the same name.
     """
     write_checked(files, f"{directory}/{MEMBER_FILE}", record.encode())
 

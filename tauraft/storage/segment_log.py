@@ -8,21 +8,25 @@ records a truncation, reset or compaction. Replaying the frames of all segments 
 replay, an entry replaces any earlier entry with the same index, and all entries after that index.
 
 Invalid bytes at the end of a segment, such as those of a torn write or of a write to a full disk, are never erased or
-overwritten. Instead, the next write starts a new segment. The first frame of that segment records where the previous
-segment's valid data ends (its offset and chain CRC), and any bytes after that point are ignored. Once a write of that
-first frame has been attempted, nothing more is written to the previous segment.
+overwritten. Instead, the next write starts a new segment. The first frame of the new segment records where the valid
+data of the previous segment ends, and a checksum of that data. Once a write of that first frame has been attempted,
+nothing more is written to the previous segment.
 
 A sealed segment ends with an ``INDEX`` frame, which lets ``open`` verify the whole file with one CRC instead of reading
 the frames one by one.
 
-The previous process may not have synced its last frame, so ``open`` writes and syncs that frame again. All older frames
-are known to be durable, because each frame records how far the log had been synced when it was written.
+The previous process may have died before syncing its last frame. Each frame records how far the log had been synced
+when the frame was written. ``open`` reads that position from the last frame, and writes and syncs everything after it
+again.
 
 The next segment file is preallocated in steps. After each append, one more part of it is filled with zeros, either when
 the replica is idle (``prepare``) or before the next append. The store uses 8 bytes of memory for the position of each
 entry, and caches recent entries up to ``cache_bytes``.
 
-``replica.disk_trust`` decides what a suspect tail means for voting, and the caller decides which thread uses the store.
+If the last frame was written completely but is now damaged, the log may have lost an acknowledged entry. The store
+reports this as a *suspect tail*, and ``replica.disk_trust`` decides whether the replica may still vote.
+
+The caller decides which thread uses the store.
 """
 
 from __future__ import annotations
@@ -320,10 +324,12 @@ class SegmentLog:
     # -- writing
 
     def failed(self, error: OSError, *, unless_full: bool) -> StorageError:
-        """Return the storage error to raise for ``error``, and mark the log as permanently failed if necessary.
+        """Convert the operating system's ``error`` to a storage error, and return it for the caller to raise.
 
-        With ``unless_full``, a full disk or another temporary shortage returns ``StorageFull`` and leaves the log
-        usable.
+        Normally the result is ``StorageFailed``, and the log is marked as permanently failed.
+
+        If ``unless_full`` is true and the cause is a temporary shortage, such as a full disk, the result is
+        ``StorageFull`` and the log stays usable. A temporary failure to open a file is always treated that way.
         """
         reported = failure(self._directory, error)
         # Only the error of a failed ``open`` call has a filename. If a directory could not even be opened, its sync

@@ -95,7 +95,11 @@ def check_fsm(
     search.run(scenario, examples)
     report = search.coverage.report()
     if unreached == "raise" and report.unreached:
-        raise FSMViolation("unreached", f"some handlers never succeeded; pass scenario= or samples=.\n{report}")
+        raise FSMViolation(
+            "unreached",
+            "some handlers never succeeded with the inputs that check_fsm tried; supply inputs that work with "
+            f"scenario= or samples=.\n{report}",
+        )
     if unreached != "ignore":
         for gap in report.gaps(MAX_PRINTED_FUNCTIONS):
             print(f"{_REPORT_PREFIX}{report.fsm}: {gap}", file=sys.stderr)
@@ -179,7 +183,10 @@ class _Move:
 
 
 class _Run:
-    """Plays one sequence of test steps on a new replica, without rechecking the steps in ``prefix``."""
+    """Plays one sequence of test steps on a new replica, and checks each step against the rules for state machines.
+
+    The steps in ``prefix`` are played first, without those checks, to reach a starting state.
+    """
 
     def __init__(self, player: Player, registry: Registry, coverage: Coverage, prefix: Sequence[_Move]) -> None:
         self.player = player

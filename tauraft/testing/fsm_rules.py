@@ -51,7 +51,10 @@ def violation(rule: str, message: str, steps: Sequence[Step]) -> FSMViolation:
 class Referee:
     """Plays steps with ``player`` and raises ``FSMViolation`` at the first one that breaks a rule.
 
-    ``registry`` is for the replicas that are compared with the player's. Call ``finish`` after the last step.
+    Some rules are checked by replaying the steps on extra replicas, which must get the same answers and rows as
+    ``player.replica``. ``registry`` supplies the plugins for those extra replicas.
+
+    Call ``finish`` after the last step.
     """
 
     def __init__(self, player: Player, registry: Registry) -> None:
@@ -215,9 +218,13 @@ def _rule_against(called: Any) -> str | None:
 def _is_exempt(caller: types.FrameType) -> bool:
     """Return whether a forbidden call is allowed after all, because the handler's own code did not make it.
 
-    There are three such cases. The apply engine (``tauraft.machine``) may read a clock to time handlers. An import
-    inside a handler reads files, also through hooks such as pytest's, but yields the same module on every replica. And
-    tauraft logs a warning when a handler sets an attribute, which the rule ``state`` should report instead.
+    There are three such cases:
+
+    - The apply engine (``tauraft.machine``) reads a clock to time the handler.
+    - An import inside the handler reads files, possibly through hooks such as pytest's. This is harmless, because every
+      replica gets the same module.
+    - The handler sets an attribute, and tauraft logs a warning about it. Logging makes forbidden calls, but the real
+      mistake is the assignment, which is reported separately as a ``state`` violation.
     """
     if caller.f_globals.get("__name__", "").startswith("tauraft.machine."):
         return True

@@ -7,8 +7,11 @@ It provides the fixture ``tauraft_cluster``, a started ``MemoryCluster`` for eac
         tauraft_cluster.advance(31)
         assert tauraft_cluster.kv.get("k") is None
 
-The marker ``@pytest.mark.tauraft(plugins=[Mine])`` passes options to that cluster. The plugin also lists what
-``check_fsm`` did not reach in the summary of the run. It loads the rest of tauraft only when a test uses the fixture.
+The marker ``@pytest.mark.tauraft(plugins=[Mine])`` passes options to that cluster. The rest of tauraft is loaded only
+when a test uses the fixture.
+
+The plugin also adds a section to pytest's final summary. It lists the handlers and lines that ``check_fsm`` did not
+manage to test.
 """
 
 from __future__ import annotations

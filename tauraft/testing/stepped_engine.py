@@ -1,9 +1,12 @@
 """The real engine on a clock that the test controls. ``MemoryCluster`` and ``SimulatedCluster`` run on it.
 
-``advance`` jumps from one deadline to the next, and lets every task run until it blocks before each jump. With
-``passes_in_calls``, time also passes while a caller waits for an answer, and while the test's thread waits for a watch or
-a signal. A simulated network needs this, because its messages arrive only after a delay. A wait without a timeout lets
-at most ``LONGEST_CALL_S`` pass. Between calls, time stands still.
+``advance`` moves the simulated clock in steps. It waits until all tasks are blocked, jumps to the next deadline, and
+repeats.
+
+On a simulated network, messages arrive only after a delay, so a call could never finish on a stopped clock. With
+``passes_in_calls``, the clock therefore also runs while a caller waits for an answer. It runs, too, while the test's
+thread waits for an event from a watch or a signal. If such a wait has no timeout, the clock advances by at most
+``LONGEST_CALL_S``.
 
 A caller is woken only when the engine is idle, so its next call never races with the engine. That makes a
 single-threaded test deterministic. Real time matters only during shutdown, when the engine waits for plugins' hooks.
@@ -108,7 +111,8 @@ class SteppedEngine(Engine):
     def begin_closing(self) -> None:
         """Let simulated time pass during shutdown, except while a worker thread runs.
 
-        Otherwise a plugin's shutdown hook would time out immediately.
+        Plugins' shutdown hooks run in worker threads, in real time. If the simulated clock kept running meanwhile, it
+        would jump straight to a hook's timeout.
         """
         self._waits_for_threads_until = time.monotonic() + HOOKS_AT_END_S
         self.pass_in_calls()
@@ -186,8 +190,8 @@ class SteppedEngine(Engine):
     def _take_call(self, call: Call, reply: Reply) -> None:
         """Mark a call as pending and run it.
 
-        Time may pass while a call is pending. The call is therefore marked here, and not when it is posted, so that the
-        clock cannot advance before the call has started.
+        The simulated clock may run freely while any call is pending. If the call were marked when it is posted, the
+        clock could jump ahead before the call had even started.
         """
         # A reply is posted once to start the call, and a second time if its caller stops waiting.
         if not reply.is_done and self._under_way.pop(id(reply), None) is None:

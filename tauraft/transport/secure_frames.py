@@ -1,17 +1,22 @@
 """Authenticates and encrypts traffic with the shared key (``encryption_key``), on top of libp2p's peer identities.
 
-This applies to both Raft traffic and commands (SAFETY 36, 43). Before any data is sent, the two sides agree on keys.
-The side that opened the connection is the *initiator*::
+This applies to both Raft traffic and commands (SAFETY 36, 43). Before any data is sent, each side proves that it has
+the shared key. A *proof* is an HMAC, under that key, of the messages so far, both peer ids, the protocol and the
+namespace. The side that opened the connection is the *initiator*::
 
-    initiator -> responder   its key's rank, a nonce, and its join token's invitation if it has one
+    initiator -> responder   its key's rank, a nonce, and the terms of its join token if it uses one
     responder -> initiator   whether it has a key, a nonce, and one proof for each of its keys
-    initiator -> responder   which of those keys it also holds, and its own tag (only if a key is in use)
+    initiator -> responder   which of those keys it also holds, and its own proof (only if a key is in use)
 
-The responder has member keys, and derives from them the keys of the initiator's rank (``keys.py``). A proof is a *tag*:
-an HMAC under that key over the transcript so far, both peer ids, the protocol and the namespace. Only a holder of the
-key can compute a valid tag. A wrong key is therefore detected and reported on both sides before any data is sent, and
-no peer obtains a rank without its key. All clients share one key, so a proof sent to a client or an operator also
-carries a signature that only members can create.
+Only a holder of the key can compute a valid proof. A wrong key is therefore detected and reported on both sides before
+any data is sent.
+
+A key's *rank* is its privilege level, such as member, operator or client (``keys.py``). The responder is always a
+member, and derives the keys of the initiator's rank from its member keys. The initiator obtains a rank only by proving
+that it has a key of that rank.
+
+All clients share one key, so a proof alone would let one client pose as a member to another. A proof that is sent to a
+client or an operator therefore also carries a signature that only members can create.
 
 If several keys are common to both sides, the initiator's first one is used, which allows a rolling key rotation. A side
 that has a key refuses a side that has none and reports the mismatch, so an attacker cannot force an unencrypted
@@ -78,9 +83,12 @@ class KeyRing:
         self._signers: list[Ed25519PrivateKey] = []  # created for the first client, to keep the start fast
 
     def of_rank(self, rank: Rank, invitation: bytes = b"") -> tuple[Key, ...]:
-        """Derive a key of ``rank`` from each key of this ring. Return no keys if ``rank`` is higher than the ring's.
+        """Derive keys of the privilege level ``rank`` from ``self.keys``, such as client keys from member keys.
 
-        For the rank ``GUEST``, ``invitation`` is the encoded invitation of the join token.
+        The result is empty if ``rank`` is more privileged than ``self.rank``.
+
+        A key of rank ``GUEST`` is a join token. It also depends on the token's terms, such as its expiry, which
+        ``invitation`` holds in encoded form.
         """
         if rank is Rank.GUEST:
             return tuple(key.invite(invitation) for key in self.keys) if self.rank is Rank.MEMBER else ()
@@ -89,10 +97,11 @@ class KeyRing:
         return self._made.get(rank, ())
 
     def proofs(self, keys: Sequence[Key], transcript: bytes) -> list[bytes]:
-        """Compute the responder's proofs that it holds each of ``keys``, which must be a result of ``of_rank``.
+        """Return one proof for each of ``keys``, which shows the initiator that this side has that key.
 
-        A proof for a less privileged key, such as a client's, must also be signed with a member key. If this ring has
-        no member keys, the result for such keys is empty.
+        ``keys`` must come from ``of_rank``. Unless they are member keys, each proof also carries a signature that only
+        a member can create, so that a client cannot pose as a member. If this side is not a member, it cannot sign and
+        the result is empty.
         """
         tags = [_tag(key.secret, b"responder", transcript) for key in keys]
         if not keys or keys[0].rank is Rank.MEMBER:
@@ -151,10 +160,11 @@ class Initiator:
         return b""
 
     def confirm(self, answer: bytes) -> tuple[bytes, DirectionKeys]:
-        """Verify the responder's answer, and return the confirmation to send together with the agreed keys.
+        """Verify the responder's answer, and return the pair (confirmation, agreed keys).
 
-        The confirmation is empty if no shared key is in use. Raises ``WrongKey`` if the two sides have no key in
-        common.
+        The caller sends the confirmation to the responder. It is empty if no shared key is in use.
+
+        Raises ``WrongKey`` if the two sides have no key in common.
         """
         peer = self._context.responder
         if len(answer) < 1 + NONCE_BYTES:
@@ -327,8 +337,8 @@ def _check_member(peer: str, key: Key, signature: bytes, transcript: bytes) -> N
         Ed25519PublicKey.from_public_bytes(key.members).verify(signature, _SIGNED + transcript)
     except InvalidSignature:
         raise WrongKey(
-            f"{peer} has the same {key.rank.word} key as this process but not the member key, so it may be posing as "
-            "a member; nothing was sent"
+            f"expected {peer} to be a cluster member, but it proved only that it has the {key.rank.word} key, so it "
+            "may be posing as a member; nothing was sent. Check that the address belongs to a member"
         ) from None
 
 

@@ -101,7 +101,8 @@ class Channel(Protocol):
     def flush(self) -> None:
         """Write out the frames that ``send`` has buffered.
 
-        Unless the channel is corked, this also happens automatically at the end of the loop's iteration.
+        This normally also happens automatically at the end of the event loop's iteration. After a call of ``cork``, it
+        does not, and the caller must call ``flush``.
         """
 
     def set_members(self, members: Mapping[str, Sequence[str]]) -> None:

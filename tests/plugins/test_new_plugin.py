@@ -98,7 +98,7 @@ def test_a_twin_is_written_beside_its_source_and_checked(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        (b"import asyncio\n", "asyncio has no blocking form"),
+        (b"import asyncio\n", "because it uses asyncio"),
         (b"def f(:\n  (", "handle.py is not valid Python"),
         (b"\xff\xfe", "is not UTF-8"),
     ],

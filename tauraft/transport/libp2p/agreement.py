@@ -2,9 +2,12 @@
 
 The exchange has three messages::
 
-    dialler  -> listener   whether it can take over its socket, its sending key, the ``secure_frames`` greeting
-    listener -> dialler    the same two fields for its own side, the answer to the greeting
+    dialler  -> listener   a socket flag, the dialler's sending key, the ``secure_frames`` greeting
+    listener -> dialler    a socket flag, the listener's sending key, the answer to the greeting
     dialler  -> listener   the confirmation, which is empty if no shared key is in use
+
+A side sets the socket flag if it has direct access to the connection's socket. If both sides do, later traffic bypasses
+the Noise session and is written straight to the socket.
 
 Afterwards each direction has its own key, derived from its sender's key and from the shared key (``encryption_key``) if
 there is one. A peer without the shared key learns nothing, and both sides report the mismatch. Every connection has

@@ -167,9 +167,10 @@ class CarrierStream:
             self.carrier.channel_bytes += size_bytes
 
     def beat(self) -> None:
-        """End the stream if the peer has granted no credit for ``UNREAD_S``. Called every ``PING_INTERVAL_S``.
+        """End the stream if the peer has not read from it for ``UNREAD_S`` while messages are waiting to be sent.
 
-        Messages that wait for credit forever would otherwise use up the quota that all streams share.
+        Unsent messages count against a memory limit that all streams share, so they must not wait forever. This method
+        is called every ``PING_INTERVAL_S``.
         """
         if not self._waiting or self.wants_turn:
             self._beats_without_credit = 0

@@ -4,12 +4,14 @@ It is the first exchange on a connection::
 
     dialler  -> listener   KNOCK, the ``secure_frames`` greeting
     listener -> dialler    a length, and the answer to the greeting
-    dialler  -> listener   the confirmation, or the same number of zero bytes
+    dialler  -> listener   the confirmation, or zero bytes in its place if the keys do not match
 
-One HMAC is thus enough to recognize members and clients, where the handshake takes milliseconds. Peers without a key
-can then be rate-limited without slowing down the peers that have one (SAFETY 42). The knock grants nothing else. The
-Noise handshake and the key agreement still establish identities and keys, just as they do without a knock. A peer that
-begins directly with libp2p's negotiation, whose first byte is not zero, proceeds as unauthenticated.
+The Noise handshake takes milliseconds, but the knock recognizes a member or client with one HMAC. Peers without a key
+can thus be rate-limited without slowing down the peers that have one (SAFETY 42).
+
+The knock grants nothing else. The Noise handshake and the key agreement still establish identities and keys. A peer may
+also skip the knock and begin with libp2p's negotiation, whose first byte differs from that of ``KNOCK``. Such a peer is
+treated as unauthenticated.
 """
 
 from __future__ import annotations
@@ -49,9 +51,10 @@ async def knock(stream: GuardedStream, ring: KeyRing) -> bool:
 
 
 async def has_key(stream: GuardedStream, ring: KeyRing | None) -> bool:
-    """Answer a dialler's knock, and return whether it has proven one of the keys in ``ring``.
+    """Return whether the peer of an incoming connection has one of the keys in ``ring``.
 
-    If the peer does not knock, its first bytes remain unread.
+    A peer shows this by opening with ``KNOCK`` and completing a short challenge. If it opens with anything else, the
+    result is False and its bytes remain unread.
     """
     return await stream.begins_with(KNOCK) and await answer_knock(stream, ring)
 

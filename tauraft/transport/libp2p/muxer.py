@@ -1,15 +1,16 @@
-"""Upgrades authenticated connections to carriers, and manages the keys, heartbeat and limits that all carriers share.
+"""Turns authenticated connections into multiplexed ones (``Carrier``), and manages their keys, heartbeat and limits.
 
-A *muxer* is libp2p's term for the protocol that multiplexes streams on a connection. A node supports only its own
-(``MUXERS``), because any other muxer would be a second code path that any peer could select.
+A *muxer* is libp2p's term for the protocol that multiplexes streams on a connection. A node supports only tauraft's
+muxers (``MUXERS``). Supporting a standard one such as yamux would add a second code path that any peer could select.
 
-There is one muxer for each protocol version in ``PROTOCOLS``, and the dialler proposes the newest that both sides
-support. The dialler learns the listener's list inside the Noise handshake (``handshake.py``), so a man in the middle
-cannot force a downgrade. The list is never cached, because a peer sends it on every connection. tauraft 0.1.0 sends no
-list and supports only the first muxer.
+There is one muxer for each protocol version in ``PROTOCOLS``. The listener lists its muxers inside the Noise handshake
+(``handshake.py``), so a man in the middle cannot force a downgrade. The dialler then proposes the newest muxer that
+both sides support. The list is sent on every connection and is never cached. tauraft 0.1.0 sends no list and supports
+only the first muxer.
 
-A peer with no muxer in common runs another tauraft version, or is not tauraft at all. It is refused with an explanation
-in the log. The explanation is also sent in place of the usual refusal, so that it appears in the peer's own error.
+A peer with no muxer in common runs another tauraft version, or is not tauraft at all. The node refuses it and logs the
+reason. The node also sends an explanation to the peer instead of libp2p's bare "na" (not available), so that the peer's
+own error shows it.
 """
 
 from __future__ import annotations

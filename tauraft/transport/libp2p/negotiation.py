@@ -29,7 +29,10 @@ class Bytes(Protocol):
 
 
 class NoAgreement(Exception):
-    """Raised when protocol negotiation fails, because the peer sent invalid data, disconnected, or has no match."""
+    """Raised when protocol negotiation fails.
+
+    The peer sent invalid data, disconnected, or does not support the proposed protocol.
+    """
 
 
 async def propose(way: Bytes, protocol: str) -> None:
