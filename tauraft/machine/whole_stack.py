@@ -12,6 +12,8 @@ import threading  # noqa: TID251 - a stack of its own is all that is wanted of i
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from tauraft.fsm.legacy import BELOW_LEVEL_3
+
 T = TypeVar("T")
 
 SPARE_FRAMES: Final = 100  # enough to encode and send a message
@@ -22,8 +24,10 @@ def run_with_whole_stack(run: Callable[[], T]) -> T:
     """Call ``run`` in a new thread, which has an empty stack, and return its result or raise its exception."""
     results: list[T] = []
     errors: list[BaseException] = []
+    is_below_level_3 = BELOW_LEVEL_3.get()
 
     def body() -> None:
+        BELOW_LEVEL_3.set(is_below_level_3)  # a new thread does not inherit context variables
         try:
             results.append(run())
         except BaseException as error:  # raised again below

@@ -1,13 +1,17 @@
 """Errors that are stored as answers have the text of the cluster's level."""
 
 import ast
+import threading
+from dataclasses import dataclass
 from pathlib import Path
 from string import Formatter
 
 import pytest
 
 from tauraft.errors import CompareFailed
+from tauraft.fsm import FSM, Command, Context, applies
 from tauraft.fsm.earlier_wording import EARLIER
+from tauraft.fsm.legacy import BELOW_LEVEL_3
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import PutIf
 from tests.primitives.harness import Harness
@@ -45,3 +49,21 @@ def test_a_refusal_is_worded_as_all_members_word_it(level, text):
     with pytest.raises(CompareFailed) as refused:
         _ = session.run(PutIf("{k}", b"", if_absent=True)).value
     assert str(refused.value) == text
+
+
+@dataclass(frozen=True, slots=True)
+class Deep(Command[bool], fsm="test.deep"):
+    pass
+
+
+class Recursing(FSM, name="test.deep"):
+    @applies(Deep)
+    def deep(self, command: Deep, context: Context) -> bool:
+        if threading.current_thread() is threading.main_thread():
+            raise RecursionError
+        return BELOW_LEVEL_3.get()
+
+
+@pytest.mark.parametrize("level", [2, 3])
+def test_a_handler_that_is_run_again_after_a_recursion_error_keeps_the_level_of_the_cluster(level):
+    assert Harness(Recursing, level=level).open().run(Deep()).value is (level < 3)
