@@ -259,4 +259,17 @@ EARLIER: Final = {
     "the group {group!r} already has a member with the id {id_!r}, which belongs to session {session}": (
         "the group {group!r} has a member {id_!r} already, of session {session}"
     ),
+    "the session has expired or was closed. The command may or may not have taken effect, so check the "
+    "current state before you send it again": (
+        "the session is not known to the cluster: it expired or was closed; whether the command took effect is "
+        "unknown: look before doing it again"
+    ),
+    "the waiting command {name}/{tag} was cancelled, because {why}": "{name}/{tag}: {why}: this wait is over",
+    "the plugin was upgraded to version {version}, which does not have this command": (
+        "version {version} has none any more"
+    ),
+    "runs version {active} on this cluster, and {reader} reads version {wanted}; either make the class of version "
+    "{active} a subclass of the class of version {wanted}, or upgrade {reader} to read version {active}": (
+        "runs version {active} on this cluster, and {reader} reads version {wanted}, of which that is no subclass"
+    ),
 }

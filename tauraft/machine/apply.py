@@ -29,7 +29,6 @@ from tauraft.core import Entry, Membership, SnapshotMeta
 from tauraft.errors import (
     InvalidCommand,
     PluginMissing,
-    SessionLost,
     TooManyOutstanding,
 )
 from tauraft.fsm import FSM, Message
@@ -48,7 +47,7 @@ from tauraft.machine.plugin_schemas import after_describing
 from tauraft.machine.registry import Registry
 from tauraft.machine.request_ledger import RequestLedger
 from tauraft.machine.runner import NO_QUOTA
-from tauraft.machine.session_runner import NO_SESSION
+from tauraft.machine.session_runner import session_lost
 from tauraft.machine.sessions import (
     OpenTicket,
     Outcome,
@@ -298,7 +297,7 @@ class Machine(DelegationRunner):
     ) -> None:  # fmt: skip
         session = self.sessions.to_change(session_id)
         if session is None or session.expires_ns <= self.now_ns:
-            lost = errors.encode(SessionLost(NO_SESSION))
+            lost = errors.encode(session_lost())
             self._outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, lost))
             return
         if session.rest is not None:
@@ -615,7 +614,11 @@ class Machine(DelegationRunner):
                 self._set_quota(
                     quota.size_bytes, quota.is_automatic
                 )  # an upgrade may grow the state beyond the reserve
-            self._end_waits(name, self._fsms[name].tags, f"version {command.version} has none any more")
+            why = worded(
+                "the plugin was upgraded to version {version}, which does not have this command",
+                version=command.version,
+            )
+            self._end_waits(name, self._fsms[name].tags, why)
             if active is not None and active.suspended:
                 self._tell_missed(self._fsms[name])
         self._deliver_effects()

@@ -160,7 +160,14 @@ class Runner:
             why = (
                 "is not active on this cluster"
                 if found is None
-                else f"runs version {found.version} on this cluster, and {reader} reads version {fsm.version}, of which that is no subclass"
+                else worded(
+                    "runs version {active} on this cluster, and {reader} reads version {wanted}; either make the "
+                    "class of version {active} a subclass of the class of version {wanted}, or upgrade {reader} to "
+                    "read version {active}",
+                    active=found.version,
+                    reader=reader,
+                    wanted=fsm.version,
+                )
             )
             raise Refused("not-active", f"{fsm.fsm_name} {why}")
         return found

@@ -19,6 +19,7 @@ from tauraft.errors import InvalidCommand, SessionLost
 from tauraft.fsm import FSM, Ticket
 from tauraft.fsm.codec import INT_MAX, names_of
 from tauraft.fsm.tables import Change
+from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_SESSIONS, REST_NS
 from tauraft.machine import levels
 from tauraft.machine.change_log import RevisionChanges
@@ -51,7 +52,7 @@ class SessionRunner(Runner):
     def stored(self, session_id: int, sequence: int) -> Outcome | StoredState:
         session = self.sessions.get(session_id)
         if session is None:
-            raise SessionLost(NO_SESSION)
+            raise session_lost()
         answer = session.answers.get(sequence)
         if answer is not None:
             return Outcome(session_id, sequence, answer.kind, answer.data)
@@ -376,7 +377,7 @@ class SessionRunner(Runner):
     def _withdraw(self, command: Withdraw) -> None:
         session = self.sessions.to_change(command.session)
         if session is None or session.expires_ns <= self.now_ns:
-            lost = errors.encode(SessionLost(NO_SESSION))
+            lost = errors.encode(session_lost())
             self._outcomes.append(Outcome(command.session, command.sequence, AnswerKind.ERROR, lost))
             return
         session.acknowledge(command.acked_below)
@@ -444,7 +445,11 @@ class SessionRunner(Runner):
                 if name == fsm and tag not in tags:
                     self.sessions.to_change(session.id)
                     session.end_wait(sequence)
-                    gone = InvalidCommand(f"{name}/{tag}: {why}: this wait is over")
+                    gone = InvalidCommand(
+                        worded(
+                            "the waiting command {name}/{tag} was cancelled, because {why}", name=name, tag=tag, why=why
+                        )
+                    )
                     self._store(session, sequence, AnswerKind.ERROR, errors.encode(gone), ticket.hash, None)
 
 
@@ -457,7 +462,11 @@ def wait_timer_key(session: int, sequence: int) -> str:
     return f"patience/{session}/{sequence}"
 
 
-NO_SESSION = (
-    "the session is not known to the cluster: it expired or was closed; whether the command took effect is unknown: "
-    "look before doing it again"
-)
+def session_lost() -> SessionLost:
+    """Return the error for a command whose session no longer exists."""
+    return SessionLost(
+        worded(
+            "the session has expired or was closed. The command may or may not have taken effect, so check the "
+            "current state before you send it again"
+        )
+    )

@@ -8,10 +8,11 @@ from string import Formatter
 
 import pytest
 
-from tauraft.errors import CompareFailed
-from tauraft.fsm import FSM, Command, Context, applies
+from tauraft.errors import CompareFailed, TauraftError
+from tauraft.fsm import FSM, Command, Context, Ticket, applies
 from tauraft.fsm.earlier_wording import EARLIER
 from tauraft.fsm.legacy import BELOW_LEVEL_3
+from tauraft.protocol.system import Activate
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import PutIf
 from tests.primitives.harness import Harness
@@ -67,3 +68,60 @@ class Recursing(FSM, name="test.deep"):
 @pytest.mark.parametrize("level", [2, 3])
 def test_a_handler_that_is_run_again_after_a_recursion_error_keeps_the_level_of_the_cluster(level):
     assert Harness(Recursing, level=level).open().run(Deep()).value is (level < 3)
+
+
+@dataclass(frozen=True, slots=True)
+class Wait(Command[None], fsm="test.old"):
+    pass
+
+
+class Old(FSM, name="test.old"):
+    @applies(Wait)
+    def wait(self, command: Wait, context: Context) -> Ticket[None]:
+        return context.wait(Wait)
+
+
+class New(FSM, name="test.old", version=2):
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class Read(Command[None], fsm="test.reader"):
+    pass
+
+
+class Reader(FSM, name="test.reader", reads=(Old,)):
+    @applies(Read)
+    def read(self, command: Read, context: Context) -> None:
+        context.read(Old)
+
+
+def text_of(reply):
+    with pytest.raises(TauraftError) as raised:
+        _ = reply.value
+    return str(raised.value)
+
+
+def test_below_level_3_an_upgrade_of_a_plugin_stores_the_errors_of_release_0_3_0():
+    replica = Harness(Old, New, Reader, activate=False, level=2)
+    activations = {
+        (name, version): Activate(name, version, digest) for name, version, digest in replica.registry.supported()
+    }
+    replica.system(activations["test.old", 1])
+    replica.system(activations["test.reader", 1])
+    session = replica.open()
+    waiting = session.run(Wait())
+    replica.system(activations["test.old", 2])
+    assert text_of(waiting) == "test.old/Wait: version 2 has none any more: this wait is over"
+    assert text_of(session.run(Read())) == (
+        "test.old runs version 2 on this cluster, and test.reader reads version 1, of which that is no subclass"
+    )
+
+
+def test_below_level_3_a_command_of_an_ended_session_gets_the_error_of_release_0_3_0():
+    session = Harness(Old, level=2).open()
+    session.end()
+    assert text_of(session.run(Wait())) == (
+        "the session is not known to the cluster: it expired or was closed; whether the command took effect is "
+        "unknown: look before doing it again"
+    )

@@ -96,7 +96,7 @@ def test_a_retired_plugin_leaves_nothing_behind_and_its_callers_are_told() -> No
         waiting = bob.run(Take("x"))
         assert not waiting.is_done
         one.system(Retire(NAME))
-        with pytest.raises(InvalidCommand, match="the plugin was retired: this wait is over"):
+        with pytest.raises(InvalidCommand, match="was cancelled, because the plugin was retired"):
             waiting.value  # noqa: B018
         with pytest.raises(InvalidCommand, match="no such plugin is active"):
             alice.run(Take("y")).value  # noqa: B018
