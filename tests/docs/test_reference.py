@@ -23,7 +23,7 @@ def code(cell: str) -> str:
 
 def test_every_option_is_described_with_its_default_and_whose_it_is() -> None:
     described = {
-        code(name): (code(default), {word.strip() for word in whose.removeprefix("only").split(",") if word.strip()})
+        code(name): (code(default), {word.strip() for word in whose.split(",") if word.strip()})
         for name, default, whose, meaning in table(section(CONFIGURATION, "Options"))
         if meaning
     }
@@ -36,7 +36,7 @@ def test_every_option_is_described_with_its_default_and_whose_it_is() -> None:
         }
         (default,) = defaults
         assert default != repr(MISSING)
-        expected[name] = (default, {kind for kind in ("Node", "Client") if name in names[kind]})
+        expected[name] = (default, {kind for kind in of_all if name in names[kind]})
     assert described == expected
 
 
