@@ -16,7 +16,7 @@ from tauraft.engine import bridge
 
 CHANCE = 0.3
 LONGEST_PAUSE_S = 0.08
-BUDGET_S = 1.0
+BUDGET_S = 0.7
 
 
 class Jitter:

@@ -35,7 +35,7 @@ def test_what_was_written_and_declared_is_there_again(tmp_path: Path) -> None:
             with cluster.lock("x") as hold:
                 hold.check()
             wait_until("the function runs in this life too", lambda life=life: life + 1 in ran)  # type: ignore[misc]
-        with pytest.raises(errors.AlreadyClosed, match="start it again"):
+        with pytest.raises(errors.AlreadyClosed, match=r"call start\(\) again"):
             cluster.kv.get("life")
 
 
