@@ -1,23 +1,25 @@
 """Detects replicas whose state has diverged, by comparing digests at the same log index (docs/internals/releases.md).
 
 All replicas take a *checkpoint* at the same log entries: when the cluster clock enters a new second, or when a thousand
-rows have changed since the last checkpoint. A checkpoint consists of *parts*: one digest of each plugin's rows and
-answers, and one digest of the system's own state.
+rows have changed since the last checkpoint. A checkpoint consists of digests, called *parts*. Each plugin has one part,
+which covers its rows and the results of its commands. One more part covers tauraft's own system state.
 
 In each heartbeat reply, a member reports the combined digest of its newest checkpoint. The leader compares it with its
 own digest at the same index. If the two differ, the leader's ``Jury`` asks all members for the individual parts of that
 checkpoint.
 
-For each part of a checkpoint, the digest that a majority of the voters reports is taken to be correct. Heartbeats carry
-this verdict to the members, with these consequences:
+For each part, the digest that a majority of the voters reports is taken to be correct. Heartbeats carry this verdict to
+the members. If a plugin's part differs:
 
-- A replica whose digest for a plugin differs from the majority's fetches the majority's state, even if it is the
-  leader.
-- A plugin is suspended if its digests differ again within an hour, or if no majority agrees on one. Its rows then stop
-  changing, while the other plugins continue. If there was no majority, all members adopt the leader's rows.
-- A replica that differs only in the system's digest halts permanently, because its disk or memory must be damaged. If
-  no majority agrees on the system's digest and no plugin can be the cause, no replica can be trusted, so all of them
-  stop serving.
+- A replica in the minority fetches the majority's state, even if it is the leader. If the same plugin diverges again
+  within an hour, the plugin is suspended: its rows stop changing, while the other plugins continue.
+- If there is no majority, the plugin is suspended at once, and all members adopt the leader's rows.
+
+If only the system's part differs:
+
+- A replica in the minority halts permanently, because its disk or memory must be damaged.
+- If there is no majority, no replica can be trusted, so all of them stop serving. The exception is when a plugin is
+  suspended: that plugin may have caused the difference, so the leader's digest is taken to be correct.
 
 This module does no I/O: the replica passes in reports and acts on the verdicts. Digests are sums over rows
 (``fsm.tables``), so a checkpoint only has to hash the rows that changed since the last one.
@@ -84,8 +86,9 @@ class Checkpoints:
     def restart(self, now_ns: int) -> None:
         """Reset after a snapshot was loaded. Checkpoints resume once the cluster clock enters a new second.
 
-        Until then, this replica cannot know how many rows have changed since the other replicas' last checkpoint, so it
-        would take checkpoints at different entries than they do.
+        All replicas must take checkpoints at the same entries. One trigger is the number of rows changed since the last
+        checkpoint, and a snapshot does not include that count. At each new second, every replica takes a checkpoint and
+        resets its count to zero, so from then on this replica's count is right again.
         """
         self._taken.clear()
         self._second, self._rows, self._is_aligned = now_ns // SECOND_NS, 0, False

@@ -28,7 +28,8 @@ MAX_SKEW_NS: Final = 5 * SECOND_NS  # a clock is considered wrong if it is more 
 class Floor:
     """The revision at which a restored cluster continues.
 
-    ``is_certain`` is False if a clock was found to be wrong. The old cluster may then have issued higher revisions.
+    ``revision`` is normally the current time in microseconds, which is higher than any revision of the old cluster. If
+    a clock was found to be wrong, that is not guaranteed, and ``is_certain`` is False.
     """
 
     revision: int

@@ -238,7 +238,8 @@ class ImageReader:
                 raise SnapshotCorrupt(f"a row of a system table in the snapshot cannot be decoded: {error}") from error
             raise PluginMissing(
                 f"the row class of {table} in this process rejects a stored row ({type(error).__name__}: {error}). "
-                f"Undo the edit to that class, move the edit into a new version {fsm.version + 1}, and start again",
+                "The class was probably edited after the row was stored. Undo the edit to that class, make the change "
+                f"in a new version {fsm.version + 1} of the plugin instead, and start again",
                 package=self._registry.package_of(fsm.fsm_name, fsm.version),
             ) from error
 

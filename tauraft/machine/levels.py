@@ -43,7 +43,11 @@ DIGEST: Final = b""  # levels have no digest, unlike plugin versions
 
 
 def announced(newest: int) -> tuple[tuple[str, int, bytes], ...]:
-    """Return the levels up to ``newest`` as (name, version, digest) tuples, the form in which plugins are announced."""
+    """Return the cluster levels from ``OLDEST`` to ``newest``, for a member to announce that it supports them.
+
+    A member announces each plugin version that it supports as (name, version, digest). Cluster levels reuse that
+    format: each level is listed as a version of a pseudo-plugin named ``SYSTEM``.
+    """
     return tuple((SYSTEM, level, DIGEST) for level in range(OLDEST, newest + 1))
 
 

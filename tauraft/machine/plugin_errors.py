@@ -1,8 +1,10 @@
 """Logs the exceptions that a plugin's handlers raise.
 
 The client gets only the exception's class name, because only the name is certain to be the same on every replica. The
-message and traceback go to this replica's log. Each failing line of code is logged only once, because the commands are
-replayed at every start and would repeat all their failures.
+message and traceback go to this replica's log.
+
+A replica replays the Raft log at every start, so old commands fail again. To keep them from flooding the output, a
+running replica logs only the first exception of each type from each line of code.
 """
 
 from __future__ import annotations

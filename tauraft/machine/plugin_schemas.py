@@ -1,9 +1,12 @@
 """The schema of each active plugin version, as the cluster stores it from level 3 on.
 
-A plugin's digest leaves out defaults, enum members and the fields of commands, so that a package can add these without
-a new plugin version. The stored schema does include them: it collects everything that any package has declared for that
-plugin version. If the package in a process contradicts the stored schema, that process stops before it applies or
-serves anything.
+Members check that they run the same plugin version by comparing a digest of its declarations. That digest leaves out
+defaults, enum members and the fields of commands, so that a plugin's author can add these without raising the plugin's
+``version``. Two releases of the plugin's Python package can therefore declare the same version differently.
+
+The stored schema covers what the digest leaves out. It collects everything that any of those releases has declared. If
+the release installed in a process contradicts the stored schema, that process stops before it applies or serves
+anything.
 
 A stored schema is a msgpack map from "table NAME", "key of table NAME" and "command TAG" to the descriptions that
 ``tauraft.fsm.compatibility`` defines.
@@ -25,7 +28,10 @@ MAX_SCHEMA_BYTES: Final = 4 << 20  # a schema must fit into one command and into
 
 
 def schema_bytes(fsm: type[FSM]) -> bytes:
-    """Return the schema of this process's class. Queries and answers are left out, because no row depends on them."""
+    """Return the encoded schema of the tables and commands that the state machine class ``fsm`` declares.
+
+    Queries and their results are left out, because no stored row depends on them.
+    """
     parts = {}
     for table, (key, row) in fsm.table_schemas.items():
         parts[f"key of table {table}"], parts[f"table {table}"] = describe(key), describe(row)

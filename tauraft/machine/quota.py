@@ -29,8 +29,9 @@ def reserve_bytes(quota: QuotaRow) -> int:
 def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answered: bool) -> QuotaExceeded | None:
     """Return ``QuotaExceeded`` if the current command's uncommitted changes exceed the quota, and None otherwise.
 
-    ``has_answered`` is true if the command answered other callers that were waiting. Such a command may use the whole
-    reserve.
+    The *reserve* is extra space above the quota, which keeps locks working when the state is full. A command with
+    ``uses_reserve`` may add rows until half of the reserve is used. It may use the other half too if ``has_answered``
+    is true, which means that it answered a waiting caller, for example by passing a lock to the next waiter.
     """
     growth = tables.growth()
     used_bytes = tables.size_bytes()

@@ -112,7 +112,9 @@ class Registry:
     # The messages that this process can decode.
 
     def fields(self) -> dict[bytes, tuple[str, str, str]]:
-        """Return the optional fields of all known messages, as a map from digest to (FSM, tag, field name).
+        """Return the optional fields of all messages that this process knows.
+
+        Each value is (FSM name, message tag, field name), and its key is a short hash of those three names.
 
         Any field that a newer version adds to a message is optional. The result therefore shows which of the newer
         fields this process can decode.
@@ -173,8 +175,9 @@ class Registry:
         return self._digests[name, version]
 
     def must_run(self, name: str, version: int, digest: bytes, package: str) -> None:
-        """Raise ``PluginMissing`` unless this process can run the given plugin version (for ``SYSTEM``, cluster
-        level).
+        """Raise ``PluginMissing`` unless this process can run ``version`` of the plugin ``name``.
+
+        If ``name`` is ``SYSTEM``, ``version`` is a cluster level, and this process must support that level.
         """
         if name == SYSTEM:
             levels.must_run(version, self.newest_level)
@@ -191,7 +194,8 @@ class Registry:
         if others:
             raise PluginMissing(
                 f"this cluster runs {name} version {version}, and this process has only version {', '.join(others)}; "
-                f"provide version {version} too, and start again. It is needed until the cluster has been upgraded",
+                f"pass the class of version {version} too, in plugins= or with `--plugin`, and start again. Keep "
+                f"version {version} until the cluster has switched to another version",
                 package=package,
             )
         # A plugin that a script passes in ``plugins=`` belongs to no package.
@@ -206,7 +210,10 @@ class Registry:
         )
 
     def must_match(self, name: str, stored: StoredSchema) -> None:
-        """Raise ``PluginMissing`` if this process's package would misread data that has the cluster's schema."""
+        """Raise ``PluginMissing`` if the plugin ``name``, as installed here, would misread the cluster's data.
+
+        ``stored`` is the schema that the cluster has recorded for that plugin's rows and commands.
+        """
         if name in self.left_out or not self.has(name, stored.version):
             return
         try:
@@ -290,7 +297,10 @@ class Registry:
 
 
 def encode_fields(fields: Iterable[bytes]) -> bytes:
-    """Pack the digests of the message fields that a replica supports into the bytes that it announces."""
+    """Join the hashes of message field names into one byte string.
+
+    A replica sends this string to tell the cluster which optional fields it can decode (``Registry.fields``).
+    """
     return b"".join(sorted(fields))
 
 
@@ -311,7 +321,9 @@ def _check_constructor(fsm: type[FSM]) -> None:
             option="plugins",
         ) from error
     if sorted(tables) != sorted(f"{fsm.fsm_name}/{table}" for table in fsm.table_hints):
-        raise InvalidOption(f"{fsm.__name__}.tables hides a method of FSM; give it another name", option="plugins")
+        raise InvalidOption(
+            f"{fsm.__name__}.tables hides a method of FSM; rename `tables` in {fsm.__name__}", option="plugins"
+        )
 
 
 def _decides_results(fsm: type[FSM]) -> bytes:

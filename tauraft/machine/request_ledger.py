@@ -29,7 +29,12 @@ EXPIRED_AT_ONCE: Final = 2_048  # more records than one log entry can add, so ex
 
 
 class Request(NamedTuple):
-    """Identifies a request that has an id. ``share`` is the session or rank against whose quota it counts."""
+    """Identifies a request in the ledger. ``key`` is a hash of the request id and the caller.
+
+    ``share`` groups requests so that the ledger's capacity is divided fairly. It is the caller's session id. Callers
+    without a session are grouped by the kind of key that they use (``Rank``), and ``share`` is that rank's value,
+    negated.
+    """
 
     key: bytes
     command_hash: bytes
@@ -45,9 +50,12 @@ class Request(NamedTuple):
 class Record(NamedTuple):
     """The stored answer to a request. ``data`` is None if there was no space to keep the answer.
 
-    If only one attempt (the first try or a retry) has received the answer, ``sole_attempt`` is that attempt's (session,
-    sequence). Cancelling that attempt undoes the command. The field is None if several attempts have received the
-    answer, or if the command cannot be undone.
+    A caller may cancel a request while the answer is on its way. The command is then undone, so that, for example, a
+    lock is not left with a caller that never learned of it.
+
+    Undoing is safe only if the answer went to a single attempt (the first try or one retry). ``sole_attempt`` is that
+    attempt's (session, sequence). It is None if the answer went to several attempts, or if the command cannot be
+    undone.
     """
 
     key: bytes
@@ -83,7 +91,11 @@ class RequestLedger:
         return record if record is not None and record.expires_ns > now_ns else None
 
     def has_capacity(self, request: Request, quota_bytes: int) -> bool:
-        """Return whether this request's session or rank may store another id without exceeding its fair share."""
+        """Return whether the ledger can store ``request`` without letting one group of callers crowd out the others.
+
+        Requests with the same ``Request.share`` form a group. A group may add a record only while it has fewer records
+        than the ledger has free slots.
+        """
         return self._counts[request.share] < most_ids(quota_bytes) - len(self.records)
 
     def add(
@@ -103,7 +115,11 @@ class RequestLedger:
         self._insert(Record(*request, now_ns + REQUEST_ID_NS, kind, data if fits else None, sole_attempt))
 
     def make_final(self, record: Record) -> None:
-        """Record that a retry has also received this answer, so that a cancellation can no longer undo the command."""
+        """Mark the command in ``record`` as one that can no longer be undone.
+
+        Call this when a retry is given the stored answer. The caller may act on that answer, so cancelling the first
+        attempt must not undo the command any more.
+        """
         self.records[record.key] = record._replace(sole_attempt=None)
 
     def remove(self, key: bytes) -> None:

@@ -91,9 +91,9 @@ class Runner:
     def now_of_reads_ns(self, cluster_now_ns: int) -> int:
         """Return the time that a query should see when the cluster's clock shows ``cluster_now_ns``.
 
-        If a timer is overdue but has not fired on this replica yet, return the moment just before the timer's deadline.
-        The state is correct for that moment, so a query never shows a row that should have expired
-        (docs/internals/sessions.md).
+        This is normally ``cluster_now_ns``. But suppose that a key expires at 10 s, the clock shows 11 s, and the key's
+        timer has not fired on this replica yet. The query still finds the key, so it is given a time just before 10 s.
+        The rows and the time that a query sees are thus always consistent (docs/internals/sessions.md).
         """
         return _unless_due(self.now_ns, cluster_now_ns, self.timers.next_deadlines_ns()[0])
 
@@ -241,7 +241,7 @@ class Runner:
     def _execute(
         self, message: Message[Any], session_id: int | None, sequence: int, run: Callable[..., Result] | None = None
     ) -> Result:
-        """Run one command in its own scope, which is committed on success and rolled back if the handler raises.
+        """Run one command atomically: keep its changes if it succeeds, and roll them back if its handler raises.
 
         A session's command is also rolled back if it exceeds the quota. A timer's command is exempt from the quota,
         because no caller could retry it. If ``run`` is passed, it is called instead of ``_run_command``.
@@ -328,7 +328,11 @@ class Runner:
     def _own_answer(
         self, ticket: Ticket[Any], session_id: int | None, sequence: int, started_with: int
     ) -> tuple[AnswerKind, bytes] | None:
-        """Return the answer if the handler has already answered its own ticket, so that the command need not wait."""
+        """Return the answer that the current command's handler has already given to its own caller, or None.
+
+        A handler returns a ``Ticket`` to make its caller wait for a later answer. If the handler answered that ticket
+        before returning it, the caller need not wait.
+        """
         if (ticket.session, ticket.sequence) != (session_id, sequence):
             raise TypeError("a handler returned another caller's ticket")
         for place in range(started_with, len(self._effects)):
@@ -397,9 +401,10 @@ class Runner:
         return self.registry.decode(payload) if message is None else message
 
     def _counted(self, answer: bytes) -> bytes:
-        """Add a part's answer to the command's total size, or raise ``TooLarge``.
+        """Count the size of ``answer``, the result of one step of a transaction, and return ``answer``.
 
-        The total is limited because the answers of all parts are in memory together, and usually end up in one answer.
+        Raises ``TooLarge`` if the results of all steps together exceed ``MAX_ANSWER_BYTES``. The total is limited
+        because these results are in memory together, and are usually sent to the client as one answer.
         """
         self._part_bytes += len(answer)
         if self._part_bytes > MAX_ANSWER_BYTES:

@@ -41,7 +41,11 @@ MAX_PORTIONS: Final = 10_000  # the most calls of @session_ended for one session
 
 
 class SessionRunner(Runner):
-    """The base class of ``Machine`` that opens and ends sessions, and stores and withdraws their answers."""
+    """The base class of ``Machine`` that manages client sessions.
+
+    It opens and ends sessions, and stores each command's result in the session that sent the command. If a client
+    cancels a command that has already succeeded, such as acquiring a lock, this class lets the plugin undo it.
+    """
 
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
@@ -125,8 +129,8 @@ class SessionRunner(Runner):
     ) -> None:
         """Store a command's answer in its session, and report it. ``fsm`` names the plugin that produced it.
 
-        If the answer can be withdrawn, ``undo`` is the command's payload and ``ticket_revision`` is the revision of its
-        ticket.
+        Some commands, such as acquiring a lock, are undone if the caller cancels before it gets the answer. For such a
+        command, ``undo`` is the encoded command, and ``ticket_revision`` is the revision at which it began to wait.
         """
         revision = ticket_revision if undo is not None and self.level >= levels.KEEPS_TICKETS else self.revision
         answer = StoredAnswer(kind, data, hash_, revision, undo)
@@ -155,7 +159,10 @@ class SessionRunner(Runner):
             self._in_own_scope(lambda: self.timers.schedule(SYSTEM, key, at_ns, self.registry.encode(withdraw), False))
 
     def _deliver_effects(self) -> None:
-        """Store the answers to waiting commands in their sessions, and report them to the replica (SAFETY 3)."""
+        """Deliver the answers that handlers have just given to waiting commands (SAFETY 3).
+
+        Each answer is stored in the session that sent the command, and reported to the replica.
+        """
         while self._effects:
             ticket, answered, kind, data = self._effects.pop(0)
             session = self.sessions.to_change(ticket.session)
@@ -242,7 +249,10 @@ class SessionRunner(Runner):
         self._in_own_scope(lambda: self.timers.schedule(SYSTEM, f"session/{session.id}", at_ns, payload, False))
 
     def _go_on_later(self, session: Session) -> None:
-        """Mark the session as expired, and set a timer to continue ending it in a later entry."""
+        """Mark the session as expired, and set a timer that continues the session's cleanup in a later log entry.
+
+        A session may have too much to clean up in one entry without stalling the replica.
+        """
         session.expires_ns = min(session.expires_ns, self.now_ns)
         self._watch_expiry(session, self.now_ns + BETWEEN_WAITS_NS)
 
@@ -330,7 +340,10 @@ class SessionRunner(Runner):
         return self.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
 
     def _end_rest_later(self, session: Session) -> None:
-        """Drop an ending session's waits and answers, but keep it until the plugins have released its holds."""
+        """Discard the waiting commands and stored answers of a session that is ending.
+
+        The session itself is kept until the plugins have released its locks and other resources, in later log entries.
+        """
         for sequence in list(session.tickets):
             session.end_wait(sequence)
         session.acknowledge(INT_MAX)
@@ -438,7 +451,10 @@ class SessionRunner(Runner):
         return returned
 
     def _end_waits(self, fsm: str, tags: Collection[str], why: str) -> None:
-        """Fail the plugin's waiting commands whose tag is not in ``tags``, because no handler could answer them."""
+        """Fail the waiting commands of the plugin ``fsm`` that it can no longer answer.
+
+        ``tags`` names the command types for which the plugin still has handlers. Commands of those types keep waiting.
+        """
         for session in list(self.sessions):
             for sequence, ticket in sorted(session.tickets.items()):
                 name, tag = names_of(ticket.payload)

@@ -5,7 +5,7 @@ commands that are still waiting. It also stores the set ``acknowledged`` of sequ
 received or given up on. A late duplicate of such a command is ignored. A single high-water mark would not be enough,
 because a session's commands may commit in a different order than they were sent.
 
-An answer is stored after the command was committed or rolled back, so a failed command has an answer too.
+A command whose handler fails has a stored answer too: its changes are rolled back, and then the error is stored.
 
 A session is an object in memory, and one blob in a snapshot. To take a snapshot, ``freeze`` creates a copy-on-write
 view, which encodes each session just before that session next changes. The event loop therefore does not have to encode
@@ -58,9 +58,13 @@ class StoredState(IntEnum):
 class SessionEvent:
     """Reports what an applied log entry did to a session.
 
-    ``kind`` is one of the following: ``opened``; ``refused``, if there are too many sessions (``nonce`` identifies the
-    request); ``renewed`` (``serial`` identifies the keepalive); ``rest-ended``, if an idle session needs a keepalive in
-    the log again; or ``ended``.
+    ``kind`` is one of the following:
+
+    - ``opened`` or ``ended``: the session began or ended.
+    - ``refused``: there are too many sessions to open another. ``nonce`` identifies the request.
+    - ``renewed``: a keepalive extended the session. ``serial`` identifies the keepalive.
+    - ``rest-ended``: the session must send its next keepalive through the log. While it was idle, a member answered its
+      keepalives without writing to the log (see ``Rest``).
 
     Two more values of ``kind`` are not about a session. ``announced`` means that a replica announced its addresses.
     ``replaced`` means that a snapshot replaced this replica's state, so the events of the skipped entries were never
@@ -334,7 +338,7 @@ class FrozenSessions:
     def slices(self, max_rows: int) -> Iterator[list[tuple[int, bytes]]]:
         """Yield batches of (session id, encoded session), limited by count and by size, in the order of opening.
 
-        The live sessions may change between batches without affecting the view.
+        The batches show the sessions as they were when ``freeze`` was called, even if they change between batches.
         """
         rows, size = list[tuple[int, bytes]](), 0
         for session_id in self._ids:

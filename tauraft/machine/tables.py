@@ -166,8 +166,9 @@ class TokenRow:
 class QuotaRow:
     """The size limit of the state (``machine.quota``). ``size_bytes`` is 0 if an operator has turned it off.
 
-    ``base_bytes`` is the size at which the *reserve*, the extra space for locks, begins. It normally equals the quota.
-    If the quota was set below the size of the state, it is that size instead.
+    Locks may use some extra space, the *reserve*, which is counted from ``base_bytes`` upwards. ``base_bytes`` normally
+    equals the quota. If the state was already larger than the quota when the quota was set, ``base_bytes`` is the
+    state's size at that time.
     """
 
     size_bytes: int
@@ -227,7 +228,11 @@ class System(FSM, name=SYSTEM, version=1):
             del self.wall_steps[next(iter(self.wall_steps))]
 
     def forget_member(self, peer_id: str) -> None:
-        """Delete a former member's rows, except in ``lasting_learners``, which still applies if the member returns."""
+        """Delete a former member's rows from the system tables.
+
+        Its row in the table ``lasting_learners`` is kept, so that a member that may not vote stays a learner if it
+        rejoins.
+        """
         self.replicas.pop(peer_id, None)
         self.memory.pop(peer_id, None)
         self.forget_retired()

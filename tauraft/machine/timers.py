@@ -105,10 +105,11 @@ class Timers:
         return None if first is None else first[0][0]
 
     def hold_back(self, now_ns: int, wall_ns: int, at_once: int = AT_ONCE) -> tuple[int, int]:
-        """Return timestamps for the next entry that limit how many timers it fires.
+        """Return (now, wall) timestamps for the next log entry, held back so that it fires a limited number of timers.
 
-        The results are the latest times, no later than ``now_ns`` and ``wall_ns``, at which at most ``at_once`` timers
-        are due. They are never moved before the earliest deadline, so that at least one due timer fires.
+        If more than ``at_once`` timers are due at ``now_ns``, the timestamp is moved back until at most ``at_once`` are
+        due. It is never moved before the earliest deadline, so at least one due timer fires. ``wall_ns`` is treated in
+        the same way for the wall-clock timers.
         """
         system = self._system
         return _held_back(system.timers, now_ns, at_once), _held_back(system.wall_timers, wall_ns, at_once)

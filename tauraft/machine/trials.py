@@ -66,7 +66,10 @@ class Trials:
         machine.on_trial = self._begin
 
     def result(self, fsm_name: str, number: int) -> VersionTried | None:
-        """Return this replica's result of the trial that began at revision ``number``, or None if it has none yet."""
+        """Return this replica's result from a dry run of a plugin upgrade, or None if it has no result yet.
+
+        ``number`` identifies the dry run: it is the revision at which the run began.
+        """
         found = self._results.get(fsm_name)
         return found if found is not None and found.number == number else None
 
@@ -133,7 +136,8 @@ class Trials:
 class _Copy:
     """A copy of the part of the state that a plugin upgrade may touch, on which the upgrade is tried.
 
-    The view is created, read and closed on the engine's loop. The copy is filled and upgraded in a worker thread.
+    ``view`` is a frozen view of the live tables, from which the rows are copied. It is created, read and closed on the
+    engine's loop. A worker thread adds the rows to the copy and runs the upgrade.
     """
 
     def __init__(self, machine: Machine, command: TryVersion) -> None:
@@ -155,8 +159,9 @@ class _Copy:
                 tables[name].rows[key] = row
 
     def upgrade(self, rows: Sequence[tuple[str, Any, Any]]) -> tuple[bytes, str]:
-        """Add the last ``rows`` and run the upgrade. Return ``(state digest, "")``, or ``(b"", error text)`` on
-        failure.
+        """Add ``rows``, the final batch, to this copy of the state, and run the plugin's upgrade on the copy.
+
+        Return ``(state digest, "")`` on success, or ``(b"", error text)`` on failure.
         """
         self.add(rows)
         machine = self._machine

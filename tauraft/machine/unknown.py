@@ -1,9 +1,11 @@
 """A placeholder for a plugin that is not installed, used while a state is restored into a new cluster.
 
-An application may pass its plugins in ``plugins=[...]``, so the command line may have to restore a backup without
-having the plugins' code (``node.new_cluster``). The rows of such a plugin are kept as undecoded bytes, and its commands
-cannot run. The plugin is marked as suspended, so that notifications such as the end of a session are queued for it. The
-new cluster's first leader resumes the plugin (``Upkeep``).
+The ``tauraft`` command may have to restore a backup without the code of some plugins, for example because they are
+defined inside an application (``node.new_cluster``). The placeholder keeps such a plugin's rows as undecoded bytes, and
+cannot run the plugin's commands.
+
+The plugin is marked as suspended, so that notifications such as the end of a session are queued for it. The new
+cluster's first leader resumes the plugin (``Upkeep``).
 """
 
 from __future__ import annotations

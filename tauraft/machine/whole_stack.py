@@ -44,8 +44,8 @@ def run_with_whole_stack(run: Callable[[], T]) -> T:
 def has_spare_stack() -> bool:
     """Return whether there is enough stack left to call tauraft's own code from inside the current handler.
 
-    The result is False if a ``RecursionError`` could interrupt that code, and in the thread of
-    ``run_with_whole_stack``.
+    The result is False if a ``RecursionError`` could interrupt that code. It is also always False inside
+    ``run_with_whole_stack``, because the handler then runs in a separate thread, not in the engine's.
     """
     try:
         _descend(SPARE_FRAMES)

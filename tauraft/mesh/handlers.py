@@ -22,7 +22,7 @@ _of_hosts: WeakKeyDictionary[Any, dict[str, Callable[[Tunnel], object]]] = WeakK
 
 
 class Handlers:
-    """The protocols that this process serves on the host of ``loop``."""
+    """Registers this process's protocol handlers on a libp2p host (``loop.host``)."""
 
     def __init__(self, loop: HostLoop) -> None:
         self._loop = loop
@@ -47,7 +47,11 @@ class Handlers:
         self._loop.call(self._loop.host.remove_stream_handler, protocol)
 
     def connect_here(self, protocol: str) -> TunnelEnd:
-        """Open a tunnel to this host's own handler of ``protocol``. Raises ``PeerUnreachable`` if it has none."""
+        """Connect to the handler of ``protocol`` on this same libp2p host, through a local socket pair.
+
+        This is how a client or node reaches another node that shares its libp2p host. Raises ``PeerUnreachable`` if
+        ``protocol`` has no handler.
+        """
         if protocol not in self._takers:
             raise PeerUnreachable(f"this libp2p host does not serve {protocol}")
         ours, theirs = (TunnelEnd(sock, self._loop.peer_id) for sock in socket_pair())

@@ -52,7 +52,10 @@ def remember_loop(host: Any) -> None:
 
 
 def token_of(host: Any) -> TrioToken:
-    """Return the token of the loop in which ``host`` runs. Raises ``InvalidOption``."""
+    """Return the ``TrioToken`` with which other threads can schedule calls in the libp2p host's event loop.
+
+    Raises ``InvalidOption`` if that loop cannot be found.
+    """
     token = _loop_of_task(nursery_of(host).parent_task) or _callers_loops.get(host)
     if token is None:
         raise InvalidOption(
@@ -115,9 +118,12 @@ class HostLoop:
         _call_in(self._token, function, *arguments)
 
     async def run(self, function: Callable[[], Awaitable[R]], discard: Callable[[R], object]) -> R:
-        """Run ``function`` in the host's loop, and return its result or raise its exception.
+        """From the engine's event loop, run ``function`` in the libp2p host's event loop and wait for it.
 
-        If this call is cancelled, ``function`` continues, and its result is passed to ``discard`` in either loop.
+        Return the function's result, or raise its exception.
+
+        If this call is cancelled, ``function`` still runs to its end, and its result is passed to ``discard`` for
+        cleanup. ``discard`` must be safe to call in both event loops.
         """
         send, receive = trio.open_memory_channel[R | Exception](1)
 

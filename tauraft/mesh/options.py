@@ -66,8 +66,9 @@ def identity_of(host: Any) -> bytes | None:
 def member_identity(host: Any, directory: DataDirectory | None) -> bytes:
     """Return the identity of a node that runs on ``host`` and stores its data in ``directory``.
 
-    Raises ``InvalidOption`` if the host has another type of key, and ``DataDirectoryError`` if the directory belongs to
-    another identity. The other members know the directory's log and votes by its peer id, so that id must not change.
+    Raises ``InvalidOption`` if the libp2p host's key is not an Ed25519 key, and ``DataDirectoryError`` if the directory
+    belongs to another identity. The other members know the directory's log and votes by its peer id, so that id must
+    not change.
     """
     identity = identity_of(host)
     if identity is None:
@@ -82,9 +83,9 @@ def member_identity(host: Any, directory: DataDirectory | None) -> bytes:
         raise DataDirectoryError(
             f"{directory.path} belongs to the peer {peer_id_of(stored)}, but the libp2p host is {host.get_id()}. "
             "Nothing was started or changed. Create the host with the same key pair at every start, or pass another "
-            "data_dir to join as a new member. To use the node of another process, use "
-            "tauraft.Client(..., data_dir=...). To restore a backup, restore it into a directory that this host has "
-            "used before",
+            "data_dir to join as a new member. If another process runs this directory's node, connect to it with "
+            "tauraft.Client(..., data_dir=...). If `tauraft restore` created the directory, it chose a new peer id; "
+            "restore into a directory that already has this host's peer id instead (see docs/libp2p.md)",
             path=directory.path,
         )
     return identity

@@ -225,7 +225,10 @@ async def _identify(place: str) -> str:
         stream.limit(UNAUTHENTICATED_BYTES)
         await propose(stream, NOISE)
         if not await is_accepted(stream, NOISE):
-            raise PeerUnreachable(f"the peer at {place} does not support {NOISE}; add /p2p/PEER_ID to its multiaddr")
+            raise PeerUnreachable(
+                f"cannot discover the id of the peer at {place}, because it does not support the {NOISE} handshake; "
+                "specify the id yourself by adding /p2p/PEER_ID to its multiaddr"
+            )
         return (await Noise(os.urandom(32), ()).secure_outbound(stream)).remote_peer
     finally:
         stream.close_now()

@@ -1,8 +1,9 @@
 """Limits how much memory unauthenticated peers can consume in a node's own py-libp2p host. This module does no I/O.
 
 py-libp2p buffers whatever a peer sends, even beyond the stream's window, and all peers share one limit on streams. The
-host does not report when it has freed a buffer or a stream. ``StrangerTraffic`` therefore counts everything that a
-connection has received, until a tunnel on that connection authenticates.
+host does not report when it has freed a buffer or a stream. ``StrangerTraffic`` therefore counts every byte that a
+connection receives until its peer authenticates. When the total over these connections exceeds a limit, it closes
+connections of the heaviest sender.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ class StrangerTraffic:
     """Limits the total bytes that a libp2p host receives on unauthenticated TCP connections to ``limit_bytes``.
 
     When the limit is exceeded, this class finds the machine that has sent the most, and closes that machine's busiest
-    connection. A peer that authenticates promptly therefore always gets in.
+    connection. A legitimate peer sends only a few bytes before it authenticates, so it can still connect while another
+    machine floods the host.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -43,7 +45,11 @@ class StrangerTraffic:
             self._accounts[connection] = _Account(address, origin_of(address[0]))
 
     def charge(self, connection: GuardedStream, size_bytes: int) -> None:
-        """Count ``size_bytes`` against ``connection`` if it is unauthenticated. This may close any such connection."""
+        """Add ``size_bytes`` to the count of bytes received on ``connection``, unless its peer has authenticated.
+
+        All unauthenticated connections share one limit. If their total exceeds it, the heaviest sender's connections
+        are closed until the total fits. That sender need not be the peer of ``connection``.
+        """
         if connection not in self._accounts:
             return
         self._accounts[connection].used_bytes += size_bytes
@@ -52,15 +58,15 @@ class StrangerTraffic:
                 self._heaviest().close_now()
 
     def charge_address(self, address: Any, size_bytes: int) -> None:
-        """Call ``charge`` for the connection with this remote address.
+        """Add ``size_bytes`` to the count of bytes received on the connection from ``address``, as ``charge`` does.
 
-        A libp2p stream reveals only the remote address of its connection.
+        Use this for data read from a libp2p stream, which reveals its remote address but not its connection.
         """
         for connection in self._at(address):
             self.charge(connection, size_bytes)
 
     def exempt(self, address: Any) -> None:
-        """Stop counting for the connection with this remote address, because its peer has authenticated."""
+        """Stop counting the bytes received on the connection from ``address``, because its peer has authenticated."""
         for connection in self._at(address):
             del self._accounts[connection]
 
@@ -69,7 +75,7 @@ class StrangerTraffic:
         return [connection for connection, account in self._accounts.items() if account.address == wanted]
 
     def _forget_closed(self) -> bool:
-        """Drop the accounts of closed connections, and return whether there were any."""
+        """Discard the byte counts of closed connections, and return whether there were any."""
         closed = [connection for connection in self._accounts if connection.closed.is_set()]
         for connection in closed:
             del self._accounts[connection]

@@ -1,8 +1,8 @@
 """The ``Transport`` of a node or client that runs on a py-libp2p host. It runs in the engine's loop.
 
-It is the default transport with tunnels in place of TCP connections (``peer_host``). A namespace's protocols are
-registered on the host for as long as the node serves that namespace. If the host stops, the transport raises
-``Shutdown``.
+It works like the default TCP transport, except that each connection is a libp2p stream, called a *tunnel*
+(``peer_host``). A namespace's protocols are registered on the host for as long as the node serves that namespace. If
+the host stops, the transport raises ``Shutdown``.
 """
 
 from __future__ import annotations

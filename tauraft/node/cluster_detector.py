@@ -1,15 +1,16 @@
-"""Detects other clusters with the same namespace, and merges this one into another if it is empty.
+"""Detects other clusters with the same namespace. If this cluster has no data, it can then join the other one.
 
 Every member repeatedly contacts the discovered nodes that are not in its cluster (docs/internals/forming.md). A member
-without a leader also contacts unknown peers that treat it as a fellow member. The reason is that all the members it
-knows may have been replaced during a partition.
+without a leader also contacts unknown peers that send it Raft messages. They may be new members, because the whole
+membership may have been replaced during a partition.
 
 The detector acts on what it learns in four ways:
 
-- If this cluster is empty and the other cluster takes precedence, it proposes ``Dissolve``.
-- If both clusters have data, it reports the split brain in the status and the log.
-- If another member says that this cluster was dissolved, it sets ``told``.
-- While there is no leader, it adds the members that it meets to ``unknown_members``.
+- If this cluster is empty and the other cluster takes precedence, the detector proposes ``Dissolve``.
+- If both clusters have data, the detector reports the split brain in the status and the log.
+- If another member says that this cluster was dissolved, the detector stores that news in ``told``, so that the node
+  can join the other cluster.
+- While there is no leader, the detector adds newly met members to ``unknown_members``.
 """
 
 from __future__ import annotations
@@ -144,10 +145,12 @@ class ClusterDetector:
             self._news.set()
 
     def _introduce(self, report: PeerReport) -> None:
-        """Trust a peer that says it is a member of this cluster, if this replica knows no leader.
+        """Add a peer to the replica's list of accepted senders, if the peer claims to be a member of this cluster.
 
-        A joining node trusts its peers in the same way. Trusting the claim is safe because a peer without a member key
-        still cannot send Raft messages to this replica (SAFETY 43).
+        This is done only while the replica knows no leader, because its membership may then be out of date.
+
+        The claim is not verified, just as a joining node does not verify it. That is safe because the transport checks
+        keys separately: it drops Raft messages from any peer without a member key, listed or not (SAFETY 43).
         """
         replica = self._replica
         if replica.raft.leader is None and (report.cluster_id, report.state) == (replica.cluster_id, State.MEMBER):

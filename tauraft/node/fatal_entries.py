@@ -147,7 +147,11 @@ class CrashMarker:
 
 
 class SkippedByRecovery(Exception):
-    """Raised in place of a skipped handler, so that the command fails as if its handler had a bug."""
+    """Raised instead of running a handler that the operator told ``tauraft recover`` to skip.
+
+    An operator skips a handler that crashes the process. The command then fails as if its handler had raised an
+    ordinary exception.
+    """
 
 
 class OfflineReplay:
@@ -167,7 +171,8 @@ class OfflineReplay:
     def report_last_death(self) -> None:
         """Raise ``Shutdown`` if this replay would run the handler in which the previous process died.
 
-        The error is raised only once, so repeating the command tries the handler again.
+        The error is raised only once. If the operator runs the same ``tauraft`` shell command again, the replay tries
+        the handler again.
         """
         death = self._marker.last_death
         if death is None or not death.deaths or death.plugin in self._machine.registry.left_out:

@@ -170,7 +170,10 @@ class NodeHost:
 
     @property
     def peer_id(self) -> str:
-        """The node's peer id. A standby learns it when it first connects to a namespace of the holder."""
+        """The node's peer id.
+
+        If another process runs the node, this is empty until this process has first connected to it.
+        """
         if self._transport is not None:
             return self._transport.peer_id
         return next((one.seen.peer_id for one in self._namespaces.values() if one.seen.peer_id), "")
@@ -430,8 +433,9 @@ class NodeHost:
     def _may_take_over(self, is_waiting: bool) -> bool:
         """Return whether this standby has the plugins that it needs to take over the node.
 
-        ``is_waiting`` means that another process has run the node since this process started. If ``is_waiting`` is
-        False, the check is skipped and the result is True.
+        ``is_waiting`` is False on this process's first attempt to lock the data directory. The result is then always
+        True, because the process is starting the node, not taking it over. ``is_waiting`` becomes True once the process
+        has found the directory locked and waits as a standby.
         """
         lacking = needed.lacking(self.data_dir, self.registry) if is_waiting else []
         if lacking and not self._has_told_lacking:
@@ -562,7 +566,7 @@ class NodeHost:
         return (Key(Rank.MEMBER, user_key()),) if all(map(is_loopback, self._listening)) else ()
 
     def join_proof(self, peer_id: str) -> tuple[bytes, bytes]:
-        """Return the join token's encoded terms, and the proof that this node has the token.
+        """Return the public part of this node's join token, and a proof that this node has the token's secret.
 
         Both are empty once the node has received the member keys.
         """
@@ -650,8 +654,10 @@ class NodeHost:
         """Return whether a peer may perform ``action``.
 
         A peer with a client or operator key may only send commands (SAFETY 43). A peer with a join token may only ask
-        to join. If there is an allow-list, a peer that is missing from it is refused, with one exception: a peer with a
-        shared key may still send commands.
+        to join.
+
+        If there is an allow-list, peers that are not on it are refused. The exception is sending commands to a node
+        that has an ``encryption_key``: for that, any member, operator or client key is enough.
         """
         forming, is_meeting = formation_namespace(namespace), namespace == RENDEZVOUS
         is_command = action == "commands" and not forming and not is_meeting

@@ -3,10 +3,12 @@
 If the cluster is dissolved into another one, the namespace starts again with an empty folder and joins that one
 (docs/internals/forming.md).
 
-A ``Namespace`` lives as long as this process uses it, or as long as the node if it was opened for a standby. The
-replica runs only in the process that holds the data directory (``run``). In other processes, the ``Namespace`` connects
-to the holder's socket and asks the holder to open the namespace if necessary. ``dialer`` connects to the replica
-wherever it currently runs.
+Several processes may share a data directory. The one that has locked the directory, the *holder*, runs the replica
+(``run``). In the other processes, the *standbys*, the ``Namespace`` connects to the holder's socket and asks the holder
+to open the namespace if necessary. ``dialer`` connects to the replica wherever it currently runs.
+
+A ``Namespace`` is closed when this process stops using it. If the holder opened it at a standby's request, it stays
+open until the node stops.
 
 ``unavailable_reason`` says why nothing is served at the moment. ``fatal_error`` says why the namespace has stopped
 serving permanently: it has failed, or its replica lacks a plugin and only votes.

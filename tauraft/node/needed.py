@@ -1,10 +1,13 @@
-"""Records which third-party plugins a node needs, so that a standby without them does not take the node over.
+"""Records which third-party plugins a node needs, in a file in its data directory.
 
-A node that lacks one of its cluster's plugins serves no clients. While its process holds the data directory, no process
-that has the plugin can run the node. For example, `tauraft up` may share a data directory with an application that has
-its own plugin. If the application exits, `tauraft up` does not take over, but waits for the application to return.
+Several processes may share a data directory. One of them runs the node, and the others wait to take over when it exits.
+A process that lacks a needed plugin must not take over: it could serve no clients, and it would lock out the processes
+that have the plugin.
 
-Each line of the file in the data directory has a plugin's name and version.
+For example, `tauraft up` may share a data directory with an application that has its own plugin. If the application
+exits, `tauraft up` sees the plugin in this file, and waits for the application to return.
+
+Each line of the file has a plugin's name and version.
 """
 
 from __future__ import annotations

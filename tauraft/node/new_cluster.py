@@ -126,7 +126,8 @@ async def read_disk(
     file = f"{paths.path}/{MEMBER_FILE}"
     if not _files.exists(file):
         raise DataDirectoryError(
-            f"{node.data_dir} has no member of {options.namespace}, and nothing was done: pass a member's data directory with --data-dir",
+            f"{node.data_dir} has no member data for the namespace {options.namespace}, and nothing was done: "
+            "pass a member's data directory with --data-dir",
             path=paths.path,
         )
     record = MemberRecord.decode(read_record(_files, file), file)

@@ -1,12 +1,14 @@
-"""Records a node's network options, so that a program that omits them cannot make the node unreachable by accident.
+"""Saves a node's network options in its data directory, so that a later program cannot omit them by accident.
 
-A program that uses ``tauraft.Cluster`` takes over the node as soon as ``tauraft up`` on the same directory exits.
-Without ``listen`` and the key, it would run the node on loopback only, and members on other hosts could no longer
-connect. ``refuse_to_hide`` refuses such a program at its start. A program that passes ``listen`` is never refused, so
-an operator can isolate a node on purpose with ``127.0.0.1:0``.
+Suppose that ``tauraft up`` runs a node with a public address and a cluster key, and a script opens ``tauraft.Cluster``
+on the same directory with default options. When ``tauraft up`` exits, the script would take over the node and listen on
+loopback only, so members on other hosts could no longer connect. ``refuse_to_hide`` therefore refuses the script at its
+start. A program that passes ``listen`` is never refused, so an operator can isolate a node on purpose with
+``127.0.0.1:0``.
 
-The file in the data directory has one address per line, the line ``with a key`` if a key was set, and the line ``on a
-libp2p host`` if the node ran on one. It does not exist while the node has only run with the defaults.
+The options are saved in a text file with one listen address per line. The file also has the line ``with a key`` if a
+cluster key was set, and the line ``on a libp2p host`` if the node ran on one. It does not exist while the node has only
+run with the defaults.
 """
 
 from __future__ import annotations
@@ -42,7 +44,10 @@ class Reach:
 
 
 def remember(data_dir: str, options: NodeOptions) -> None:
-    """Record how this node is reached. Call this once the process runs the node and listens."""
+    """Save the node's listen addresses in ``data_dir``, and whether it uses a cluster key or a libp2p host.
+
+    Call this after this process has started the node and is listening.
+    """
     reach = Reach.by(options)
     if reach == _remembered(data_dir):
         return
@@ -54,7 +59,10 @@ def remember(data_dir: str, options: NodeOptions) -> None:
 
 
 def refuse_to_hide(data_dir: str, options: NodeOptions) -> None:
-    """Raise ``DataDirectoryError`` if other hosts could reach the node before, but could not with these ``options``."""
+    """Raise ``DataDirectoryError`` if running the node with ``options`` would cut it off from other hosts.
+
+    This compares ``options`` with the network options that were recorded in ``data_dir`` when the node last ran.
+    """
     before, now = _remembered(data_dir), Reach.by(options)
     was_open = not all(map(is_loopback, before.listen))
     lost_its_key = before.has_key and not now.has_key and not options.insecure

@@ -351,9 +351,12 @@ class Watching:
 class Events:
     """Delivers events of a watch.
 
-    ``data`` encodes a list of records ``[is_state, is_last, revision, session, now_ns, rows]``. Each row is ``[key,
-    old, new]`` for a change, or ``[key, row]`` if ``is_state`` is true. After this message the client has all events up
-    to ``revision``, unless the last record is continued in the next message.
+    ``data`` encodes a list of records ``[is_state, is_last, revision, session, now_ns, rows]``. If ``is_state`` is
+    true, the record lists current rows, each as ``[key, row]``. Otherwise it lists changes, each as ``[key, old,
+    new]``.
+
+    A large event is split into several records, and only the final one has ``is_last`` set. Unless this message ends in
+    the middle of such an event, the client now has all events up to ``Events.revision``.
     """
 
     watch: int

@@ -45,11 +45,13 @@ class RunFor(Command[bytes], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class OpenFor(Command[int], fsm=SYSTEM):
-    """Opens a session for a gateway's caller, and returns its id. Repeating the command renews that session.
+    """Opens a session for a gateway's caller, and returns its id.
 
-    ``secret_hash`` is the hash of the session's secret. It may instead be the hash of only the secret's first
-    ``SECRET_PREFIX_BYTES`` bytes. In that case, the first full secret with that prefix that a caller presents becomes
-    the session's secret, and any later repetition of this command is refused.
+    ``secret_hash`` is normally the hash of the session's secret. Sending the command again then renews the session.
+
+    It may instead be the hash of only the secret's first ``SECRET_PREFIX_BYTES`` bytes. The first caller to present a
+    full secret with that prefix then claims the session, and that secret becomes the session's secret. Sending the
+    command again renews the session until it is claimed, and is refused afterwards.
     """
 
     peer_id: str
@@ -91,7 +93,10 @@ class AskFor(Query[bytes], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class AuthorizeFor(Query[None], fsm=SYSTEM):
-    """Checks that a gateway's caller may perform ``action``. It is refused if not, and otherwise has no effect."""
+    """Checks that a gateway's caller may perform ``action``.
+
+    The query changes nothing. It fails with ``Refused`` if the caller lacks permission.
+    """
 
     peer_id: str
     rank: Rank
@@ -100,11 +105,16 @@ class AuthorizeFor(Query[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Attempt(Command[None], fsm=SYSTEM):
-    """The record that a gateway's session keeps for a ``RunFor`` command that can be cancelled. It is never sent.
+    """The information needed to cancel a ``RunFor`` command, which a gateway sends on behalf of a caller.
 
-    ``session`` and ``sequence`` identify the command in the caller's detached session. The other fields are set once
-    the command has acquired something, such as a lock: ``granted`` is the command's payload, ``revision`` is the
-    revision of its ticket, and ``request`` is its stored request id.
+    This record is stored in the gateway's own session. Although it is declared as a ``Command``, nobody sends it.
+
+    ``session`` is the caller's detached session, in which the command runs, and ``sequence`` is the command's number
+    there. The other fields are set once the command has acquired something, such as a lock, so that it can be undone:
+
+    - ``granted`` is the encoded command.
+    - ``revision`` is the revision at which the command began to wait.
+    - ``request`` is the key of its request id in the request ledger.
     """
 
     session: int

@@ -60,7 +60,9 @@ class Rest(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class EndRest(Command[None], fsm=SYSTEM):
-    """Ends the effect of a ``Rest`` command, so that the listed sessions expire one TTL after their last keepalive.
+    """Makes the listed idle sessions expire normally again, one TTL after their last keepalive.
+
+    This reverses a ``Rest`` command, which let a member answer the sessions' keepalives without writing to the log.
 
     Each session is given as (session id, serial number from its ``Rest`` command, nanoseconds since its last
     keepalive).
@@ -154,7 +156,8 @@ class Suspend(Command[None], fsm=SYSTEM):
 class Resume(Command[None], fsm=SYSTEM):
     """Ends the suspension of a plugin, or allows a retired plugin to be activated again.
 
-    An operator sends it after establishing that the plugin did not cause the replicas to diverge.
+    A plugin is suspended automatically if its rows keep differing between replicas. An operator sends this command
+    after ruling out a bug in the plugin. A plugin is retired only at an operator's request, which deletes its data.
     """
 
     fsm_name: str
@@ -209,9 +212,11 @@ class Keep(Command[None], fsm=SYSTEM):
 class Dissolve(Command[None], fsm=SYSTEM):
     """Shuts this cluster down for good, and makes its members join the cluster ``into`` (SAFETY 9).
 
-    Later log entries have no effect. If an operator ordered the dissolution, ``decision`` is the number of the ``Keep``
-    command. For an automatic dissolution, ``decision`` is 0, and the command is ignored if this cluster has any data.
-    ``contacts`` lists members of the other cluster with their addresses.
+    Later log entries have no effect. ``contacts`` lists members of the other cluster with their addresses.
+
+    To resolve a split brain, an operator chooses which cluster survives, and a ``Keep`` command records that choice.
+    ``decision`` is then that command's ``number``. For an automatic dissolution, ``decision`` is 0, and ``Dissolve`` is
+    ignored if this cluster has any data.
     """
 
     into: bytes
@@ -249,12 +254,15 @@ class ForgetMember(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class UseToken(Command[None], fsm=SYSTEM):
-    """Records that ``peer_id`` has used a join token, unless ``uses`` other peers have already done so (SAFETY 35).
+    """Records that ``peer_id`` has used a join token (SAFETY 35).
+
+    ``uses`` is the number of peers that the token admits. Once that many have used it, further peers are refused.
 
     An empty ``peer_id`` revokes the token.
 
-    The fields have defaults so that the leader treats them as newly added fields. The leader then keeps this command
-    out of the log until all members can read it (docs/internals/releases.md).
+    Members of older tauraft versions cannot read this command, so it must stay out of the log until all are upgraded.
+    That is why every field has a default: members announce which fields with defaults they know, and the leader refuses
+    a command that sets a field that some member has not announced (docs/internals/releases.md).
     """
 
     number: str = ""
@@ -274,7 +282,7 @@ class SetQuota(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class AdaptQuota(Command[None], fsm=SYSTEM):
-    """Adapts the storage quota to the members' memory, and updates the reserve that locks may use above the quota.
+    """Adapts the quota to the members' memory, and updates the reserve that locks may use above the quota.
 
     The leader proposes this command automatically. It never overrides a quota that an operator has set. It requires
     cluster level 3.

@@ -86,8 +86,11 @@ class Applying:
     def is_in_doubt(self) -> bool:
         """Whether this replica's state cannot be trusted now.
 
-        This is True while a snapshot is loading, and while diverged rows are being replaced. It is also True while the
-        replicas have different states and no majority agrees on one. Replaying the log may repair the state.
+        This is True in three cases: a snapshot is loading, diverged rows are being replaced, or the replicas have
+        different states and no majority agrees on one.
+
+        Do not take a final snapshot of such a state. Without that snapshot, the next start replays the log, which may
+        produce the correct rows.
         """
         return self.is_renewing or self.is_split or self.is_loading
 
@@ -252,9 +255,12 @@ class Applying:
         self._raft.never_lead()  # until the rows are replaced
 
     def take_renewed(self, meta: SnapshotMeta) -> bool:
-        """Handle a snapshot that the leader sent to replace this replica's diverged state.
+        """Replace this replica's diverged state with a snapshot from the leader, if possible.
 
-        Return True if the snapshot is ahead of this replica's log, in which case the Raft core must install it.
+        If the snapshot is ahead of this replica's log, do nothing and return True: the caller must let the Raft core
+        install it. Otherwise return False, after either loading the snapshot or ignoring it. A snapshot is ignored if
+        no repair is under way, if it is older than the applied state, or if it includes entries that are not yet
+        committed here.
         """
         if not self.is_renewing or meta.index < self._machine.applied_index:
             return False
@@ -278,8 +284,9 @@ class Applying:
     def stop_renewing(self) -> None:
         """Stop waiting to replace this replica's diverged rows, because there is no leader to copy them from.
 
-        The replica continues with its own rows, because it may be the only one whose log is long enough to win an
-        election. The next leader detects the divergence again, as it would after a restart.
+        While it waits, the replica does not stand for election. If no other replica has a log that is long enough to
+        win, the cluster would never get a leader, so this replica continues with its own rows. The next leader detects
+        the divergence again, as it would after a restart.
         """
         _log.warning(
             "there is no leader to copy the majority's rows from; this replica keeps its own rows until there is one"

@@ -49,8 +49,8 @@ def refused_to_delegate(rank: Rank) -> Refused | None:
 def watch_refusal(authority: Authority | None, peer_id: str, rank: Rank, table: str) -> Refused | None:
     """Return a ``Refused`` error if the client may not watch ``table``, or None if it may.
 
-    If the client is a gateway that watches for another caller, ``table`` has that caller's identity appended. The
-    caller's permissions are then checked instead of the gateway's.
+    A gateway may watch on behalf of one of its callers. It then appends the caller's identity to the table name that it
+    sends as ``table`` (see ``split_watcher``). That caller's permissions are checked instead of the gateway's.
     """
     table, caller = split_watcher(table)
     if caller is None:

@@ -5,21 +5,24 @@ reads the machine's clocks. The simulator supplies its own, so that the same see
 
 ``ClusterClock`` computes the two timestamps of the next log entry: `now` (monotonic cluster time) and `wall` (calendar
 time). It does no I/O. The replica tells it when this node becomes leader, which timestamps it has seen, and what the
-voters' clocks showed in their heartbeat replies. The class maintains these invariants:
+voters' clocks showed in their heartbeat replies.
 
-- `now` never goes back. A new leader starts from the greatest timestamp in its log or in a heartbeat, so a change of
-  leader never makes a deadline come early. A deadline may come late by the time spent without a leader.
+`now` decides when locks and sessions expire. It may make them expire late, but never early:
+
+- `now` never goes back. A new leader starts from the greatest timestamp in its log or in a heartbeat. A deadline may
+  therefore come late by the time spent without a leader.
 - Between two heartbeat rounds that a quorum confirmed, `now` advances by at most one election timeout, and by at most
   1.01 times the voters' median elapsed time. One fast clock, or a machine that resumes from suspension, therefore
-  cannot expire other clients' holds.
-- `now` never runs faster than the leader's clock. Time that was not counted (because the leader was stopped, or its
-  clock ran ahead) is never made up, because a hold granted in the meantime would end too early. Instead, all holds end
-  that much later.
-- While many timers are due, both timestamps are held back (``hold_back``, from ``machine.timers``). The time that is
-  lost in this way is never made up either.
-- `wall` is used only for cron. It is the leader's wall clock, clamped to a range around the voters' median. After an
-  election, it stands still until a quorum has answered the new leader's first heartbeat, because that leader's own
-  clock may be years off.
+  cannot expire other clients' locks.
+- `now` never runs faster than the leader's clock, even to catch up. If the leader is paused for a minute, `now` stays
+  almost a minute behind from then on. Catching up would cut short the locks that were granted after the pause.
+- While many timers are due, both timestamps are held back (``hold_back``, from ``machine.timers``). That time is not
+  made up either.
+
+`wall` is used only for cron:
+
+- `wall` is the leader's wall clock, clamped to a range around the voters' median. After an election, it stands still
+  until a quorum has answered the new leader's first heartbeat, because that leader's own clock may be years off.
 - `wall` never goes back by itself. If the voters' clocks were set back by more than ``SET_BACK_NS``, the leader
   proposes a ``SetWall`` (docs/internals/queues-and-cron.md). After a smaller step, `wall` stands still until the
   voters' clocks have caught up with it.
@@ -107,11 +110,12 @@ class ClusterClock:
         """Update the cluster's clocks after a quorum has answered a round of heartbeats.
 
         ``leads_of_other_voters_ns`` says, for each other voter, how much more time has passed on its clock than on the
-        leader's. The values are totals since this replica became leader. A delayed message therefore affects only one
-        round, and does not slow the cluster's clock permanently.
+        leader's since this replica became leader. A delayed reply makes a voter's clock look slow. Because each round
+        passes new totals instead of increments, the next round corrects that error.
 
-        ``walls_of_other_voters_ns`` are the other voters' wall clocks. If some are unknown, pass the total number of
-        voters, including this one, as ``voters``.
+        ``walls_of_other_voters_ns`` are the wall clocks of the other voters, as far as they are known. ``voters`` is
+        the total number of voters, including this one. If it is omitted, every voter's wall clock is assumed to be
+        known.
         """
         reading = self._clock.monotonic_ns()
         now = self._now_at(reading)
@@ -181,8 +185,9 @@ class ClusterClock:
     def until_now_ns(self, deadline_ns: int) -> int | None:
         """Return the local time remaining until the cluster time reaches ``deadline_ns``.
 
-        The cluster time stops advancing when no quorum answers heartbeats. If the deadline cannot be reached without
-        more answers, return None, because a caller that slept for the remaining time would repeatedly wake too early.
+        Each time a quorum answers a heartbeat, the cluster time may advance by up to one more election timeout. Return
+        None if the deadline lies beyond that limit. Reaching it then depends on future heartbeats, so a caller that
+        slept for the remaining time could wake too early again and again.
         """
         if deadline_ns <= self._greatest_now:
             return 0
@@ -194,7 +199,9 @@ class ClusterClock:
     def until_wall_ns(self, deadline_ns: int) -> int | None:
         """Return the local time remaining until the cluster's wall clock reaches ``deadline_ns``.
 
-        Return None if the voters' median wall clock is unknown, or is too far behind the deadline.
+        The cluster's wall clock may run at most ``WALL_BOUND_NS`` ahead of the median of the wall clocks that the
+        voters last reported. Return None if the deadline lies beyond that bound, or if the median is unknown. The
+        deadline then cannot be reached until the voters report again.
         """
         if deadline_ns <= self._greatest_wall:
             return 0

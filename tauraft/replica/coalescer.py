@@ -45,7 +45,11 @@ class BriefHeartbeat(NamedTuple):
 
 
 class BriefReply(NamedTuple):
-    """Confirms a ``BriefHeartbeat``. If ``boot`` is ``REFUSED``, the member needs ordinary heartbeats instead."""
+    """A follower's reply to a ``BriefHeartbeat``.
+
+    ``boot`` is the id of the follower's process, which changes at each restart. The special value ``REFUSED`` asks the
+    leader to send this follower ordinary heartbeats instead.
+    """
 
     namespace: str
     cluster_id: bytes

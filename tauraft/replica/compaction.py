@@ -68,10 +68,10 @@ class _Applied:
         )
 
     def commands_since(self, machine: Machine) -> int:
-        """Estimate the work that ``machine`` has applied since these counters were recorded, as a number of commands.
+        """Estimate the cost of replaying what ``machine`` has applied since these counters were recorded.
 
-        One command is added for each log entry, because even an empty entry takes time to apply. Commands that change
-        many rows are counted by the number of rows.
+        The unit is the cost of one typical command. Each log entry counts as one extra unit, because even an empty
+        entry takes time to apply. Commands that are large or change many rows count as several units.
         """
         entries = machine.applied_index - self.index
         commands = max(
@@ -98,7 +98,8 @@ class Compaction:
     ) -> None:
         """Set up compaction.
 
-        A snapshot is due once replaying the log would cost about ``snapshot_commands`` commands.
+        A snapshot is due once replaying the log would take about as long as applying ``snapshot_commands`` typical
+        commands.
         """
         self._raft, self._log, self._machine = raft, log, machine
         self._snapshots, self._recorder, self._channel = snapshots, recorder, channel

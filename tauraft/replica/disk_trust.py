@@ -1,4 +1,4 @@
-"""Detects members that run on a restored or cloned disk, and tracks whether the local log may have lost its end.
+"""Detects members that run on a restored or cloned disk, and tracks whether the local log may have lost entries.
 
 - ``Watch`` runs on the leader for one term. It checks that each member still has the same disk and a single process
   (SAFETY 14).
@@ -7,8 +7,9 @@
   last entries (SAFETY 23), and the warnings for operators.
 
 When ``Watch`` detects a restored or cloned disk, the member is taken out of service permanently. False alarms are
-therefore not acceptable: a restart, or delayed, duplicated or reordered messages, must never trigger a detection. Both
-checks below rely on one certain fact: a member that answers a heartbeat round was alive after that round began.
+therefore not acceptable: a restart, or delayed, duplicated or reordered messages, must never trigger a detection.
+``Watch`` relies on one certain fact: a member that answers a heartbeat round was alive after that round began. It
+detects two cases:
 
 - *Restored backup*: a member acknowledged an entry before a round began, but its reply to that round shows that its log
   lacks the entry. (If the member itself reports that it may have lost the end of its log, the leader only resets the
@@ -121,9 +122,10 @@ class Watch:
 class LeaderClones:
     """Detects, on a follower, that two processes act as its leader because the leader's disk was cloned.
 
-    A process that leads a term never requests votes, and a restarted process never leads in its old term. If heartbeats
-    and vote requests from the same member keep alternating, they probably come from two processes. Reordered messages
-    could have the same effect, so this only causes a warning.
+    A leader sends heartbeats, and requests no votes while it leads. Once it has stepped down or restarted, it may
+    request votes, but it never sends heartbeats for its old term again. So if vote requests from the leader keep
+    alternating with heartbeats of one term, they probably come from two processes. Reordered messages could have the
+    same effect, so this only causes a warning.
     """
 
     def __init__(self) -> None:
@@ -137,8 +139,9 @@ class LeaderClones:
     def leads(self, term: int) -> bool:
         """Record a heartbeat from the leader, and return whether the leader appears to be cloned.
 
-        The leader appears to be cloned if its heartbeats have alternated with vote requests ``SUSPICIOUS_CHANGES``
-        times in this term.
+        A member does not request votes while it leads. If heartbeats and vote requests both keep arriving under the
+        leader's identity, two processes probably share that identity. The result is True once the two kinds of message
+        have alternated ``SUSPICIOUS_CHANGES`` times in this term.
         """
         if term != self._term:
             self._term, self._has_asked, self._turns = term, False, 0
@@ -180,10 +183,11 @@ class DiskTrust:
         return self._incarnations.get(member.peer_id, 0) not in (0, member.incarnation)
 
     def mismatch_to_tell(self, sender: Member, now_ns: int) -> int | None:
-        """Return the incarnation to put in a mismatch report to ``sender``, or None if no report should be sent.
+        """Return the incarnation that this cluster expects of ``sender``, or None if it is too soon to tell it again.
 
-        Call this when the sender's incarnation differs from the one in the membership (SAFETY 14). The result is the
-        incarnation in the membership, or 0 if the peer is not a member. Each peer gets at most one report per second.
+        An *incarnation* is a number that identifies a member's disk. Call this when a message carries a different
+        incarnation than the membership lists, and send the result to the sender (SAFETY 14). The result is 0 if the
+        sender is not a member. Each peer is told at most once per second.
         """
         if now_ns - self._told_ns.get(sender.peer_id, -SECOND_NS) < SECOND_NS:
             return None

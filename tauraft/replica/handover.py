@@ -136,7 +136,10 @@ class Handover:
         self._review_at_ns = self._warn_at_ns = 0
 
     def was_slow_leader(self, now_ns: int) -> bool:
-        """Return whether this replica led with a much slower disk within the last ``QUARANTINE_NS``."""
+        """Return whether this replica recently decided to transfer its leadership because of its slow disk.
+
+        "Slow" means much slower than the other voters' disks, and "recently" means within ``QUARANTINE_NS``.
+        """
         return self._led_slowly_ns is not None and now_ns - self._led_slowly_ns < QUARANTINE_NS
 
     def tick(self, now_ns: int) -> None:

@@ -55,8 +55,10 @@ class View:
     Within a term, ``version`` increases whenever a member's health state changes. A change in lag or timing alone does
     not increase it.
 
-    ``boot`` and ``answers_ns`` identify the follower's ``Report`` that this view answers, by its process and its
-    sending time. If ``wants_report`` is set, the leader resends the view until the follower confirms it with a report.
+    A view answers one ``Report`` from the follower. ``boot`` identifies the process that sent that report, and
+    ``answers_ns`` is the time at which the report was sent.
+
+    If ``wants_report`` is set, the leader resends the view until the follower confirms it with a new report.
     """
 
     term: Term

@@ -105,11 +105,11 @@ class HealthMonitor:
         return self._cluster is not None and self._cluster.is_stable(member, now_ns)
 
     def last_heard_ns(self, member: Member) -> int:
-        """Return when this leader last heard from ``member``.
+        """Return the monotonic time at which this leader last heard from ``member``.
 
-        For a silent member, return when the leader began to wait.
+        If the member has not answered this leader at all, return the time at which the leader began to track it.
 
-        Call ``members`` first, to update this time.
+        Call ``members`` first, to bring this time up to date.
         """
         follower = None if self._cluster is None else self._cluster.followers.get(member)
         return self._replica.clock.monotonic_ns() if follower is None else follower.heard_ns
@@ -156,8 +156,9 @@ class HealthMonitor:
     def _doubted(self, doubt: ObservedHealth, own: ObservedHealth, now_ns: int) -> ObservedHealth:
         """Return the health to report for a follower that has lost contact with its leader.
 
-        The result combines the health state of ``doubt`` with the lag and disk timing of ``own``. Its lag is at least
-        the time since the last contact with the leader.
+        ``doubt`` is the health state that describes the lost contact, such as ``NO_LEADER``. ``own`` is the follower's
+        assessment of itself. The result is ``doubt`` with the lag and disk timing copied from ``own``, except that
+        ``lag_s`` is raised to at least the time since the last contact with the leader.
         """
         since_s = self._out_of_touch_ns(now_ns) / SECOND_NS
         return replace(
@@ -285,8 +286,8 @@ class HealthMonitor:
     def cannot_write(self, now_ns: int) -> None:
         """Record that a write has failed on a full disk. The replica calls this at each retry.
 
-        This replica's health report goes to all members, because a replica with a full disk does not notice when the
-        leader changes.
+        A health report normally goes only to the leader, but this one goes to all members. A replica that cannot write
+        stops processing Raft messages, so the leader that it knows may have been replaced.
         """
         self._is_disk_full = True
         self._assess_self(now_ns)

@@ -1,4 +1,4 @@
-"""Adapts the cluster's storage quota to the members' memory, and logs a warning when the state approaches the quota.
+"""Adapts the cluster's quota to the members' memory, and logs a warning when the state approaches the quota.
 
 Every replica reports how much memory it has, and the leader derives the quota from those reports. ``Upkeep`` proposes
 the commands that this module returns, and ``tauraft.machine.quota`` enforces the quota. See docs/internals/quota.md.
@@ -43,7 +43,7 @@ def capacity_bytes(memory: MemoryRow) -> int:
 
 
 class QuotaKeeper:
-    """Decides when a replica should report its memory size or adjust the cluster's storage quota.
+    """Decides when a replica should report its memory size or adjust the cluster's quota.
 
     ``own_memory`` returns this node's memory size, or None if it is unknown, as in a simulation.
     """
@@ -83,7 +83,7 @@ class QuotaKeeper:
 
     @property
     def awaits_first_quota(self) -> bool:
-        """Whether this replica leads a new cluster and is about to set the cluster's first storage quota."""
+        """Whether this replica leads a new cluster and is about to set the cluster's first quota."""
         machine = self._machine
         return (
             self._is_new_cluster

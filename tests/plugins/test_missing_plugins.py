@@ -113,7 +113,7 @@ def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
             lambda: seats(Take, RenamedSeat, Renamed.WINDOW),
             True,
             2,
-            "'window' is not a valid Renamed.*Undo the edit to that class, move the edit into a new version 2",
+            "'window' is not a valid Renamed.*Undo the edit to that class, make the change in a new version 2",
         ),
         (lambda: seats(Take, StrictSeat), True, 3, "ValueError: too short.*Undo the edit to that class"),
         (lambda: seats(TakeFor, Seat), False, 3, "Take has the new field 'guest' without a default. Restore"),

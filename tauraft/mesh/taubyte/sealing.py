@@ -59,10 +59,14 @@ class Sealing:
         self._oldest_first: deque[bytes] = deque()
 
     def open(self, body: Body, keys: Sequence[Key]) -> Opened:
-        """Decrypt ``body`` with one of the node's current ``keys``, or with a key of a lower rank derived from one.
+        """Decrypt a request's ``body``, and find the sender's rank (member, operator or client) from the key that fits.
 
-        Without keys, the body must be plain and every peer has the rank of a member. Raises ``WrongKey``, ``Refused``
-        for a replayed body, or ``InvalidCommand`` if the decrypted body is malformed.
+        This tries each of the node's ``keys``, and the less privileged keys that are derived from them.
+
+        If ``keys`` is empty, the body must be unencrypted, and every sender has a member's rights.
+
+        Raises ``WrongKey`` if no key fits, ``Refused`` if the body is a replay, or ``InvalidCommand`` if the decrypted
+        body is malformed.
         """
         data = body.get(_FIELD)
         if not keys:

@@ -1,9 +1,9 @@
 """Serves one request on each stream of the host: reads it, authenticates it, runs it, and writes the answer.
 
-The sender is authenticated only after its whole request has been read and decrypted. Until then a stream is
-*unauthenticated*, and the tunnel limits it like an unauthenticated connection to a default port (SAFETY 42). A peer
-whose last request was accepted skips those limits, so that a flood of unauthenticated peers cannot evict its streams.
-Each of its requests is still authenticated.
+The sender is authenticated only after its whole request has been read and decrypted. Until then, the stream is subject
+to the same limits as an unauthenticated TCP connection to a node (SAFETY 42). A peer whose last request was accepted
+skips those limits, so that a flood of unauthenticated peers cannot evict its streams. Each of its requests is still
+authenticated.
 
 If too many requests are in progress, a new one waits briefly instead of failing at once, because Taubyte's client does
 not retry.
@@ -48,7 +48,7 @@ WRITE_BYTES: Final = 64 * KIB
 
 
 class Member(Protocol):
-    """The interface that the server needs from this node's replica of the namespace that a request addresses."""
+    """The interface through which the server uses this node's replica of one namespace."""
 
     @property
     def keys(self) -> Sequence[Key]:
@@ -59,7 +59,10 @@ class Member(Protocol):
 
 
 class Server:
-    """Serves the streams of all namespaces of one node, which share the limits and the memory of nonces."""
+    """Serves Taubyte requests for all namespaces of one node.
+
+    The namespaces share one set of concurrency limits, and one cache of used nonces for detecting replayed requests.
+    """
 
     def __init__(self) -> None:
         self._sealing = Sealing()
@@ -109,7 +112,11 @@ class Server:
         return opened.seal(await commands.run(name, opened.body))
 
     def _accept(self, member: Member, peer_id: str, payload: bytes) -> tuple[str, Opened, Commands]:
-        """Decode and authenticate a request, and remember its sender only if that succeeds."""
+        """Decode and authenticate a request.
+
+        On success, the sender is added to ``_known``, which exempts its next request from the limits on unauthenticated
+        streams. On failure, the sender is removed from ``_known``.
+        """
         self._known.pop(peer_id, None)
         try:
             name, body = wire.decode_request(payload)

@@ -41,11 +41,16 @@ ARCHIVE: Final = HERE / "816798e.tar.xz"
 def read_state(
     files: FileSystem, folder: str, snapshots: str, registry: Registry, plugins: Sequence[str]
 ) -> tuple[Machine, MemberRecord, bool]:
-    """Apply the whole log on this disk.
+    """Rebuild the state from a namespace ``folder`` that tauraft 0.1.0 wrote, by replaying its whole log.
 
-    Return three values: the state with all sessions ended, the member record, and whether records may be missing from
-    the end of the log. ``snapshots`` is the snapshot directory. ``plugins`` names additional plugins that have no entry
-    point, as MODULE or MODULE:NAME. ``registry`` must contain those plugins too.
+    ``snapshots`` is the snapshot directory. ``plugins`` names additional plugins that have no entry point, as MODULE or
+    MODULE:NAME. ``registry`` must contain those plugins too.
+
+    Return a tuple of three values:
+
+    - the state, in which all sessions have been ended;
+    - the member record;
+    - whether records may be missing from the end of the log.
 
     Raises ``DataDirectoryError`` or ``PluginMissing``.
     """
@@ -93,7 +98,7 @@ def _replay(code: str, asked: dict[str, Any], folder: str) -> None:
         child.wait()
     if child.returncode:
         last = (said.strip().splitlines() or [f"exit code {child.returncode}"])[-1]
-        raise _refused(folder, f"the first release's code fails on it ({last})")
+        raise _refused(folder, f"replaying its log with tauraft 0.1.0, the version that wrote it, failed ({last})")
 
 
 def _machine(registry: Registry, facts: dict[str, Any], slices: Iterable[Any]) -> Machine:

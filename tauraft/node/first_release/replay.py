@@ -11,8 +11,8 @@ This file runs as a script in a child process. Its argument is a JSON object wit
 The file receives a sequence of msgpack values. The first describes the state, or has the key ``why`` if the state could
 not be loaded. Each of the others is a list of rows.
 
-In this process, ``tauraft`` is the first release. Its modules are imported by name, because the type checker would
-compare ordinary imports with the current release.
+In the child process, the package ``tauraft`` is version 0.1.0. This script loads its modules with
+``importlib.import_module``, because the type checker would check ``import`` statements against the current version.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def main() -> None:
 def end_with_parent() -> None:
     """Exit when the parent process dies, which closes standard input.
 
-    The next attempt to migrate removes the folder that this process writes to, so it must not keep running.
+    This process must not outlive its parent, because the next migration attempt deletes this process's output folder.
     """
     os.read(0, 1)
     os._exit(1)
@@ -70,9 +70,9 @@ def end_with_parent() -> None:
 def support_lazy_annotations() -> None:
     """Let the first release find the tables of a state machine on Python 3.14 and later.
 
-    tauraft 0.1.0 reads annotations from the class's ``__dict__``. Since Python 3.14, they are only there if the module
-    has ``from __future__ import annotations``. Without this workaround, the state machines of all other modules would
-    silently have no tables.
+    tauraft 0.1.0 finds tables by reading annotations from the class's ``__dict__``. Since Python 3.14, ``__dict__`` has
+    no annotations unless the module uses ``from __future__ import annotations``. Without this workaround, a state
+    machine in a module that lacks that import would silently have no tables.
     """
     fsm: Any = import_module("tauraft.fsm")
     released = fsm._tables_of
