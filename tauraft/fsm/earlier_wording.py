@@ -272,4 +272,9 @@ EARLIER: Final = {
     "{active} a subclass of the class of version {wanted}, or upgrade {reader} to read version {active}": (
         "runs version {active} on this cluster, and {reader} reads version {wanted}, of which that is no subclass"
     ),
+    "this session has reached its limit of {commands} unfinished commands or {mib} MiB of unacknowledged answers; "
+    "nothing changed. Send fewer commands at a time, or request less data": (
+        "this session's client has not acknowledged the answers of {commands} commands, or {mib} MiB of answers; "
+        "nothing changed: ask for less at once"
+    ),
 }

@@ -9,9 +9,9 @@ These invariants hold:
   state, byte for byte.
 - If a plugin's code raises, its command is rolled back on every replica, and the error becomes its answer
   (``runner.py``).
-- A command takes effect at most once. It is skipped if the client has acknowledged its sequence number, or if its
-  session already has an answer or a ticket for that number. The answer is stored after the command was committed or
-  rolled back, so a rollback never removes it (SAFETY 5).
+- A command takes effect at most once (SAFETY 5). A resent command is recognized by its session and sequence number. It
+  is skipped if the original is still waiting, has a stored answer, or was acknowledged by the client.
+- An answer is stored after its command was committed or rolled back, so a rollback never removes the answer.
 """
 
 from __future__ import annotations
@@ -329,8 +329,12 @@ class Machine(DelegationRunner):
             return
         if outstanding >= MAX_OUTSTANDING or session.kept_bytes >= MAX_SESSION_BYTES:
             too_many = TooManyOutstanding(
-                f"this session's client has not acknowledged the answers of {MAX_OUTSTANDING} commands, or {MAX_SESSION_BYTES >> 20} MiB "
-                "of answers; nothing changed: ask for less at once"
+                worded(
+                    "this session has reached its limit of {commands} unfinished commands or {mib} MiB of "
+                    "unacknowledged answers; nothing changed. Send fewer commands at a time, or request less data",
+                    commands=MAX_OUTSTANDING,
+                    mib=MAX_SESSION_BYTES >> 20,
+                )
             )
             self._store(session, sequence, AnswerKind.ERROR, errors.encode(too_many), hash_, None)
             return
@@ -380,8 +384,8 @@ class Machine(DelegationRunner):
                 ) from unknown
             raise PluginMissing(
                 f"this process cannot read a command in the log: {unknown}. If other members run a newer version of "
-                "the plugin or of tauraft, install it here too. If the command's fields were edited here, put them "
-                "back. Then start again",
+                "the plugin or of tauraft, install it here too. If you changed the fields of the command's class in "
+                "the plugin's source code, undo that change. Then start again",
             ) from unknown
         if depth < MAX_PART_DEPTH:  # a command that is nested deeper is refused later
             for field in message.encoded_parts:
@@ -640,7 +644,8 @@ class Machine(DelegationRunner):
     def _note_failed(self, command: Activate, error: str) -> None:
         """Record that activating this version failed, so that the leader does not propose it again.
 
-        Only a new trial upgrade clears the failure (docs/internals/releases.md).
+        The failure is cleared only by a new ``TryVersion`` command, which makes the members test the upgrade again on a
+        copy of the plugin's rows (docs/internals/releases.md).
         """
         trial = self.system.trials.get(command.fsm_name)
         if trial is None or (trial.version, trial.digest) != (command.version, command.digest):
@@ -719,9 +724,10 @@ class Machine(DelegationRunner):
         self._in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, told))
 
     def run_as(self, other: Machine, names: Iterable[str]) -> None:
-        """Prepare this new machine for a trial upgrade.
+        """Prepare this new machine as a scratch copy of ``other``, on which a plugin's upgrade can be tested safely.
 
-        It gets the revision and clocks of ``other``, and empty copies of the plugins listed in ``names``.
+        This copies the revision and the clocks. It also creates the plugins listed in ``names``, in the versions that
+        ``other`` runs. Their tables start empty, and the caller copies the rows in.
         """
         self.revision, self.now_ns, self.wall_ns, self.level = other.revision, other.now_ns, other.wall_ns, other.level
         self.timers.order = other.timers.order

@@ -125,3 +125,13 @@ def test_below_level_3_a_command_of_an_ended_session_gets_the_error_of_release_0
         "the session is not known to the cluster: it expired or was closed; whether the command took effect is "
         "unknown: look before doing it again"
     )
+
+
+def test_below_level_3_a_session_with_too_many_commands_gets_the_error_of_release_0_3_0(monkeypatch):
+    monkeypatch.setattr("tauraft.machine.apply.MAX_OUTSTANDING", 1)
+    session = Harness(Old, level=2).open()
+    session.run(Wait())
+    assert text_of(session.run(Wait())) == (
+        "this session's client has not acknowledged the answers of 1 commands, or 32 MiB of answers; "
+        "nothing changed: ask for less at once"
+    )

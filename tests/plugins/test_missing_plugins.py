@@ -107,7 +107,7 @@ def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
             lambda: seats(TakeFor, Seat),
             False,
             2,
-            "If the command's fields were edited here, put them back",
+            "If you changed the fields of the command's class in the plugin's source code, undo that change",
         ),
         (
             lambda: seats(Take, RenamedSeat, Renamed.WINDOW),
