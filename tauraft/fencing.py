@@ -61,9 +61,12 @@ class FencedResource:
 class FencingSQL:
     """The SQL statements that check fencing tokens in one kind of database.
 
-    Run ``create`` once to create the table. Run ``admit`` with the parameters ``resource`` and ``token`` before each
-    write, in the same transaction. If it returns no row, the token is stale. If ``remember`` is not empty, run it
-    before ``admit`` with the same parameters.
+    Run ``create`` once to create the table of tokens. Then run these statements before each write, in the same
+    transaction as the write. Both take the parameters ``resource`` and ``token``.
+
+    - First run ``remember``, unless it is empty. It stores the token in MySQL and MariaDB, which cannot store and check
+      a token in one statement.
+    - Then run ``admit``. If it returns no row, the token is stale, and you must not write.
     """
 
     create: str

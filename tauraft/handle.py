@@ -217,7 +217,7 @@ class Tenure(Protocol):
 
     @property
     def state(self) -> bridge.SignalState:
-        """The shared state behind the hold's ``lost`` signal, which is set on a loss but not on a normal release."""
+        """The thread-safe flag from which ``hold.lost`` is built. A loss sets it, but a normal release does not."""
 
     def restart(self, *, ttl: float | timedelta, started: float) -> None:
         """Give the hold a new TTL, counted from ``started``, after the cluster has extended it.
@@ -253,10 +253,11 @@ class Tenure(Protocol):
         """
 
     def return_by(self, command: Callable[[], Command[A]], returned: Callable[[A, float], object]) -> None:
-        """Arrange to reacquire the hold automatically if the session is lost before the hold is released.
+        """Register two callbacks that acquire the resource again if the session is lost before it is released.
 
-        In the next session, the result of ``command()`` is submitted, and ``returned(answer, started)`` is called to
-        start tracking the new hold. Both run on tauraft's background thread, and must neither block nor raise.
+        Once a new session is open, ``command()`` is called to build the acquire command, which is then submitted.
+        ``returned(answer, started)`` receives the answer, and the time from which the new ttl counts. It should start
+        tracking the new grant. Both callbacks run on tauraft's background thread, and must neither block nor raise.
         """
 
     def body_begins(self) -> None:
@@ -269,10 +270,10 @@ class Tenure(Protocol):
         """Record that the block passed to ``body_begins`` has ended, whether normally or by an exception."""
 
     def block_begins(self) -> None:
-        """Record that this thread has entered a synchronous ``with`` block that relies on this hold.
+        """Record that this thread has entered a synchronous ``with`` block, such as ``with lock:``.
 
-        Such a block cannot be cancelled. If the session is lost, the thread's calls to the cluster raise ``LockLost``
-        instead, until the block ends.
+        tauraft cannot interrupt a thread when the session is lost. To stop the work, it makes every call that this
+        thread sends to the cluster raise ``LockLost``, from the loss until the end of the block.
         """
 
     def block_ended(self) -> None:
@@ -297,12 +298,14 @@ class RaftStanding:
 class Recall:
     """Describes how a client learns that one of its holds is being revoked, and how it responds (SAFETY 46).
 
-    ``listen(known)`` builds a long-polling command. The command waits until the cluster is revoking one of this
-    session's holds whose token is not in ``known``. It then returns the tokens of all holds that are being revoked. The
-    client marks those holds as lost and sends the command ``give_back``, which lets the next waiters acquire them.
+    ``listen(known)`` builds a long-polling command. ``known`` has the fencing tokens whose revocation the client has
+    already heard of. The command waits until the cluster revokes another hold of this session, and then returns the
+    tokens of all holds that are being revoked. The client marks those holds as lost and sends the command
+    ``give_back``, which lets the next waiters acquire them.
 
-    All holds with the same ``listen`` function share one long-polling command. That command keeps waiting even after
-    the holds are released, so declare its class with ``only_listens=True``.
+    All holds with the same ``listen`` function share one long-polling command, which keeps waiting even after the holds
+    are released. Declare the command's class with ``only_listens=True``. Otherwise the waiting command keeps the
+    session from counting as idle, and the session's keepalives are still written to the log.
     """
 
     token: int
@@ -344,7 +347,10 @@ class _TenureMaker(Protocol):
         """Start tracking a lock or other hold that the cluster has just granted.
 
         With ``ttl=None``, the hold lasts as long as the session. Otherwise it lasts ``ttl`` seconds from ``started``,
-        and the command ``renewal`` is sent periodically to extend it. Pass ``recall`` if the hold can be revoked.
+        and the command ``renewal`` is sent periodically to extend it.
+
+        If the cluster can revoke the hold, as it does when a lock is broken, pass a ``Recall`` object as ``recall``. It
+        defines the commands with which this process learns of the revocation and responds.
         """
 
     def begin_work(self) -> Work:
@@ -427,9 +433,12 @@ class AsyncBackgroundWork(_BackgroundWork):
     ``on_start`` and run long work with ``self.tasks.start(function)``. Closing the cluster object cancels those tasks
     and waits for them. Threads cannot be cancelled, so in the sync version they must check ``tasks.is_closed``.
 
-    Each hook is called at most once for each start of the cluster object, and each start has new ``tasks``.
-    ``on_closing`` and ``on_stop`` may be called even if ``on_start`` has not completed. Their exceptions are logged,
-    and the close goes on. If the interpreter exits without a ``close()``, they are not called.
+    To clean up when the cluster object closes, override ``on_closing`` or ``on_stop``. These two methods may be called
+    even if ``on_start`` has not completed. If they raise, the exception is logged and the close continues. They are not
+    called if the interpreter exits without a ``close()``.
+
+    A cluster object can be closed and started again. Each start gets new ``tasks``, and calls ``on_start``,
+    ``on_closing`` and ``on_stop`` at most once each.
     """
 
     def __init__(self, holder: AsyncHolder) -> None:
@@ -439,9 +448,11 @@ class AsyncBackgroundWork(_BackgroundWork):
     async def on_start(self) -> None:
         """Start the background work. This is called once the cluster object is ready.
 
-        An exception here makes the cluster object's ``start()`` fail. If the object is already running,
-        ``cluster.background`` runs this method as a task and only logs an exception. ``await work.tasks.settled()``
-        waits for that task.
+        An exception here makes ``cluster.start()`` fail.
+
+        If the work is created by ``cluster.background(...)`` after the cluster object has started, this method runs in
+        a separate task. An exception is then logged instead of raised. ``await work.tasks.settled()`` waits for that
+        task.
         """
 
     async def wait_stopped(self, timeout: float) -> None:
@@ -453,11 +464,13 @@ class BackgroundWork(_BackgroundWork):
     """The sync version of ``AsyncBackgroundWork``, whose ``tasks`` are threads.
 
     Override ``on_start``, and run long work with ``self.tasks.start(function)``. Threads cannot be cancelled, so the
-    function must return when ``tasks.is_closed`` becomes true. To let a job finish during a graceful close, call
-    ``work = self.holder.begin_work()`` before the job, and ``work.ended()`` after it.
+    function must return when ``tasks.is_closed`` becomes true.
+
+    ``self.holder`` gives the work access to the cluster. To let a job finish during a graceful close, call ``work =
+    self.holder.begin_work()`` before the job, and ``work.ended()`` after it.
 
     Closing the cluster object calls ``on_closing``, tells the tasks to stop, calls ``on_stop``, ends the session, and
-    finally calls ``wait_stopped``. Exceptions from these three methods are logged.
+    finally calls ``wait_stopped``. If one of your methods raises during the close, the exception is logged.
     """
 
     def __init__(self, holder: Holder) -> None:
@@ -467,8 +480,8 @@ class BackgroundWork(_BackgroundWork):
     def on_start(self) -> None:
         """Start the background work. This is called once the cluster object is ready.
 
-        An exception here makes the cluster object's ``start()`` fail. If the object is already running,
-        ``cluster.background`` calls this method and propagates the exception.
+        An exception here makes ``cluster.start()`` fail. If the work is created by ``cluster.background(...)`` after
+        the cluster object has started, that call raises the exception.
         """
 
     def wait_stopped(self, timeout: float) -> None:
@@ -837,7 +850,7 @@ class LossGuard:
     """The sync version of ``AsyncLossGuard``.
 
     Sync code cannot be cancelled, so the body of the ``with`` block must call ``hold.check()`` itself. If the session
-    is lost, the cluster calls that the body makes are refused.
+    is lost, any call from the body to the cluster raises ``LockLost``.
     """
 
     was_cut = False
@@ -894,7 +907,11 @@ class Here:
 
     @staticmethod
     def remembers_caller(method: F) -> F:
-        """Return ``method`` unchanged. A sync method always runs in the thread that calls it."""
+        """Return ``method`` unchanged. This decorator exists so that generated sync code can mirror the async code.
+
+        The async version records which task called a method, because the coroutine may run in another task. A sync
+        method always runs in its caller's thread, so there is nothing to record.
+        """
         return method
 
     @staticmethod
@@ -943,7 +960,11 @@ def _seconds(value: object, option: str) -> float:
 
 
 def check_timeout(timeout: object) -> float | None:
-    """Validate and return the timeout of an operation that does not wait: None, or over 0 and at most 60 seconds."""
+    """Validate how long a call may take to get the cluster's answer, and return that timeout in seconds.
+
+    It must be None, or over 0 and at most 60 seconds. For a call that waits in a queue, such as acquiring a lock, use
+    ``check_patience`` instead.
+    """
     if timeout is None:
         return None
     seconds = _seconds(timeout, "timeout")

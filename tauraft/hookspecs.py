@@ -132,9 +132,10 @@ class LogStoreConfig:
 class TransportConfig:
     """The argument of ``tauraft_transport``.
 
-    ``identity`` is 32 secret bytes that are the same whenever this data directory is opened. Call ``admit`` before
-    accepting a peer's stream; it also asks ``tauraft_authorize``. Draw all random numbers from ``random``, so that tests
-    are repeatable.
+    - ``identity`` is 32 secret bytes that are the same whenever this data directory is opened.
+    - ``admit(peer_id, namespace, action, rank)`` returns whether a peer is allowed in, according to its key, the
+      allow-list and the ``tauraft_authorize`` hooks. Call it before accepting a peer's stream.
+    - ``random`` must be the source of all random numbers, so that tests are repeatable.
     """
 
     identity: bytes

@@ -1,9 +1,12 @@
 """Derives, parses and formats shared keys (``key_file=``, ``encryption_key=``).
 
-Keys have three ranks. A member key is 32 random bytes. The operator key is derived from it with HKDF, and the client
-key from the operator key. The owner of a key can therefore derive the lower ranks, but never a higher one. Operator and
-client keys also contain the members' public key, with which their owners verify that a peer is a member. The client
-key's own secret could not prove that, because every client knows it. See docs/internals/connections.md.
+A key's *rank* is its privilege level: member, operator, client or guest, from highest to lowest. A member key is 32
+random bytes. The operator key is derived from it with HKDF, and the client key from the operator key. The owner of a
+key can therefore derive the lower of these keys, but never a higher one.
+
+An Ed25519 key pair is also derived from the member key. Operator and client keys contain its public half, with which
+their owners verify that a peer is a member. The client key's own secret could not prove that, because every client
+knows it. See docs/internals/connections.md.
 
 A *join token* is a key of rank ``GUEST``. It is derived from a member key and from the token's terms (``Invitation``),
 so members can verify a token without storing it, and nobody can alter its terms.
@@ -204,7 +207,10 @@ def _parse_text(text: str) -> Key:
     if rank is None or len(data) - len(invitation) != (KEY_BYTES if rank is Rank.MEMBER else 2 * KEY_BYTES):
         raise ValueError("the key has an unknown rank or the wrong length")
     if (rank is Rank.GUEST) != bool(invitation) or len(invitation) > MAX_INVITATION_BYTES:
-        raise ValueError("a join token must end with an invitation of limited size, and other keys must not have one")
+        raise ValueError(
+            f"the key has the wrong length: a join token must end with 1 to {MAX_INVITATION_BYTES} bytes that encode "
+            "its terms, such as its expiry, and no other key may have such extra bytes"
+        )
     if rank is Rank.GUEST:
         Invitation.decode(invitation)
     return Key(rank, data[:KEY_BYTES], data[KEY_BYTES : 2 * KEY_BYTES], invitation)

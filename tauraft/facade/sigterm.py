@@ -58,7 +58,7 @@ class AsyncSigtermGuard(_Handler):
         self._cancel()
 
     def ended(self, error: BaseException | None) -> bool:
-        """Remove the guard when the block exits.
+        """Restore the previous SIGTERM handler. Call this when the cluster's ``with`` block exits.
 
         Return True if SIGTERM ended the block, in which case the program should exit too.
         """

@@ -50,7 +50,8 @@ class EngineTenure(SignalState):
         self._life = life = caller.life
         if life.session is None or life.lost.is_set or started_ns < life.began_ns:
             raise errors.SessionLost(
-                "the session that requested this hold has been lost, so the hold is lost too; acquire it again"
+                "the session was lost after this lock or other resource was requested, so this process does not "
+                "hold the resource; acquire it again"
             )
         super().__init__(caller.completions)
         self._caller = caller
@@ -253,7 +254,10 @@ class EngineTenure(SignalState):
         return self.renew_at_ns <= by_ns
 
     def take_renewal(self) -> bool:
-        """Reset the time of the next renewal, which is due now. Return whether there is a renewal command to send."""
+        """Take the due renewal off the schedule, and return whether the caller has a renewal command to send.
+
+        This sets ``renew_at_ns`` to ``NEVER``, so that the same renewal is not sent twice.
+        """
         # Write ``renew_at_ns`` before reading ``_renewal``. ``renew_by`` uses the opposite order, so if the two race,
         # at least one of them sees the other's write.
         self.renew_at_ns = NEVER

@@ -109,7 +109,10 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """The step that keeps exchanging lists of known peers, and decides again at ``until_age_s`` or on a message."""
+    """Tells the node to neither found nor join a cluster yet, and to keep exchanging lists of known peers.
+
+    The node decides again when a message arrives, or when it has been running for ``until_age_s`` seconds.
+    """
 
     until_age_s: float | None
     reason: str
@@ -142,7 +145,10 @@ class WriteGenesis:
 
 @dataclass(frozen=True, slots=True)
 class DeferTo:
-    """The step that names ``peer_id`` as the founder in all further reports, and waits for it to found the cluster."""
+    """Tells the node to let the peer ``peer_id`` found the cluster, and to wait until that has happened.
+
+    From now on, the node names ``peer_id`` as the founder in each ``PeerReport`` that it sends to other nodes.
+    """
 
     peer_id: str
     reason: str
@@ -364,12 +370,12 @@ def _author(situation: Situation, reports: list[PeerReport]) -> str:
 def _rival(situation: Situation, reports: list[PeerReport]) -> str | None:
     """If another node also intends to found the cluster, and this node should defer to it, return that node.
 
-    Two nodes may both intend to found the cluster if they have different bootstrap timeouts, because they may then
-    disagree about whether one of them started too late to be the founder. Without this function, each would wait
-    forever for the other to defer.
+    Normally all nodes pick the same founder: the node with the lowest peer id, not counting nodes that started late.
+    What counts as late depends on a node's bootstrap timeout. Two nodes with different timeouts may therefore each pick
+    themselves, and would wait forever for each other to defer. This function breaks that deadlock.
 
-    Of two such nodes, the one to which more peers defer becomes the founder. In a tie, the lower peer id wins once the
-    bootstrap timeout has passed. Return None if this node need not defer.
+    The node to which more peers defer becomes the founder. In a tie, the lower peer id wins once the bootstrap timeout
+    has passed. Return None if this node need not defer.
     """
     words = Counter(report.defers_to for report in reports)
     own = words[situation.peer_id]

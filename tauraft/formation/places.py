@@ -34,7 +34,9 @@ class Place:
 
 
 class Places:
-    """The addresses without a peer id that formation must contact, including host names, which it keeps resolving.
+    """Tracks the addresses at which a starting node looks for other nodes, without knowing their peer ids yet.
+
+    An address may contain a host name. Names are resolved again and again, because DNS may change while hosts start.
 
     ``age_s`` returns the time since this process started.
     """

@@ -1,9 +1,14 @@
 """Decides which of two clusters with the same namespace dissolves into the other when they meet (SAFETY 9).
 
-Only a *pristine* cluster, which has never been written to, dissolves automatically. Both clusters decide with the same
-function. One cluster may have outdated information about the other, but a cluster never becomes pristine again. At
-worst, both clusters therefore wait and decide at their next meeting. The dissolving cluster checks again that it is
-pristine when it applies the ``Dissolve`` log entry. See docs/internals/forming.md.
+Only a *pristine* cluster, which has never been written to, dissolves automatically. If both are pristine, the one with
+the greater cluster id dissolves. Each cluster calls ``meet`` to decide for itself.
+
+A cluster may wrongly believe that the other one is still pristine. The worst result is that each cluster expects the
+other to dissolve, so nothing happens until they meet again. The opposite mistake is impossible, because a cluster that
+has been written to never becomes pristine again.
+
+A write may also arrive after the decision. The dissolving cluster therefore checks again that it is pristine when it
+applies the ``Dissolve`` log entry. See docs/internals/forming.md.
 """
 
 from __future__ import annotations

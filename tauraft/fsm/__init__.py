@@ -205,15 +205,16 @@ class applies(Generic[C]):
 class withdraws(Generic[C]):
     """Mark a method as the handler that cancels a waiting command: ``(self, command, ticket, context) -> None``.
 
-    The handler is called when the caller times out, is cancelled or loses its session. It is also called if the command
-    was answered but the caller never received the answer, and the handler must then release whatever that answer
-    granted. If the session was lost, ``context.session`` is None, and it is unknown whether the caller received and
-    used the answer.
+    The handler is called when the caller times out, is cancelled or loses its session. Usually the command is still
+    waiting, and the handler removes it from the queue.
 
-    The handler is never called once the client has acknowledged the answer. A client does so with its next command,
-    when it closes, or after a quarter of a second at the latest. An answered command is therefore withdrawn for a lost
-    session only in rare cases: the client was killed or cut off just as the answer arrived, or it closed before the
-    answer.
+    The handler is also called if the command has been answered, but the client has not acknowledged the answer yet. The
+    handler must then release whatever the answer granted. This time window is short: a client acknowledges an answer
+    with its next command, when it closes, or after a quarter of a second at the latest.
+
+    If the session was lost, ``context.session`` is None, and the handler cannot know whether the caller has used an
+    answer. A session rarely ends with an unacknowledged answer. It happens if the client is killed, cut off or closed
+    while the answer is on its way.
     """
 
     def __init__(self, kind: type[C]) -> None:
@@ -350,10 +351,12 @@ class Context(Protocol):
     def run(self, part: bytes) -> bytes:
         """Run an encoded command or query of any plugin inside the current command, and return its encoded answer.
 
-        The nested command runs in the same session, and is rolled back together with the current command. Afterwards,
-        ``revision`` is the nested command's revision (docs/internals/commands.md). If the nested command is refused,
-        only its own changes are rolled back, and its error is raised. A command that would have to wait raises
-        ``InvalidCommand``.
+        The nested command runs in the same session, and is rolled back if the current command fails. If the nested
+        command is refused, only its own changes are rolled back, and ``run`` raises its error. If it would have to
+        wait, ``run`` raises ``InvalidCommand``.
+
+        Every command gets a new revision number, and so does a nested command. After this call, ``context.revision`` is
+        the number of the nested command (docs/internals/commands.md).
         """
 
 
@@ -576,9 +579,9 @@ def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
             )
         if "upgrade" in vars(ancestor) and "upgrade" not in vars(cls) and ancestor.version != version:
             raise TypeError(
-                f"{cls.__name__}: it would inherit upgrade() from {ancestor.__name__}, which migrates rows to version "
-                f"{ancestor.version}. Define upgrade() in this class and handle each version that a cluster may "
-                "upgrade from; the method may be empty"
+                f"{cls.__name__} is version {version} and must define its own upgrade(), because the inherited "
+                f"{ancestor.__name__}.upgrade() migrates rows to version {ancestor.version}. Handle each version that "
+                "a cluster may upgrade from; the method may be empty"
             )
 
 

@@ -1,8 +1,10 @@
 """Converts typed values to msgpack and back, following their schema.
 
-``compile_codec(hint)`` builds the functions for a type once. Both directions are strict: a value of another type is
-refused and not converted, so a bool is not an int. Packing also accepts an int as a float, a list as a tuple, and any
-mapping or set. A value that cannot be packed raises ``TypeError``. Data that cannot be unpacked raises ``CodecError``.
+``compile_codec(hint)`` builds the functions that pack and unpack one type. A value that cannot be packed raises
+``TypeError``. Data that cannot be unpacked raises ``CodecError``.
+
+Types are checked strictly. For example, a bool is refused where an int is declared. Packing makes a few exceptions: it
+accepts an int for a float, a list for a tuple, any kind of mapping for a mapping, and any kind of set for a set.
 
 Mappings and sets are stored in a canonical order, so that their bytes depend neither on hashes nor on insertion order.
 The stored forms of scalars, unions and dataclasses are described in their own modules.
@@ -279,14 +281,16 @@ def _custom(schema: Custom, stored: ValueCodec, freezes: bool) -> ValueCodec:
             raise TypeError(f"cannot convert {kind.__name__}: {type(error).__name__}: {error}") from error
         if not is_equal or not isinstance(again, kind):
             raise TypeError(
-                f"this {kind.__name__} would change when it is read; decode(encode(value)) must equal the value"
+                f"cannot store this {kind.__name__}, because encoding and then decoding it gives a different value; "
+                "decode(encode(value)) must equal the value"
             )
         if freezes:
             try:
                 hash(again)
             except TypeError as error:
                 raise TypeError(
-                    f"this {kind.__name__} could change after it was stored ({error}); use tuples and frozensets in it"
+                    f"a stored value must be immutable, but this {kind.__name__} is not hashable ({error}); use tuples "
+                    "and frozensets in it instead of lists and sets"
                 ) from error
         return packed
 

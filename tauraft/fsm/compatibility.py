@@ -3,7 +3,7 @@
 A *description* is a schema as plain data, without Python classes, so that the cluster can store it. It has everything that
 determines how bytes are read: field names, their order, their defaults, and the names and values of enum members.
 
-Each node is a list that begins with its kind:
+A description is a tree that mirrors the type. Each tree node (``node`` below) is a list that begins with its kind:
 
     ["scalar", name]                  ["tuple", [node, ...]]        ["union", {stored form: node}]
     ["any"]                           ["sequence", node]            ["tagged", {tag: node}]
@@ -194,7 +194,10 @@ class _Comparison:
         for label in sorted(new.keys() - stored.keys()):
             for before in stored.values():
                 if _label(before) in new and _forms(before) & _forms(new[label]):
-                    raise Incompatible(f"{_said(before)} in {path} could now be read as {_said(new[label])}")
+                    raise Incompatible(
+                        f"the union in {path} has the new type {_said(new[label])}, which is stored in the same form "
+                        f"as {_said(before)}, so existing values could be decoded as the wrong type"
+                    )
         return _sorted({_label(node): node for node in merged.values()})
 
     def _alternatives(self, stored: dict[str, Node], new: dict[str, Node], path: str) -> dict[str, Node]:

@@ -33,9 +33,10 @@ ENDS_IN_PORTIONS: Final = 2  # below this cluster level, a ``@session_ended`` ha
 class Grant:
     """The answer to a command that acquires locks, permits or similar resources.
 
-    ``tokens`` has one fencing token for each requested resource, in the order of the request. Set ``waited`` if the
-    caller had to wait for the grant. If the grant has a ttl, the caller must then confirm that it is still valid before
-    relying on it.
+    ``tokens`` has one fencing token for each requested resource, in the order of the request.
+
+    Set ``waited`` if the command waited in a queue before it was granted. The client then cannot tell when the grant's
+    ttl, if any, began to run. ``acquire_hold`` therefore renews such a grant before the caller relies on it.
     """
 
     tokens: tuple[int, ...]
@@ -43,7 +44,7 @@ class Grant:
 
     @property
     def token(self) -> int:
-        """The first fencing token, which is the only one for a single resource."""
+        """The fencing token of a grant for one resource. If several resources were granted, this is ``tokens[0]``."""
         return self.tokens[0]
 
 

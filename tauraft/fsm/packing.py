@@ -79,7 +79,7 @@ def names_of(payload: bytes) -> tuple[str, str]:
             place = start + int.from_bytes(payload[place + 1 : start], "big") if width else place + size
             names.append(str(payload[start:place], "utf-8"))
     except (IndexError, UnicodeDecodeError) as error:
-        raise CodecError("no message") from error
+        raise CodecError("expected an encoded message, which begins with a state machine's name and a tag") from error
     return names[0], names[1]
 
 

@@ -71,7 +71,11 @@ def encode_message(message: Message[Any]) -> bytes:
 
 
 def _check_arrives_unchanged(kind: type, fields: dict[str, Any]) -> None:
-    """Raise ``TypeError`` if decoding would change the message's fields, because it runs ``__post_init__`` again."""
+    """Raise ``TypeError`` if the receiver of a message would see different field values than the sender.
+
+    Decoding creates the message again, which runs its ``__post_init__`` a second time. A ``__post_init__`` that adds a
+    prefix to a field, for example, would add the prefix twice.
+    """
     codec = message_codec(kind)
     remedy = "make __post_init__ idempotent, or convert the value before creating the message; nothing was sent"
     try:
@@ -81,7 +85,10 @@ def _check_arrives_unchanged(kind: type, fields: dict[str, Any]) -> None:
     if arrived != fields:
         for name in (*fields, *arrived):
             if name not in fields or name not in arrived or not is_same(fields[name], arrived[name]):
-                raise TypeError(f"{kind.__name__}.{name} would change when the message is decoded; {remedy}")
+                raise TypeError(
+                    f"decoding the message runs __post_init__ again, which would change {kind.__name__}.{name}; "
+                    f"{remedy}"
+                )
 
 
 def _with_plain_fields(message: Message[Any]) -> Message[Any]:

@@ -42,9 +42,10 @@ _COMPARED_DIRECTLY: Final = (type(None), bool, int, str, bytes)
 def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
     """Return the field's encoded default value, or ``REQUIRED`` if it has no default that can be encoded.
 
-    Unless ``level`` is passed, this uses the encoding rules of tauraft 0.3.0 (cluster level 2). That version always
-    wrote a field whose default it could not encode. Later versions must write such a field too, so that the stored
-    bytes do not change.
+    A field that equals its default can be left out of the stored bytes, whereas a ``REQUIRED`` field is always written.
+
+    ``level`` is the cluster level whose encoding rules apply. It defaults to 2, the level of tauraft 0.3.0. A default
+    value that 0.3.0 could not encode thus stays ``REQUIRED``, and newer tauraft versions store the same bytes as 0.3.0.
     """
     if not field.has_default:
         return REQUIRED
@@ -231,8 +232,9 @@ def _verified(schema: Record, pack: Function, unpack: Function, pack_again: Func
         packed = pack(value)
         if not BELOW_LEVEL_3.get() and pack_bytes(pack_again(unpack(packed))) != pack_bytes(packed):
             raise TypeError(
-                f"{schema.cls.__name__} would change when it is read, because its constructor modifies or reorders its "
-                "arguments; do the conversion in a classmethod instead"
+                f"cannot store this {schema.cls.__name__}: decoding passes the stored fields to __init__, which "
+                "modifies or reorders them. Make __init__ keep its arguments as they are, and move that logic to a "
+                "classmethod"
             )
         return packed
 

@@ -9,7 +9,8 @@
 | Decimal   | its text, so that 1.50 stays 1.50      |
 | UUID      | its 16 bytes                           |
 
-The texts of ``CodecError`` can become part of a stored answer, so they change only with a cluster level.
+Do not simply reword a ``CodecError`` here. Its text can become part of a command's stored answer, which must be
+identical on all replicas, including those that run an older tauraft version. See ``tauraft.fsm.wording``.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """Builds the text that represents a type in a plugin's digest, and the name of a table in SQL.
 
 The *digest* is a hash of the plugin's declarations. Members compare digests, and clusters store them, so the text that
-``shape`` returns for a type can never change. It leaves out class names, fields with a default, and enum members. A
-package can therefore move its classes and add such fields without a new version. ``tauraft.fsm.compatibility`` checks
-what the digest leaves out.
+``shape`` returns for a type can never change.
+
+The digest does not cover class names, enum members, or fields that have a default. A plugin's author can therefore move
+a class, or add a field with a default, without a new state machine version. ``tauraft.fsm.compatibility`` checks the
+details that the digest does not cover.
 """
 
 from __future__ import annotations

@@ -41,7 +41,10 @@ def rows_size(keys: Sequence[bytes], rows: Sequence[bytes], is_flat: bool) -> in
 
 
 def extra_size(schema: Schema, encoded: Sequence[bytes]) -> int:
-    """Return the bytes that these keys or rows add to the quota for their fields beyond the first ``FREE_VALUES``."""
+    """Return the extra bytes that keys or rows with many fields count towards the quota.
+
+    The base size of a row covers ``FREE_VALUES`` fields or items. Each further field or item costs ``VALUE_BYTES``.
+    """
     most = _most_values(schema)
     if isinstance(schema, Record) and (fields := max(encoded)[0] - _SHORT_ARRAY) <= FREE_VALUES:
         # A dataclass is stored without its trailing default fields, and the first byte gives the number of stored

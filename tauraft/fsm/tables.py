@@ -180,7 +180,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             row = self.row_codec.unpack(packed_row)
         if self._may_alter and not is_same([self._pack_key(key), self._pack_row(row)], [packed_key, packed_row]):
             raise TypeError(
-                f"a row of {self.name} would change whenever it is read: its __post_init__ must be idempotent"
+                f"cannot store this row in {self.name}: decoding runs its __post_init__ again, which would change "
+                "the row; make __post_init__ idempotent"
             )
         old = self.rows.get(key, ABSENT)
         key_bytes = len(pack_bytes(packed_key)) if old is ABSENT else 0
@@ -364,7 +365,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     def fold(self, max_rows: int, committed: Mapping[Any, Any] | None = None) -> int:
         """Update the table's digest and size for up to ``max_rows`` changed rows, and return how many were processed.
 
-        For each key that an open transaction has changed, ``committed`` has the row from before that transaction.
+        The totals must not include changes that may still be rolled back. If a transaction is open, pass ``committed``,
+        which maps each key that the transaction has changed to its previous row.
         """
         count, stale, rows = min(max_rows, len(self.stale)), self.stale, self.rows
         for done in range(0, count, PROGRESS_ROWS):
@@ -543,8 +545,8 @@ class TableSet:
     def size_unless_below(self, threshold_bytes: int) -> int:
         """Return a cheap upper bound on the state's size, or the exact size if that bound reaches ``threshold_bytes``.
 
-        The exact size is expensive, because every changed row must be encoded and hashed now, even if it is about to
-        change again.
+        The exact size is expensive. Changed rows are normally encoded later, in batches, to update both the size and
+        the digest. Asking for the exact size forces that work at once, even for rows that are about to change again.
         """
         if self.size_bound < threshold_bytes:
             return self.size_bound

@@ -1,9 +1,10 @@
 """A first-come, first-served queue for resources that several sessions may hold at once.
 
-The bundled semaphores and read-write locks are built on it. A caller is granted the resource (a *hold*) if there is
-capacity and nobody is waiting. Otherwise it joins the queue. Capacity is freed by a release, by the end of the holder's
-session, or when a caller gives up before it has learned of its grant. The same command then grants holds to the first
-callers in the queue.
+The bundled semaphores and read-write locks are built on this queue. A caller is granted the resource (a *hold*) if
+there is capacity and nobody is waiting. Otherwise the caller joins the queue.
+
+Capacity is freed by a release, by the end of the holder's session, or when a caller gives up before it has learned of
+its grant. In each case, the freed capacity goes at once to the first callers in the queue.
 """
 
 from __future__ import annotations
@@ -55,10 +56,22 @@ H = TypeVar("H", bound=Hold)
 class GivenInTurn(IssuesTokens, Generic[A, H]):
     """A mixin for a state machine that grants a shared resource, such as a semaphore's permits, in FIFO order.
 
-    The state machine declares the tables ``holds``, ``waiters``, ``tokens`` and ``by_session``, and implements
-    ``_has_room`` and ``_grant``. It may override ``not_free``, ``_was_freed`` and ``_has_advanced``. Its handlers call
-    ``_ask``, ``_withdraw``, ``_give_back``, ``_free``, ``_advance`` and ``_position``. The mixin handles the end of a
-    session and fencing.
+    The mixin checks fencing tokens, and releases what a session holds when the session ends. The state machine must
+    provide the following:
+
+    - The tables ``holds`` (granted requests), ``waiters`` (the queue), and the two indexes ``tokens`` and
+      ``by_session``.
+    - ``_has_room``, which decides whether a request fits, and ``_grant``, which creates the hold.
+
+    The state machine's handlers call these methods of the mixin:
+
+    - ``_ask`` grants or queues a request, and ``_withdraw`` cancels a request.
+    - ``_free`` releases a hold. ``_give_back`` does the same for a caller that never received its token.
+    - ``_advance`` serves the queue after the capacity has grown.
+    - ``_position`` returns a request's place in the queue.
+
+    To react to changes, override ``_was_freed`` or ``_has_advanced``. To reword the error for a busy resource, set
+    ``not_free``.
     """
 
     # These declarations are only for type checkers. At run time they would put these tables before the state machine's

@@ -45,7 +45,10 @@ def _is_scalar(schema: Schema) -> bool:
 
 
 def untrack_row(row: Any) -> None:
-    """Untrack ``row``, which must currently be tracked, and the tuples and dataclasses nested in it."""
+    """Hide ``row``, and the tuples and dataclasses nested in it, from Python's cyclic garbage collector.
+
+    ``gc.is_tracked(row)`` must be true when this is called.
+    """
     untrack(row)
     for part in filter(is_tracked, get_referents(row)):
         kind = type(part)

@@ -12,17 +12,19 @@ from tauraft.records import dataclass
 
 @dataclass(frozen=True, slots=True)
 class ValueCodec:
-    """The codec of one schema.
+    """Holds the functions that convert the values of one type to msgpack and back.
 
     ``pack`` checks a value and converts it to plain msgpack types, and ``unpack`` converts it back. ``encode`` and
     ``decode`` do the same with bytes.
 
-    ``pack_accepted`` skips the checks, for an immutable value that ``pack`` has accepted before. ``pack_accepted`` is
-    None if such a value needs no conversion.
+    ``pack_accepted`` is a faster ``pack`` without the checks, for an immutable value that has passed them before. The
+    field is None for a type that msgpack can store as it is, such as str.
 
-    ``is_exact`` is true if packing and unpacking always returns an equal value with the same types. That is not the
-    case where an int is accepted as a float, or a list as a tuple. If a dataclass is inexact only because its tuple
-    fields accept lists, ``tuple_fields`` names those fields.
+    ``is_exact`` is true if every value comes back from ``unpack(pack(value))`` unchanged. The codec of float, for
+    example, is not exact, because 1 comes back as 1.0.
+
+    A tuple field also accepts a list, which comes back as a tuple. If that is the only way in which a dataclass can
+    change, ``tuple_fields`` names its tuple fields, so that ``is_exact_for`` can check them in a given value.
     """
 
     schema: Schema

@@ -4,12 +4,16 @@ The bundled primitives are built from these, and a plugin's handle can be too. `
 helpers for the state machine.
 
 - ``acquire_hold`` waits for a grant. If a cancellation, Ctrl-C or an error ends the wait early, nothing stays held.
-- ``AsyncHold`` is what the caller gets. It keeps a local deadline (``tauraft.handle.Tenure``), so that this process
-  treats the hold as lost before the cluster grants it to anybody else (SAFETY 2). A lost hold is not released, because
-  the state machine may treat a loss differently from a release, as locks do with ``lock_delay``.
+- ``AsyncHold`` is what the caller gets. It has the fencing token and the ``release()`` method.
 - ``AsyncAcquirable`` is the base class of a handle with ``acquire``, ``try_acquire`` and ``async with``.
-  ``AsyncHoldBlock`` provides only ``async with``. Both can also decorate functions. ``AsyncHoldDecorator`` is a
-  decorator that computes the resource's name for each call.
+  ``AsyncHoldBlock`` provides only ``async with``. Both can also decorate functions.
+- ``AsyncHoldDecorator`` is a decorator that computes the resource's name for each call.
+
+Each hold has a local deadline, which the handle creates with ``holder.tenure()``. The deadline makes this process treat
+the hold as lost before the cluster grants the resource to anybody else (SAFETY 2).
+
+No release command is sent for a lost hold. The state machine frees the resource by itself, and can thus tell a loss
+from a normal release. Locks, for example, apply ``lock_delay`` only after a loss.
 
 A handle that is built from these helpers behaves as follows:
 
@@ -17,16 +21,16 @@ A handle that is built from these helpers behaves as follows:
   cluster object's next call takes effect after the withdrawal.
 - If the session is lost during a wait, the request is repeated in the next session.
 - If the hold is lost before its block begins, the block raises ``LockLost``, and its body does not run.
-- If the session is lost during a block, ``hold.lost`` is set before anybody else is granted the hold. An async body is
-  cancelled, and the block raises ``LockLost``.
+- If the session is lost during a block, ``hold.lost`` is set before anybody else is granted the hold, and the block
+  raises ``LockLost``. If the body runs in an event loop, it is also cancelled.
 - If the cluster object is closed, running blocks get up to 5 seconds to finish before the session ends.
 
 The bundled locks and semaphores show how to add these features:
 
-- For a hold that expires, pass ``ttl`` and ``renewal`` to ``tenure()``, and ``ttl`` and ``renewals`` to
-  ``acquire_hold()``.
-- For a hold that can be revoked, pass a ``tauraft.handle.Recall`` to ``tenure()``. The state machine must notify the
-  holder, and may grant the hold again only after the holder has released it.
+- For a hold that expires, pass its ``ttl`` to both ``holder.tenure()`` and ``acquire_hold()``. Each of them also needs
+  the command that renews the hold; see their docstrings.
+- For a hold that can be revoked, pass a ``tauraft.handle.Recall`` to ``holder.tenure()``. The state machine must notify
+  the holder, and may grant the hold again only after the holder has released it.
 - For a ``release()`` method on the handle itself, record each hold in a ``tauraft.handle.Acquisitions``. That class
   finds the caller's hold even if the handle's methods run in another task, as they may under ``asyncio.wait_for``.
 - For a resource with several holders, use the wait queue ``tauraft.fsm.turns.GivenInTurn`` in the state machine.
@@ -97,8 +101,9 @@ _attempts: Final = count(1)
 def next_attempt() -> int:
     """Return a number that identifies one attempt to acquire a hold, unique within the session.
 
-    Send it with the acquire command, and store it with the hold. If the caller is interrupted before it receives its
-    token, the hold can then be released by this number.
+    Put this number in the acquire command, and have the state machine store it with the hold. A hold is normally
+    released by its fencing token, but a caller that is interrupted may never receive the token. Such a caller releases
+    the hold by the attempt number instead.
     """
     return next(_attempts)
 
@@ -120,22 +125,28 @@ async def acquire_hold(
     If this function raises, the caller holds nothing. If the session is lost during the wait, the command is submitted
     again in the next session, at the end of the queue.
 
+    - ``holder`` is the handle's connection to the cluster.
     - ``command`` is answered with a ``Grant``, at once or after a wait. Its state machine needs a ``@withdraws``
       handler. If the command is refused with ``WouldWait``, this function raises ``WaitTimeout``.
-    - ``give_back`` releases whatever ``command`` was granted, by its attempt number. It must do nothing if nothing was
-      granted.
-    - ``build(grant, started)`` makes the hold. Pass ``started`` on to ``holder.tenure``.
+    - ``give_back`` is a command that releases whatever ``command`` was granted, and does nothing if nothing was
+      granted. To link the two commands, put the same number from ``next_attempt()`` in both.
+    - ``build(grant, started)`` makes the hold. ``started`` is the time from which the ttl counts. Pass it on to
+      ``holder.tenure()``, which tracks the hold's deadline.
     - ``wait_timeout`` is in seconds. None waits forever.
     - ``what`` names the resource in errors and in the log, such as ``"lock 'reports'"``.
-    - ``ask(session)`` returns a query for this attempt's position in the queue. If you pass ``ask``, a long wait logs
-      who is ahead of the caller.
-    - ``ttl`` is the hold's time to live, if it has one. If the grant arrives late, this process cannot tell when the
-      ttl started. The hold is then renewed before it is returned, with the commands that ``renewals(grant)`` returns.
+    - ``ask(session)`` returns a query for the caller's position in the queue. If you pass ``ask``, a long wait logs who
+      is ahead of the caller.
+    - ``ttl`` is the hold's time to live, if it has one. If the grant arrives late, this process cannot tell how much of
+      the ttl is left, so the hold is renewed before it is returned.
+    - ``renewals(grant)`` returns the commands for that renewal. It is required with ``ttl``.
     """
     wait_timeout = None if wait_timeout is None else as_seconds(wait_timeout)
     ttl = None if ttl is None else as_seconds(ttl)
     if ttl is not None and renewals is None:
-        raise TypeError("acquire_hold() with a ttl needs renewals=, to confirm a grant that arrives late")
+        raise TypeError(
+            "acquire_hold() with a ttl needs renewals=, a function that takes the grant and returns the commands "
+            "that restart its ttl"
+        )
     await AsyncHere.raise_if_cancelled()
     reminder = None if ask is None else reminder_of(what, ask)
     began = holder.now()
@@ -172,7 +183,9 @@ async def acquire_hold(
                 await holder.submit(give_back)
                 is_granted = False
     except WouldWait:
-        raise errors.WaitTimeout(f"{what}: not available; nothing is held, and no request is left waiting") from None
+        raise errors.WaitTimeout(
+            f"{what}: not available within the timeout; nothing is held by this call, and it has stopped waiting"
+        ) from None
     except BaseException as error:
         if is_granted or not _is_certain(error):
             holder.submit_soon(give_back)
@@ -207,9 +220,12 @@ async def wait_for(
 ) -> Any:
     """Submit a command that may wait, and return its answer, converted by ``build``.
 
-    Use this where the answer is not a ``Grant``, or where the loss of the session should raise ``SessionLost`` instead
-    of being retried. If this function raises, the command is withdrawn. If the command may have been granted something
-    by then, ``undo`` is submitted to release it. ``WouldWait`` is raised as ``WaitTimeout``.
+    Use ``wait_for`` instead of ``acquire_hold`` if the answer is not a ``Grant``, or if the command must not be
+    submitted again in a new session. If the session is lost, ``wait_for`` raises ``SessionLost``. If the state machine
+    refuses the command with ``WouldWait``, it raises ``WaitTimeout``.
+
+    When the wait ends with an exception, the command is withdrawn. The cluster may already have granted something by
+    then, so pass a command that releases the grant as ``undo``.
     """
     is_answered = False
     try:
@@ -261,15 +277,23 @@ def position_in_words(position: QueuePosition) -> str:
 class AsyncHold:
     """Something that this process holds, such as a lock. Pass its fencing ``token`` to the resource that it protects.
 
-    A handle creates the hold in the ``build`` function that it passes to ``acquire_hold``. The arguments ``what`` and
-    ``name`` describe the hold in errors, as in "lock 'reports'". ``release`` is the command that releases the hold. The
-    state machine must refuse that command with ``NotHolder`` if the token is no longer valid. ``holds`` is the query
-    that ``verify`` sends. ``ended(hold)`` is called when the hold is over, possibly more than once.
-
     ``async with hold:`` releases the hold on exit. Entering the block raises ``LockLost`` if the hold is already over.
 
-    A subclass may use ``_holder``, ``_tenure``, ``_what``, ``_release``, ``_holds``, ``_ended`` and ``_is_released``,
-    and may call or override ``_drop``, ``_end`` and ``_lost``.
+    The rest of this text is for plugin authors. Create the hold in the ``build`` function that you pass to
+    ``acquire_hold``, with these arguments:
+
+    - ``what`` and ``name`` describe the hold in errors, as in "lock 'reports'".
+    - ``release`` is the command that releases the hold. The state machine must refuse it with ``NotHolder`` if the
+      token is no longer valid.
+    - ``holds`` is the query with which ``verify`` asks whether the token is still valid.
+    - ``ended(hold)`` is called when the hold is over, possibly more than once.
+
+    A subclass may read ``_is_released``, and the constructor's arguments as ``_holder``, ``_tenure``, ``_what``,
+    ``_release``, ``_holds`` and ``_ended``. It may also call or override these methods:
+
+    - ``_drop`` releases the hold without waiting for the cluster.
+    - ``_end`` marks the hold as over in this process.
+    - ``_lost`` builds the ``LockLost`` error.
     """
 
     def __init__(
@@ -455,7 +479,7 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
         self._entered: dict[FrameType, list[Entered[H]]] = {}  # the running blocks of each frame, oldest first
 
     def __call__(self, function: F) -> F:
-        """Decorate ``function`` so that each call runs inside this block."""
+        """Decorate ``function`` so that each call acquires the resource first, and releases it afterwards."""
         return _decorated(function, lambda args, kwargs: self)
 
     async def _take(self) -> H:
@@ -567,12 +591,13 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
         self._leave(held, None if swallowed else kind)
 
     def _left_here(self) -> Entered[H]:
-        """Find the running block for which ``__aexit__`` was called.
+        """Return the record of the ``async with`` statement that is now exiting. Several may be using this object.
 
-        The block is identified by its frame, because a generator (a fixture, or a dependency in a web framework) may
-        end in a different task or thread from the one it began in. With an ``ExitStack``, the frames of entry and exit
-        do not match. This method then returns the newest block of the current task or thread or, if there is none, the
-        newest block overall.
+        The record is looked up by the stack frame that contains the statement. The current task or thread would not do,
+        because a generator, such as a pytest fixture, may enter the statement in one task and exit it in another.
+
+        With an ``ExitStack``, entry and exit happen in different stack frames. This method then returns the newest
+        record of the current task or thread or, if there is none, the newest record overall.
         """
         of_frame = self._entered.get(sys._getframe(2))
         if of_frame:
@@ -583,7 +608,10 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
 
 
 class AsyncSingleHoldBlock(AsyncHoldBlock[H], Generic[H]):
-    """A block whose ``_take`` returns a single ``AsyncHold``."""
+    """The base class of a context manager that acquires exactly one hold, such as one lock.
+
+    A subclass only implements ``_take``, which acquires and returns an ``AsyncHold``.
+    """
 
     def _parts(self, held: H) -> tuple[AsyncHold, ...]:
         assert isinstance(held, AsyncHold)
@@ -637,14 +665,17 @@ class AsyncAcquirable(AsyncSingleHoldBlock[H], Generic[H]):
 class AsyncHoldDecorator(DecoratorOnly):
     """A decorator that computes the name of a lock for each call. ``cluster.lock(function)`` returns one.
 
-    ``compute`` takes all arguments of the decorated function, or some of them by name. It returns a name, or a list of
-    names if ``several`` is set. ``make`` builds a handle from the name. The constructor calls ``make`` once with a
-    placeholder, so that invalid options are reported early. ``accessor`` is the name of the cluster method, such as
-    ``lock``, for error messages.
+    For example, ``@cluster.lock(lambda user: f"user/{user}")`` locks a different name for each ``user`` argument.
 
-    ``compute`` runs before the lock is acquired, and must be synchronous. If all of its parameters are named after
-    parameters of the decorated function, it receives just those arguments, which may include ``self``. Otherwise it
-    receives all arguments by position. In both cases, default values are filled in.
+    - ``accessor`` is the name of the cluster method, such as ``lock``, for error messages.
+    - ``compute`` is the user's function, the lambda in the example. It returns a name, or a list of names if
+      ``several`` is set. It runs before the lock is acquired, and must be synchronous.
+    - ``make(name)`` returns the lock's handle. The constructor calls it once with a placeholder name, so that invalid
+      options are reported early.
+
+    If every parameter of ``compute`` has the name of a parameter of the decorated function, ``compute`` receives just
+    those arguments, which may include ``self``. Otherwise it receives all arguments by position. In both cases, default
+    values are filled in.
     """
 
     def __init__(

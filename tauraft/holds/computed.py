@@ -45,9 +45,9 @@ class NameFunction:
                 wanted.bind(*example.args, **example.kwargs)
             except TypeError:
                 raise TypeError(
-                    f"the name function takes ({', '.join(wanted.parameters)}), which does not match "
-                    f"{self.called}({', '.join(given.parameters)}); it must take either all of those parameters, or a "
-                    "subset with the same names"
+                    f"the function that computes the name takes ({', '.join(wanted.parameters)}), which does not "
+                    f"match {self.called}({', '.join(given.parameters)}); use only parameter names of {self.called}, "
+                    "or accept all of its arguments by position"
                 ) from None
 
     def __call__(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> object:

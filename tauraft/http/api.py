@@ -39,9 +39,9 @@ from tauraft.keys import Rank
 _log: Final = logging.getLogger(__name__)  # noqa: TID251 - never used on the engine's thread
 ROOT: Final = "/v1"
 BODY_TIMEOUT_S: Final = 10.0
-HEARTBEAT_S: Final = 15.0  # proxies close a stream that is silent for a minute
-# A waiting command counts against ``MAX_UNANSWERED_BYTES`` of this process's session. If waits used all of that, no
-# other command of this process would be sent until one of them ended, not even a keepalive or a release.
+HEARTBEAT_S: Final = 15.0  # how often a stream sends a heartbeat; proxies close one that is silent for a minute
+# The limit on the total size of waiting requests. A process stops sending commands once its unanswered commands reach
+# ``MAX_UNANSWERED_BYTES``. Waiting requests must stay below that, or they would block even keepalives and releases.
 MAX_WAITING_BYTES: Final = 3 << 20
 SMALL_BODY_BYTES: Final = 512
 _HEADERS: Final = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")]
@@ -66,10 +66,11 @@ class Api:
         self._requests = _Limit(max_connections * 7 // 8, "requests in progress")
         self._waits = _Limit(max_connections * 3 // 4, "waits and watches")
         self._waiting_bytes = 0
-        # Plugins are loaded now, as the node does, because other packages may be installed while this process runs.
+        # Load the plugins' routes at startup, when the node loads its plugins too. If a package were installed in the
+        # meantime, loading them later could find routes that do not match the node's plugins.
         plugins = [plugin for one in clusters for plugin in getattr(getattr(one, "options", None), "plugins", ())]
         self.endpoints = [] if why_off else endpoints_of(plugins, self._log_plugin_error)
-        self._paths: dict[str, list[tuple[re.Pattern[str], Endpoint]]] = {}  # by their first segment
+        self._paths: dict[str, list[tuple[re.Pattern[str], Endpoint]]] = {}  # keyed by the segment after /v1/
         for endpoint in self.endpoints:
             path = ROOT + endpoint.route.path
             self._paths.setdefault(path.split("/")[2], []).append((compile_path(path)[0], endpoint))
@@ -99,7 +100,7 @@ class Api:
         """Return the response, or None if it was streamed or the client is gone."""
         if self._why_off:
             raise Refused("api-off", self._why_off)
-        # Routes are matched before the path is unquoted, so that a name may contain %2F.
+        # Match routes against the percent-encoded path, so that a name may contain a slash, written as %2F.
         path, method, query = scope["raw_path"].decode(), scope["method"], scope["query_string"]
         if path == f"{ROOT}/openapi.json" and method == "GET":
             self._description = self._description or encode(describe(self.endpoints))
@@ -107,7 +108,8 @@ class Api:
         endpoint, in_path = self._match(method, path)
         route, headers = endpoint.route, dict(scope["headers"])
 
-        # The token is checked first, so that a stranger learns nothing, and makes the server read and parse nothing.
+        # Check the token before the rest of the request. An unauthenticated caller then learns nothing about the
+        # cluster, and cannot make the server read or parse a body.
         namespace = self._default
         if query and len(self._served) > 1:
             namespace = dict(parse_qsl(query.decode("latin-1"))).get("namespace", namespace)
@@ -145,12 +147,17 @@ class Api:
 
     @contextmanager
     def _waiting_with(self, size: int) -> Iterator[None]:
-        """Count a waiting request's body, or raise ``Overloaded``. Small bodies are limited by their number alone."""
+        """Count a request's body towards ``MAX_WAITING_BYTES`` while the request waits, for a lock for example.
+
+        Raise ``Overloaded`` if the body does not fit. Bodies of up to ``SMALL_BODY_BYTES`` are not counted, because the
+        limit on the number of waiting requests already bounds their total size.
+        """
         size = size if size > SMALL_BODY_BYTES else 0
         if self._waiting_bytes + size > MAX_WAITING_BYTES:
             raise Overloaded(
-                f"the bodies of the requests that wait at this server may have {MAX_WAITING_BYTES >> 20} MiB in all; "
-                "nothing was sent. Use another member, or send a smaller value",
+                "this server cannot accept another waiting request, because the bodies of all waiting requests "
+                f"would exceed {MAX_WAITING_BYTES >> 20} MiB; nothing was sent. Use another member, or send a smaller "
+                "value",
                 retry_after=1.0,
             )
         self._waiting_bytes += size
@@ -194,7 +201,7 @@ class Api:
         async def write_heartbeats() -> None:
             while True:
                 await anyio.sleep(HEARTBEAT_S)
-                await keyring.verify(call.token)  # a stream must not outlive its token
+                await keyring.verify(call.token)  # end the stream if its token has expired or was revoked
                 await write(":\n\n")
 
         async with aclosing(events):
@@ -210,7 +217,7 @@ class Api:
                     tasks.cancel_scope.cancel()
             except ExceptionGroup as group:
                 error = self._reported(group.exceptions[0], scope)
-                if isinstance(error, NoLeader):  # its own text is for a Python watch, which can continue
+                if isinstance(error, NoLeader):  # the original message is written for Python callers
                     error = NoLeader(
                         "this member is cut off from the cluster, so the stream has ended; resume it at another member, "
                         "with the header Last-Event-ID"

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 
-@dataclass(slots=True, repr=False)  # the token and the session are secrets
+@dataclass(slots=True, repr=False)  # no repr, because the token and the session are secrets
 class HttpCall:
     """Implements the ``Call`` interface that a route uses to reach the cluster. ``Call`` documents the methods."""
 
@@ -38,7 +38,7 @@ class HttpCall:
     def number(self) -> int:
         if self.request_id is None:
             return randbits(62)
-        # It must not depend on the token, because the caller may have another one by the time of a retry.
+        # The number must not depend on the token, because the caller may retry with a new token.
         scoped_id = f"{self.session or self.caller} {self.request_id}"
         return int.from_bytes(blake2b(scoped_id.encode(), digest_size=8).digest()) >> 2
 

@@ -16,7 +16,7 @@ from tauraft.http.json_forms import Form, Json, Member, form_of, invalid, object
 from tauraft.http.routes import Route
 from tauraft.limits import MAX_DEPTH
 
-MAX_BODY_BYTES: Final = 2 << 20  # a value of 1 MiB in base64, with room for the other fields
+MAX_BODY_BYTES: Final = 2 << 20  # enough for a 1 MiB value in base64, plus the other fields
 MAX_WAIT_S: Final = 300.0
 MAX_QUERY_FIELDS: Final = 32
 REQUEST_ID: Final = re.compile(r"[!-~]{1,100}")
@@ -43,9 +43,9 @@ class Endpoint:
         self._required = [one.name for one in (*self.in_query, *self.options) if one.is_required]
 
     def parse_url(self, path: Mapping[str, str], query: bytes) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the route's arguments, and the options that the server reads itself.
+        """Parse a URL into two dicts: the route's arguments, and the server's own options, such as ``wait``.
 
-        Both inputs are still percent-encoded.
+        Pass the path parameters as ``path`` and the query string as ``query``, both still percent-encoded.
         """
         try:
             texts = {name: unquote(text, errors="strict") for name, text in path.items()}
@@ -81,7 +81,7 @@ class Endpoint:
         if request_id is not None and not REQUEST_ID.fullmatch(request_id):
             raise invalid("Idempotency-Key", "must be 1 to 100 ASCII characters without spaces, such as a UUID")
         if self.route.method == "GET":
-            request_id = None  # a read must be fresh, even if it is implemented with a command
+            request_id = None  # a GET must never get a stored answer, even if its route submits a command
         if event_id and not EVENT_ID.fullmatch(event_id):
             raise invalid("Last-Event-ID", "must be the id of an event")
         return {"session": session, "request_id": request_id, "last_event_id": int(event_id) if event_id else None}

@@ -7,7 +7,7 @@ from typing import Any, Final
 from tauraft import errors
 from tauraft.http.json_forms import write_untyped
 
-# 409 also stands for a wait that timed out, because many clients and proxies repeat a request after a 408.
+# A wait that times out gets 409 and not 408, because many clients and proxies automatically retry after a 408.
 STATUSES: Final = {
     400: "The request is not valid.",
     401: "The token is missing, wrong or expired.",

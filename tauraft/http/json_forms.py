@@ -11,7 +11,8 @@
 | Decimal, UUID                | a string                                                                            |
 | enum, ``Literal``            | the value                                                                           |
 | mapping                      | an object, or pairs of key and value if the keys are not strings                    |
-| union, other than X or None  | ``{"type": name, "value": ...}``                                                    |
+| ``Optional[X]``              | the same as X, or null                                                              |
+| any other union              | ``{"type": name, "value": ...}``                                                    |
 
 Reading is strict: an unknown field is refused, because a misspelled condition must not become an unconditional write.
 """
@@ -40,7 +41,7 @@ Json: TypeAlias = Any
 Int32: TypeAlias = Annotated[int, "int32"]  # the type of a field that is small enough to be a JSON number
 
 _DIGITS: Final = re.compile(r"-?[0-9]{1,20}")
-_SAFE: Final = (1 << 53) - 1  # the largest integer that JavaScript holds exactly
+_SAFE: Final = (1 << 53) - 1  # the largest integer that JavaScript represents exactly
 _NOT_FINITE: Final = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 
 
@@ -87,7 +88,7 @@ def is_int32(hint: Any) -> bool:
 
 def members_of(record: schemas.Record) -> list[Member]:
     hints: dict[str, Any] = {}
-    with suppress(NameError):  # an annotation that is not a field may name a type that only type checkers import
+    with suppress(NameError):  # an annotation may name a type that is imported only under TYPE_CHECKING
         hints = get_type_hints(record.cls, include_extras=True)
     return [Member(one.name, one.schema, not one.has_default, is_int32(hints.get(one.name))) for one in record.fields]
 
@@ -193,7 +194,10 @@ def object_form(members: Sequence[Member]) -> Form:
 
 
 def _read_bytes_field(member: Member, found: dict[str, Json], prefix: str) -> dict[str, bytes | None]:
-    """Read ``x`` or ``x_base64``. Both are accepted if they agree, so that a response can be sent back as it is."""
+    """Read a bytes field from a JSON object. A field named ``value`` may arrive as ``value`` or ``value_base64``.
+
+    The object may have both keys if they hold the same bytes, so that a response can be sent back as it is.
+    """
     name, where = member.name, prefix + member.name
     text, encoded = found.get(name), found.get(f"{name}_base64")
     data = None if text is None else _read_str(text, where).encode()
@@ -244,7 +248,8 @@ def _optional(form: Form) -> Form:
 def _union(schema: schemas.Union) -> Form:
     """Return the JSON form of a union, which names the chosen type explicitly.
 
-    The JSON value alone would be ambiguous, because an int and a str are both written as strings.
+    The JSON value alone would be ambiguous. This API writes integers as decimal strings, so in an ``int | str``,
+    ``"5"`` could be either type.
     """
     names = [getattr(getattr(part, "cls", None), "__name__", None) or type(part).__name__ for part in schema.parts]
     names = [name if names.count(name) == 1 else f"{name}{place}" for place, name in enumerate(names, 1)]

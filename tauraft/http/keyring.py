@@ -30,7 +30,11 @@ class Keyring:
         self._polling: asyncio.Task[None] | None = None
 
     async def verify(self, token: str) -> Bearer:
-        """Return the token's bearer. Raises ``Refused``, or ``Unavailable`` while no keys are known."""
+        """Check an API token, and return the name, rank and expiry time that it contains.
+
+        Raise ``Refused`` if the token is malformed, wrongly signed or expired. Raise ``Unavailable`` if this server has
+        no keys to check it with yet.
+        """
         if self._verifier is None:
             self._polling = self._polling or asyncio.create_task(self._poll())
             await self._has_polled.wait()

@@ -99,7 +99,7 @@ def _operation(endpoint: Endpoint, schemas: dict[str, Any]) -> dict[str, Any]:
 
 def _parameter(member: Member, place: str) -> dict[str, Any]:
     schema = member.form.written
-    schema = schema["anyOf"][0] if "anyOf" in schema else schema  # a URL has no null; the parameter is left out
+    schema = schema["anyOf"][0] if "anyOf" in schema else schema  # drop null, which a URL cannot express
     if member.name == "wait" and place == "query":
         schema = schema | {"minimum": 0, "maximum": MAX_WAIT_S}
     return {"name": member.name, "in": place, "required": member.is_required or place == "path", "schema": schema}
@@ -113,7 +113,7 @@ def _named(schema: Any, schemas: dict[str, Any]) -> Any:
         return schema
     schema = {key: _named(value, schemas) for key, value in schema.items()}
     title = schema.get("title")
-    if not isinstance(title, str):  # it is a dict if ``schema`` lists fields, one of which is named "title"
+    if not isinstance(title, str):  # no title, or ``schema`` is a dict of fields with one named "title"
         return schema
     name = base = title if title.isascii() else "Object"
     number = 1

@@ -58,7 +58,7 @@ class Call(AsyncSubmitter, Protocol):
 
     @property
     def who(self) -> Owner:
-        """The caller, as others see it when it holds or waits for something."""
+        """An ``Owner`` with the caller's name. Put it in a command, so that others can see who holds a lock."""
 
     @property
     def number(self) -> int:
@@ -73,7 +73,11 @@ class Call(AsyncSubmitter, Protocol):
         """The id of the last event that the caller received before it reconnected, if any."""
 
     async def wait_for(self, command: Command[R]) -> R:
-        """Submit a command that may wait. It is withdrawn when ``wait`` has passed, which raises ``WaitTimeout``."""
+        """Submit a command that may block, such as acquiring a lock, and return its answer.
+
+        The timeout is the number of seconds in the request's ``?wait=`` parameter. After that time, the command is
+        withdrawn and ``WaitTimeout`` is raised.
+        """
 
     def watch_changes(
         self,
@@ -84,9 +88,11 @@ class Call(AsyncSubmitter, Protocol):
         high: K | None = None,
         since_revision: int | None = None,
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
-        """Watch ``table`` as ``watch`` does, but report a gap with a ``State`` that has no rows.
+        """Watch ``table`` like ``watch``, but never load all the watched rows.
 
-        Use this for a range that may be large. With ``watch``, each gap copies all its rows into the server's memory.
+        A watch can fall so far behind that the changes it missed are no longer available. ``watch`` then yields a
+        ``State`` with all watched rows, which it copies into the server's memory. This method yields a ``State``
+        without rows instead, so use it for a range that may be large.
         """
 
 
@@ -247,7 +253,7 @@ def _message_route(kind: type[Message[Any]]) -> Route:
         message = construct("", kind, **fields)
         return await (call.wait_for(message) if is_command else call.query(message))
 
-    # Without a docstring, ``dataclass`` uses the signature, which says nothing that the schema does not.
+    # For a class without a docstring, ``dataclass`` sets ``__doc__`` to the signature, which is no useful description.
     described = inspect.cleandoc(kind.__doc__ or "")
     made = Route(
         "POST",

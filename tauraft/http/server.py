@@ -44,7 +44,8 @@ if TYPE_CHECKING:
 Source: TypeAlias = "Cluster | AsyncCluster | Client | AsyncClient"
 _log: Final = logging.getLogger(__name__)
 CLOSE_TIMEOUT_S: Final = 1
-IDLE_TIMEOUT_S: Final = 75  # longer than clients and proxies keep an idle connection, so that they close it first
+# This is longer than the usual idle timeout of clients and proxies, so that the server is not the first to close.
+IDLE_TIMEOUT_S: Final = 75
 LEAST_CONNECTIONS: Final = 16
 THREADS: Final = 4
 THREAD_NAME: Final = "tauraft-http"
@@ -84,7 +85,8 @@ class Server:
         api = Api(clusters, time.time, most, "" if is_protected else _API_OFF)
         numbers = Numbers()
         self._console = Console(cluster, numbers, time.time)
-        # Earlier releases of `tauraft console` know only plain addresses, and skip one with a scheme as unreachable.
+        # Announce a scheme only for HTTPS. Older versions of `tauraft console` understand only host:port, and treat a
+        # URL as unreachable.
         announced = self.address if tls is None else self.url
         config = uvicorn.Config(
             _with_api(api, _application(cluster, announced, self._console, numbers)),
@@ -159,7 +161,7 @@ def _tls_context(
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
-        context.load_cert_chain(cert_file, key_file, password="")  # without a password, OpenSSL would prompt for one
+        context.load_cert_chain(cert_file, key_file, password="")  # the empty password keeps OpenSSL from prompting
     except OSError as error:
         raise InvalidOption(
             f"expected a certificate in {cert_file} and its unencrypted key in {key_file or cert_file}, both in PEM "
@@ -258,7 +260,7 @@ async def _accompany(ask: Reach, address: str, numbers: Numbers) -> None:
             if session not in (0, known):
                 try:
                     await ask("submit", Serve(ask.cluster.whoami().host or "localhost", address))
-                except Refused as refused:  # a client key does not permit this
+                except Refused as refused:  # a process with only a client key may not register its address
                     _log.info(
                         "%s: `tauraft console` will not find the address %s, because registering it was refused: %s",
                         ask.cluster.namespace,
@@ -267,7 +269,7 @@ async def _accompany(ask: Reach, address: str, numbers: Numbers) -> None:
                     )
                 known = session
         except TauraftError as error:
-            # The node is starting, has no leader, or runs an older release that has no consoles.
+            # The node is starting, has no leader, or runs an older tauraft version without the web console.
             _log.debug(
                 "%s: could not sample metrics or register the console address; retrying within %g s: %s",
                 ask.cluster.namespace,

@@ -10,8 +10,9 @@ from tauraft.facade.delegate import SessionGrant
 from tauraft.http.calls import HttpCall
 from tauraft.http.routes import route
 
-# A shorter request id is probably a counter, which other programs with the same token use too. All but one of them
-# would be refused, whereas a retry that opens a second session does no harm: the first holds nothing, and expires.
+# When a session is opened, a request id with fewer characters than this is ignored. Such an id is probably a counter,
+# so two programs with the same token could send the same id, and one of them would be refused. Ignoring the id does no
+# harm: a retry opens a second session, and the first session holds nothing and expires.
 MIN_RANDOM_ID: Final = 20
 
 

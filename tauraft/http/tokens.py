@@ -17,7 +17,7 @@ from typing import Final
 from tauraft.errors import Refused
 from tauraft.keys import Key, Rank, hkdf
 
-RANKS: Final = (Rank.CLIENT, Rank.OPERATOR)  # HTTP offers nothing that needs the rank of a member
+RANKS: Final = (Rank.CLIENT, Rank.OPERATOR)  # no HTTP route needs a member's privileges
 NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 NEVER: Final = 0
 CACHED_TOKENS: Final = 256
@@ -43,17 +43,23 @@ def make_token(key: Key, bearer: Bearer) -> str:
 
 
 class Verifier:
-    """Verifies the tokens that were made from ``keys``, up to the rank of those keys."""
+    """Verifies API tokens against the cluster keys in ``keys``.
+
+    A key can verify only tokens with the same or fewer privileges. A client key cannot verify an operator token.
+    """
 
     def __init__(self, keys: Iterable[Key]) -> None:
         self._secrets: dict[str, list[bytes]] = {rank.word: [] for rank in RANKS}
         for key in keys:
             for rank in filter(key.rank.includes, RANKS):
                 self._secrets[rank.word].append(_secret(key, rank))
-        self._bearer_of = lru_cache(CACHED_TOKENS)(self._check_signature)  # it remembers only valid tokens
+        self._bearer_of = lru_cache(CACHED_TOKENS)(self._check_signature)  # invalid tokens raise, so are never cached
 
     def verify(self, token: str, now_s: float) -> Bearer:
-        """Return the token's bearer, or raise ``Refused``. No error quotes the token."""
+        """Return the name, rank and expiry time in ``token``, or raise ``Refused`` if it is invalid or expired.
+
+        The error never quotes the token, which is a secret.
+        """
         bearer = self._bearer_of(token)
         if NEVER != bearer.expires_s <= now_s:
             raise unauthenticated("the token has expired")
@@ -63,7 +69,11 @@ class Verifier:
         match = _TOKEN.fullmatch(token)
         if match is None:
             if token.startswith(f"{Rank.GUEST.word}:"):
-                raise Refused("not-authorized", f"a join token has the rank guest, which is too low; {_REMEDY}")
+                raise Refused(
+                    "not-authorized",
+                    "expected an API token, got a join token, which only lets a node join the cluster; "
+                    "`tauraft key token` prints an API token",
+                )
             raise unauthenticated(
                 "expected `Authorization: Bearer TOKEN` with a token from `tauraft key token`, not a key"
             )

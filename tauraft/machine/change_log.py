@@ -1,13 +1,17 @@
 """Keeps the most recent row changes in memory, to serve watches and reads at recent revisions.
 
-A *frame* (``RevisionChanges``) holds the changes of one executed command. A whole transaction, or the end of a session,
-is also one frame. The change log keeps the newest frames, up to a total of ``max_bytes``, and ignores changes to system
-tables. ``base`` is the revision of the newest dropped frame. Reading from an earlier revision raises ``Compacted``.
+A *frame* (``RevisionChanges``) holds the rows that one command, one transaction or the end of one session has changed.
+Changes to system tables are ignored.
 
-The change log is filled as entries are applied, so after a process restart it holds only the changes since the
-snapshot. When a snapshot is installed, ``restart`` empties the change log, because the old frames no longer lead to the
-current state. When a plugin is upgraded, its older rows no longer fit its tables, so only that plugin's past becomes
-unreadable (``base_of``).
+The change log drops its oldest frames when their total size exceeds ``max_bytes``. ``base`` is the revision of the
+newest dropped frame. Reading from an earlier revision raises ``Compacted``.
+
+History is also lost in these cases:
+
+- The process starts again. The change log is not stored, so it holds only the changes applied since the last snapshot.
+- A snapshot is installed. The old frames no longer lead to the current state, so all of them are dropped.
+- A plugin is upgraded. Its older rows no longer fit its tables, so that plugin's history becomes unreadable.
+  ``base_of`` returns the revision from which a plugin can still be read.
 
 The method ``at`` reads a past state. To find a key's row at revision r, it looks for the first change to that key after
 r, and takes the old row from that change. If the key has not changed since r, it takes the current row. The old rows

@@ -130,7 +130,11 @@ class SessionlessContext(CommandContext):
         super().__init__(machine)
 
     def replacing(self, usual: CommandContext) -> SessionlessContext:
-        """Prepare this context to replace the entry's ``usual`` context for one command, and return it."""
+        """Reset this context for the next command that has no session, and return it.
+
+        ``usual`` is the context in which ordinary commands run. The current log entry's index, timestamps and proposer
+        are copied from it.
+        """
         self.index, self.now_ns, self.wall_ns, self.proposer = usual.index, usual.now_ns, usual.wall_ns, usual.proposer
         self.readers.clear()
         return self

@@ -1,9 +1,14 @@
-"""Applies the commands that a gateway sends for its callers: detached sessions, request ids and shared waits.
+"""Applies the commands that a *gateway*, such as an HTTP server, sends on behalf of its callers.
 
-A *gateway* is a process, such as an HTTP server, that sends commands on behalf of callers. A caller may retry a command
-through any gateway, so one command may be sent several times. Each sending is an *attempt*, and is answered in the
-sending gateway's own session. The command itself runs without a session, or in the caller's *detached* session (a
-session that is not tied to a connection). docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
+Two sessions are involved. The gateway sends the command, and receives the answer, through its own session. Anything
+that the command acquires belongs to the caller's *detached* session, which is not tied to a connection. A caller that
+acquires nothing needs no session.
+
+A caller may retry a request through any gateway, so one command may arrive several times. Each arrival is an *attempt*.
+Attempts with the same request id run the command only once. If the command is still waiting, for a lock for example,
+the attempts wait together for its answer (``SharedWait``).
+
+docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
 """
 
 from __future__ import annotations
@@ -51,7 +56,7 @@ _Answer = tuple[AnswerKind, bytes]
 
 
 class DelegationRunner(SessionRunner):
-    """The base class of ``Machine`` that runs commands for the callers of gateways."""
+    """The part of ``Machine`` that runs commands which a gateway, such as an HTTP server, sends for its clients."""
 
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
@@ -59,7 +64,10 @@ class DelegationRunner(SessionRunner):
         self._sessionless = SessionlessContext(self)
 
     def _run_delegated(self, gateway: Session, sequence: int, hash_: bytes, command: DelegatedCommand) -> None:
-        """Run a gateway's command, and store its answer in the gateway's session unless it waits."""
+        """Run a gateway's command, and store the answer in the gateway's session.
+
+        If the command has to wait, for a lock for example, its answer is stored later.
+        """
         answer: _Answer | None
         try:
             if gateway.rank is not Rank.MEMBER:
@@ -100,8 +108,9 @@ class DelegationRunner(SessionRunner):
             opened = self.sessions.opened_by(nonce)
             if opened is None:
                 raise Overloaded(
-                    f"too many sessions: the cluster allows {MAX_SESSIONS}, and callers of this rank have used their "
-                    "share; no session was opened",
+                    f"too many sessions: the cluster allows {MAX_SESSIONS} in total, and callers with "
+                    f"{command.rank.word} tokens have used up their share; no session was opened. Close unused "
+                    "sessions, or try again later",
                     retry_after=1.0,
                 )
             opened.shared_waits = {}
@@ -109,7 +118,8 @@ class DelegationRunner(SessionRunner):
         if known.secret_hash != command.secret_hash:
             raise Refused(
                 "request-id-reused",
-                "this request id has already opened a session that is in use; give each request a random id",
+                "an earlier request with the same request id opened a session, which is now in use and cannot be "
+                "handed out again; to open a new session, send a new random request id",
             )
         if (known.ttl_ns, known.label) != (command.ttl_ns, command.label):
             raise _id_reused()
@@ -130,8 +140,8 @@ class DelegationRunner(SessionRunner):
         if not command.rank.includes(session.rank):
             raise Refused(
                 "not-authorized",
-                f"this session was opened with the rank {session.rank.word}, but the caller has the rank "
-                f"{command.rank.word}; nothing changed",
+                f"this session was opened with {session.rank.word} privileges, and using it needs at least the same, "
+                f"but the caller has only {command.rank.word} privileges; nothing changed",
             )
         session.secret_hash = secret_hash  # the first full secret that is used becomes the only valid one
         return session
@@ -169,8 +179,9 @@ class DelegationRunner(SessionRunner):
                 return None
             if not self.requests.has_capacity(request, self._quota_bytes):
                 raise Overloaded(
-                    f"too many request ids: with its quota, the cluster stores {most_ids(self._quota_bytes)} for "
-                    f"{REQUEST_ID_NS // SECOND_NS} s, and this session or rank has used its share; nothing changed",
+                    f"too many request ids were sent in the last {REQUEST_ID_NS // SECOND_NS} s, so nothing changed; "
+                    f"try again later. The cluster can remember {most_ids(self._quota_bytes)} ids, and each caller "
+                    "may use only a share of them",
                     retry_after=1.0,
                 )
         message = self._decode_part(payload)
@@ -180,8 +191,9 @@ class DelegationRunner(SessionRunner):
         is_full = len(session.tickets) >= MAX_DETACHED_WAITS or session.kept_bytes >= MAX_SESSION_BYTES
         if is_full and wait_ns != TRY_NS:
             raise errors.TooManyOutstanding(
-                f"this session has reached its limit of {MAX_DETACHED_WAITS} waiting commands or "
-                f"{MAX_SESSION_BYTES >> 20} MiB; nothing changed"
+                f"this session already has {MAX_DETACHED_WAITS} waiting commands, or its waiting commands and stored "
+                f"answers take up {MAX_SESSION_BYTES >> 20} MiB; nothing changed. Try again when some of its commands "
+                "have finished"
             )
         own_sequence = self.revision + 1  # a command that waits uses up this revision, so the number is unique
         session.shared_waits[own_sequence] = SharedWait(request, [])
@@ -205,14 +217,18 @@ class DelegationRunner(SessionRunner):
         if record.data is None:
             raise Refused(
                 "answer-not-kept",
-                "the request with this id has run, but there was no capacity to store its answer; it was not run again",
+                "this is a retry of a request that has already run, and the original answer was too large for the "
+                "cluster to keep; the request was not run again, so read the current state to see its effect",
                 outcome="unknown",
             )
         self.requests.make_final(record)
         return record.kind, record.data
 
     def _run_sessionless(self, message: Message[Any], request: Request | None) -> _Answer:
-        """Run the command of a caller that has no session. Its revision serves as a unique, one-off session id."""
+        """Run the command of a caller that has no session.
+
+        Handlers expect a session id, so the command's revision number is used as a temporary id.
+        """
         usual = self._context
         self._context = self._sessionless.replacing(usual)
         try:
@@ -276,10 +292,10 @@ class DelegationRunner(SessionRunner):
             self._reply(gateway, attempt[1], ticket.hash, answer, undo)
 
     def _reply(self, gateway: Session, sequence: int, hash_: bytes, answer: _Answer, undo: bytes | None = None) -> None:
-        """Store the answer to one attempt of a request in the gateway's session.
+        """Store ``answer`` in the gateway's session, from where it is sent to the gateway.
 
-        Unlike ``_store``, this does not add the answer to the checksums that replicas compare, because they already
-        include the original answer.
+        Unlike ``_store``, this does not update the checksums that replicas compare. A command's answer is added to them
+        once, when the command runs, however many retries receive a copy.
         """
         gateway.answer(sequence, StoredAnswer(*answer, hash_, self.revision, undo))
         self._outcomes.append(Outcome(gateway.id, sequence, *answer))
@@ -326,12 +342,20 @@ class DelegationRunner(SessionRunner):
 
 
 def _is_unclaimed(session: Session, secret: bytes) -> bool:
-    """Return whether the session was opened with only the prefix of ``secret``, and has not been used since."""
+    """Return whether the session still accepts any secret that begins with the same bytes as ``secret``.
+
+    If a request to open a session is retried, each attempt has a different secret, but the first
+    ``SECRET_PREFIX_BYTES`` bytes are the same. The session stores only the hash of those bytes, until a caller uses it
+    with a full secret.
+    """
     return compare_digest(session.secret_hash, sha256(secret[:SECRET_PREFIX_BYTES]).digest())
 
 
 def _waiting_as(session: Session, request: Request) -> int | None:
-    """Return the sequence number of ``request`` if it is waiting. Raises ``Refused`` for a reused id."""
+    """If ``request`` repeats a command that still waits in ``session``, return that command's sequence number.
+
+    Otherwise return None. Raise ``Refused`` if a waiting command has the same request id but different content.
+    """
     assert session.shared_waits is not None
     for sequence, wait in session.shared_waits.items():
         if wait.request is not None and wait.request.key == request.key:

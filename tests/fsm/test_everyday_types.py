@@ -217,7 +217,7 @@ def test_a_registered_type_whose_conversion_loses_something_is_refused():
 
     register_type(Lossy, name="acme.Lossy", stored_as=int, encode=lambda one: one.kept, decode=lambda n: Lossy(kept=n))
     assert compile_codec(Lossy).pack(Lossy(kept=1)) == 1
-    with pytest.raises(TypeError, match="would change when it is read"):
+    with pytest.raises(TypeError, match="encoding and then decoding it gives a different value"):
         compile_codec(Lossy).pack(Lossy(kept=1, lost=2))
 
 
@@ -265,7 +265,7 @@ class Swapped:
 @pytest.mark.parametrize("value", [Cents(5), Swapped(low=1, high=9)])
 def test_a_message_that_would_arrive_with_other_values_is_not_sent(value):
     pay = message("Pay", Command[None], ("values", tuple[type(value), ...]))
-    with pytest.raises(TypeError, match=r"Pay\.values.* would change"):
+    with pytest.raises(TypeError, match=r"would change Pay\.values|Pay\.values: cannot store this Swapped"):
         encode_message(pay((value,)))
 
 

@@ -111,7 +111,7 @@ def test_another_handler_for_the_same_command_takes_its_place() -> None:
 
 
 def test_what_cannot_be_inherited_is_refused_with_the_reason() -> None:
-    with pytest.raises(TypeError, match=r"inherit upgrade\(\) from Tally2, which migrates rows to version 2"):
+    with pytest.raises(TypeError, match=r"own upgrade\(\), because the inherited Tally2.* migrates rows to version 2"):
 
         class Tally3(Tally2, version=3):
             pass
