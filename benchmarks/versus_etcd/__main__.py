@@ -33,7 +33,7 @@ def main() -> None:
     )
     parser.add_argument("state", choices=["small", "large", "http"], help="which table to measure")
     parser.add_argument("--only", choices=["tauraft", "etcd"], help="measure only this system")
-    parser.add_argument("--runs", type=int, help="runs per system; 1 for large and otherwise 3 by default")
+    parser.add_argument("--runs", type=int, help="runs per system; by default 3 for small, 1 for large and 9 for http")
     parser.add_argument("--seconds", type=float, default=3.0, help="small, http: the duration of each workload")
     parser.add_argument("--puts", type=int, default=100_000, help="small: the number of puts before the restart")
     parser.add_argument("--keys", type=int, default=1_000_000, help="large: the number of keys")
@@ -46,7 +46,7 @@ def main() -> None:
     systems: list[type[Servers]] = [] if chosen.only == "etcd" else [TauraftServers]
     if chosen.only != "tauraft":
         systems += _etcd(chosen.state)
-    runs = chosen.runs or (1 if chosen.state == "large" else 3)
+    runs = chosen.runs or {"small": 3, "large": 1, "http": 9}[chosen.state]
     print(_table(asyncio.run(_measure(systems, workloads, runs))))
 
 

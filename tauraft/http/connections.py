@@ -1,8 +1,8 @@
 """Limits the number of HTTP connections, because anyone may open one and each uses a file descriptor of the node.
 
-A new connection is always accepted and another one is evicted, so that a supervisor's `/livez` request is always
-answered. The oldest connection without a valid token goes first, so strangers cannot interrupt the JSON API's callers.
-Browsers reconnect automatically.
+At the limit, a new connection is still accepted and an older one is closed, so that a supervisor's `/livez` request is
+always answered. The oldest connection without a valid token is closed first, so strangers cannot interrupt the JSON
+API's callers. If that connection belongs to the web console, the browser reconnects automatically.
 """
 
 from __future__ import annotations
