@@ -249,8 +249,8 @@ def _check_mesh(options: ClusterOptions | NodeOptions) -> None:
         )
     if any(way.startswith("rendezvous:") for way in options.discovery):
         raise InvalidOption(
-            f"discovery by rendezvous does not work with {chosen[0]}=; use peers=, another discovery method, or "
-            "libp2p's own rendezvous through host= and host_discovery=",
+            f"a 'rendezvous:' entry in discovery= cannot be used with {chosen[0]}=; use peers= or another discovery "
+            "method. With host=, you can also pass a py-libp2p discovery service as host_discovery=",
             option="discovery",
         )
 

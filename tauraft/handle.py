@@ -668,7 +668,9 @@ class _Watch(Generic[R]):
                 arrived = subscription.feed.take()
             if arrived is None:
                 if self._request.requires_leader and subscription.is_cut_off:
-                    raise errors.NoLeader(f"{_CUT_OFF}; it continues without a gap when a leader can be reached")
+                    raise errors.NoLeader(
+                        f"{_CUT_OFF}. Once a leader can be reached, the watch delivers the changes that it missed"
+                    )
                 return _NOTHING
             events.extend(self._translate(decode_arrived(self._request.table, arrived)))
 

@@ -205,7 +205,9 @@ def _parse_text(text: str) -> Key:
     rank, data = _RANKS.get(word.lower()), bytes.fromhex(digits)
     invitation = data[2 * KEY_BYTES :]
     if rank is None or len(data) - len(invitation) != (KEY_BYTES if rank is Rank.MEMBER else 2 * KEY_BYTES):
-        raise ValueError("the key has an unknown rank or the wrong length")
+        raise ValueError(
+            "the key has the wrong length, or an unknown prefix before its colon; check that it was copied completely"
+        )
     if (rank is Rank.GUEST) != bool(invitation) or len(invitation) > MAX_INVITATION_BYTES:
         raise ValueError(
             f"the key has the wrong length: a join token must end with 1 to {MAX_INVITATION_BYTES} bytes that encode "

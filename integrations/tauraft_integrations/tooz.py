@@ -96,7 +96,7 @@ class TauraftLock(locking.Lock):
         blocking, timeout = utils.convert_blocking(as_seconds(blocking), as_seconds(timeout))
         lock = self._shared if shared else self._exclusive
         if lock is None:
-            raise tooz.NotImplemented("shared locks are not available when the address has breakable=1")
+            raise tooz.NotImplemented("shared locks are not available, because the coordinator's URL has breakable=1")
         try:
             self._holds.append(lock.acquire(timeout if blocking else 0))
         except (tauraft.WaitTimeout, tauraft.UpgradeRefused):
@@ -115,7 +115,8 @@ class TauraftLock(locking.Lock):
     def break_(self) -> bool:
         if not isinstance(self._exclusive, tauraft.Lock):
             raise tooz.NotImplemented(
-                "this lock cannot be broken; add breakable=1 to the address, which disables shared locks"
+                "breaking a lock needs breakable=1 in the coordinator's URL. Note that this option disables shared "
+                "locks"
             )
         return self._exclusive.break_("by tooz")
 

@@ -230,7 +230,7 @@ class Administration:
                 )
                 columns = [column for column, _ in shape.columns]
                 return {"columns": columns, "chunks": chunks, "cursor": cursor, "revision": machine.revision}
-        raise Refused("no-such-table", f"there is no table {wanted!r:.200}; `tables` lists them")
+        raise Refused("no-such-table", f"there is no table {wanted!r:.200}; call cluster.tables() to list the tables")
 
     async def use_token(self, number: str, expires_s: int, peer_id: str, uses: int, may_vote: bool) -> bool:
         """Record that ``peer_id`` uses a join token. Return False if the token is used up or revoked.

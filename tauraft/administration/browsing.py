@@ -79,7 +79,7 @@ def browse(
             last = key
     except TypeError as error:
         raise InvalidArgument(
-            f"the keys of {table.name} have a different type than the values in `under` or `prefix`", option="under"
+            f"under= or prefix= has the wrong type for the keys of the table {table.name}", option="under"
         ) from error
     except CodecError as error:
         raise InvalidArgument(f"the cursor does not belong to {table.name}: {error}", option="cursor") from error

@@ -89,13 +89,15 @@ class Healing:
         cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
         if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:
             raise InvalidArgument(
-                "invalid request to keep this cluster after a split brain: `number` must be an int of at least 1, "
-                "`floor` must be an int of at least 0, and both must be below 2**62",
+                "another node sent a malformed heal request: expected ints with 1 <= number < 2**62 and 0 <= floor < "
+                f"2**62, got number={number!r:.50} and floor={floor!r:.50}",
                 option="number",
             )
         if cluster_id != self._replica.cluster_id.hex():
             raise Refused(
-                "another-cluster", f"this node is in cluster {self._replica.cluster_id.hex()}; nothing was done"
+                "another-cluster",
+                f"the request is for cluster {cluster_id!s:.64}, but this node is in cluster "
+                f"{self._replica.cluster_id.hex()}; nothing was done",
             )
         number = max(number, self._newest_number() + 1)
         raises_ids = self._replica.machine.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
@@ -178,8 +180,8 @@ class Healing:
         if newest() != wanted:
             raise Refused(
                 "overtaken",
-                "this `tauraft heal` stopped without discarding a cluster, because another one is in progress; "
-                "check the result with `tauraft status`",
+                "another `tauraft heal` is in progress, so this command stopped without discarding a cluster; check "
+                "the result with `tauraft status`",
             )
 
     async def _commit(self, command: Message[Any], is_done: Callable[[], bool]) -> None:

@@ -258,7 +258,8 @@ class MembershipChanges:
         ):
             return
         raise Unavailable(
-            "the member was removed, but a majority of the remaining voters has not confirmed that yet: leave it running until they do"
+            "keep the removed member running for now, because a majority of the remaining voters has not yet "
+            "confirmed the removal"
         )
 
     async def _step_down(self) -> LeaderInfo:
@@ -267,5 +268,8 @@ class MembershipChanges:
             return await transfer_leadership(self._replica, None, avoid=self._leaving)
         except Refused as refused:
             raise Refused(
-                "no-successor", f"this member is the leader, and was not removed: {refused}", retry_after=1.0
+                "no-successor",
+                "the member was not removed, because it is the leader and could not transfer leadership first: "
+                f"{refused}",
+                retry_after=1.0,
             ) from refused

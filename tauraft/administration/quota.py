@@ -107,5 +107,9 @@ def command_for(replica: Replica, size: object) -> SetQuota:
         raise InvalidCommand(f'a quota must be a number of bytes, "auto" or None, got {size!r:.50}; nothing was done')
     automatic_bytes = replica.quota_keeper.automatic_bytes()
     if not automatic_bytes:
-        raise Refused("memory-unknown", "no member knows how much memory it has; nothing was done: pass a size")
+        raise Refused(
+            "memory-unknown",
+            "cannot choose a quota automatically, because no member knows how much memory it has; nothing was done. "
+            "Pass the quota as a number of bytes",
+        )
     return SetQuota(automatic_bytes, True)

@@ -144,5 +144,5 @@ def _collect(tauraft_cli: Callable[..., Any]) -> dict[str, click.Command | LazyC
     commands: dict[str, click.Command | LazyCommand] = {**group.commands, **group.lazy_commands}
     for name in commands:
         if not isinstance(name, str) or len(name.removeprefix(f"{EXPLAIN} ").split(" ")) != 1:
-            raise ValueError(f"a command's name must be one word, or '{EXPLAIN}' and one word, got {name!r}")
+            raise ValueError(f"a command's name must be one word, or have the form '{EXPLAIN} WORD', got {name!r}")
     return commands

@@ -63,8 +63,8 @@ def _import_missing_keys(target: Target, kept: str) -> int:
     if path is None:
         raise Refused(
             "no-archive",
-            f"the other steps are complete, but no keys were imported, because {directory} has no archive of a "
-            "dissolved cluster. Run `tauraft heal --import-missing-keys` on a host of the dissolved cluster",
+            f"no keys were imported, because {directory} has no archive of a dissolved cluster. The rest of the heal "
+            "is complete. Run `tauraft heal --import-missing-keys` on a host of the dissolved cluster",
         )
     archive, imported, cursor = read_archive(path), 0, None
     with target.client() as client:
@@ -96,7 +96,8 @@ def _wait_until_joined(target: Target, kept: str) -> None:
                 return
         if time.monotonic() > give_up:
             raise Unavailable(
-                f"this node has not joined cluster {kept} yet, and no key was added: see `tauraft status`, and run this again",
+                f"cannot import the missing keys until this node has joined the kept cluster {kept}. Check "
+                "`tauraft status`, and run this command again",
                 outcome="not-applied",
             )
         time.sleep(LOOK_AGAIN_S)

@@ -114,8 +114,8 @@ def rotate(target: Target, file: str) -> None:
             f"{one.host or one.peer_id} accepts {' '.join(one.keys) or f'? ({one.problem})'}" for one in lacking
         )
         raise click.ClickException(
-            f"the old key is still needed, because some members have not loaded both keys in {file} ({who}); "
-            "nothing was changed. Copy the file to those members, and run this command again"
+            "the old key was not removed, because some members do not accept both the old and the new key yet "
+            f"({who}). Copy {file} to those members, and run this command again"
         )
     _replace(file, keys[1:])
     target.show(

@@ -327,7 +327,9 @@ def adopt(target: Target) -> None:
     with closing(DataDirectory.prepare(path, machine_id="")) as directory:  # "" skips the check of the machine id
         identity = directory.read_identity()
         if identity is None:
-            raise DataDirectoryError(f"{directory.path} has no node yet, and nothing was done", path=directory.path)
+            raise DataDirectoryError(
+                f"no node has stored its data in {directory.path}; nothing was done", path=directory.path
+            )
         if not directory.try_lock():
             raise DataDirectoryError(
                 f"another process is running the node in {directory.path}, and nothing was done: stop it first",

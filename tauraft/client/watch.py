@@ -109,9 +109,7 @@ def watch_request(
 ) -> WatchRequest:
     """Validate and encode the arguments of a watch. Raises ``TypeError`` or ``InvalidArgument``."""
     if key is not None and (low is not None or high is not None):
-        raise errors.InvalidArgument(
-            "pass either key or the range low and high, not both; nothing was sent", option="key"
-        )
+        raise errors.InvalidArgument("key= cannot be combined with low= or high=; nothing was sent", option="key")
     if since_revision is not None:
         if isinstance(since_revision, bool) or not isinstance(since_revision, int):
             raise TypeError(f"since_revision must be int, not {type(since_revision).__name__}")

@@ -390,8 +390,8 @@ def must_have_run(result: Any) -> Any:
         )
     if _is_lazy_context_manager(result):
         raise TypeError(
-            "the function returned a context manager, so its body has not run yet; to hold a lock in a "
-            "@contextmanager function, put a `with` block inside the function"
+            "the function returned a context manager instead of doing its work. To hold a lock in a @contextmanager "
+            "function, replace the lock decorator with a `with lock:` block inside the function"
         )
     return result
 

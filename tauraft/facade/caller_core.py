@@ -223,7 +223,9 @@ class CallerCore(OfThisProcess):
     def must_be_open(self) -> None:
         if self.phase == _CLOSED:
             if self.failure is not None:
-                raise errors.Shutdown(f"this object stopped: {self.failure}; nothing was sent") from self.failure
+                raise errors.Shutdown(
+                    f"this Cluster or Client has stopped: {self.failure}; nothing was sent"
+                ) from self.failure
             raise errors.AlreadyClosed(
                 "this object was closed, so nothing was sent; call start() again, or create a new object"
             )
@@ -502,7 +504,7 @@ class CallerCore(OfThisProcess):
         if error is None:
             self._session.stop()
         else:
-            self._session.stop(errors.Shutdown, f"this object stopped: {error}")
+            self._session.stop(errors.Shutdown, f"this Cluster or Client has stopped: {error}")
 
     async def _serve(self) -> None:
         assert self._engine is not None and self._closing is not None

@@ -74,7 +74,9 @@ def _composite(schema: Schema, freezes: bool, defaults: Sequence[Any], create: C
 
     def unpack(packed: Sequence[Any]) -> Sequence[Any]:
         if set(map(type, packed)) != {list} or not (lengths := set(map(len, packed))) <= omitted.keys():
-            raise CodecError("expected arrays of fields")
+            raise CodecError(
+                f"expected each stored tuple or dataclass to be an array of {min(omitted)} to {len(parts)} fields"
+            )
         longest = max(lengths)
         if len(lengths) > 1:
             packed, longest = [fields + omitted[len(fields)] for fields in packed], len(parts)

@@ -71,8 +71,13 @@ EARLIER: Final = {
     "a transition in the TZif data refers to a time type that does not exist": (
         "a transition is to a type that is not there"
     ),
-    "cannot be elected now, and this call does not wait: the election has a leader, or the last leader's min_tenure "
-    "has not passed": ("somebody leads, or the last term was too short; nobody stands"),
+    "this candidate cannot be elected without waiting, because the election already has a leader or the last "
+    "leader's min_tenure has not passed": ("somebody leads, or the last term was too short; nobody stands"),
+    "expected a stored {name} to be an array with one item for each field": "expected the fields of {name}",
+    "the encoded {name} has fields that the class in this process does not declare": "{name} has unknown fields",
+    "the state machine {reader} may not read {fsm}; add {fsm} to reads= in the class definition of {reader}": (
+        "{reader} reads {fsm} without naming it in reads="
+    ),
     "token {token} does not belong to the current leader of the election {name!r}; nothing changed": (
         "token {token} does not lead {name!r} (any more); nothing changed"
     ),

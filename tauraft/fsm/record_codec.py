@@ -33,6 +33,7 @@ from tauraft.fsm.schema import (
     Union,
 )
 from tauraft.fsm.value_codec import ValueCodec
+from tauraft.fsm.wording import worded
 
 REQUIRED: Final[Any] = object()  # stands in for the default of a field that is never omitted
 _UNCONVERTED: Final = (type(None), bool, int, float, str, bytes)
@@ -59,7 +60,7 @@ def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
         # Only types that are new in level 3 are refused. For older types, a default of the wrong type has always meant
         # that the field is required.
         if field.schema.traits & SINCE_LEVEL_3:
-            raise TypeError(f"the default of the field {field.name!r} does not have its type: {error}") from error
+            raise TypeError(f"the field {field.name!r} has a default of the wrong type: {error}") from error
         return REQUIRED
 
 
@@ -93,7 +94,7 @@ def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool)
 
     def unpack(packed: Any) -> Any:
         if type(packed) is not list or not least <= (length := len(packed)) <= count:
-            raise CodecError(f"expected the fields of {name}")
+            raise CodecError(worded("expected a stored {name} to be an array with one item for each field", name=name))
         values = packed + shared[length:]
         for place, unconverted, unpack_field in unpackers[:length]:
             item = packed[place]
@@ -180,7 +181,9 @@ def map_codec(schema: Record, codecs: Sequence[ValueCodec]) -> ValueCodec:
             elif make is not None:
                 values[place] = make()
         if unread:
-            raise CodecError(f"{name} has unknown fields")
+            raise CodecError(
+                worded("the encoded {name} has fields that the class in this process does not declare", name=name)
+            )
         return create(*values)
 
     return ValueCodec(schema, _verified(schema, pack, unpack, pack), _as_before_level_3(codecs, defaults, unpack), pack)

@@ -122,7 +122,7 @@ def _pack_date(value: Any) -> int:
 
 def _unpack_date(value: Any) -> date:
     if type(value) is not int or not 1 <= value <= date.max.toordinal():
-        raise CodecError("expected the ordinal of a date")
+        raise CodecError(f"expected a date encoded as an int by date.toordinal(), got {value!r:.50}")
     return date.fromordinal(value)
 
 

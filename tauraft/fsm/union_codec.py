@@ -125,7 +125,7 @@ def _unpacker_by_tag(schema: Union, members: Sequence[ValueCodec]) -> Function:
         if value is None and is_optional:
             return None
         if type(value) is not list or len(value) != 2 or type(value[0]) is not str:
-            raise CodecError(f"expected a tag and a value of a union, got {type(value).__name__}")
+            raise CodecError(f"expected a union encoded as the pair [type name, value], got {type(value).__name__}")
         if value[0] not in by_tag:
             raise CodecError(f"the union has no type named {value[0]!r:.100}")
         return by_tag[value[0]](value[1])

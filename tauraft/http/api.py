@@ -155,9 +155,9 @@ class Api:
         size = size if size > SMALL_BODY_BYTES else 0
         if self._waiting_bytes + size > MAX_WAITING_BYTES:
             raise Overloaded(
-                "this server cannot accept another waiting request, because the bodies of all waiting requests "
-                f"would exceed {MAX_WAITING_BYTES >> 20} MiB; nothing was sent. Use another member, or send a smaller "
-                "value",
+                "this server cannot accept another waiting request, because the bodies of all waiting requests would "
+                f"exceed {MAX_WAITING_BYTES >> 20} MiB; the request was not run. Use another member, or send a "
+                "smaller value",
                 retry_after=1.0,
             )
         self._waiting_bytes += size
@@ -235,8 +235,8 @@ class _Limit:
     def __enter__(self) -> None:
         if self._count >= self._most:
             raise Overloaded(
-                f"this server has {self._most} {self._what}, which is its limit; nothing was sent. Use another member, "
-                "or raise --http-connections",
+                f"this server has {self._most} {self._what}, which is its limit; the request was not run. Use another "
+                "member, or raise --http-connections",
                 retry_after=1.0,
             )
         self._count += 1
@@ -276,7 +276,7 @@ async def _read_body(headers: Mapping[bytes, bytes], receive: Receive) -> bytes:
         body += message["body"]
         if not message["more_body"] and len(body) <= MAX_BODY_BYTES:
             return body
-    raise TooLarge(f"the body must have at most {MAX_BODY_BYTES} bytes; nothing was sent")
+    raise TooLarge(f"the request body must have at most {MAX_BODY_BYTES} bytes; the request was not run")
 
 
 async def _read_body_in_time(headers: Mapping[bytes, bytes], receive: Receive) -> bytes:
@@ -285,7 +285,7 @@ async def _read_body_in_time(headers: Mapping[bytes, bytes], receive: Receive) -
             return await _read_body(headers, receive)
     except TimeoutError:
         raise Refused(
-            "body-timeout", f"the body did not arrive within {BODY_TIMEOUT_S:g} s; nothing was sent"
+            "body-timeout", f"the request body did not arrive within {BODY_TIMEOUT_S:g} s; the request was not run"
         ) from None
 
 

@@ -77,7 +77,11 @@ class Endpoint:
             for name in (b"tauraft-session", b"idempotency-key", b"last-event-id")
         )
         if session is None and self.route.needs_session:
-            raise invalid("Tauraft-Session", "is required: pass `session` from POST /v1/sessions in this header")
+            raise invalid(
+                "Tauraft-Session",
+                "is required: open a session with POST /v1/sessions, and copy the response's `session` field into "
+                "this header",
+            )
         if request_id is not None and not REQUEST_ID.fullmatch(request_id):
             raise invalid("Idempotency-Key", "must be 1 to 100 ASCII characters without spaces, such as a UUID")
         if self.route.method == "GET":

@@ -131,7 +131,9 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
 def _distinct(clusters: list[Source]) -> list[Source]:
     namespaces = [one.namespace for one in clusters]
     if len(set(namespaces)) < len(namespaces):
-        raise InvalidOption(f"each namespace can be served once, got {', '.join(namespaces)}", option="others")
+        raise InvalidOption(
+            f"the clusters to serve must have different namespaces, got {', '.join(namespaces)}", option="others"
+        )
     return clusters
 
 

@@ -378,9 +378,9 @@ class Machine(DelegationRunner):
                 return None
             if unknown.__cause__ is not None and not isinstance(unknown.__cause__, CodecError):
                 raise PluginMissing(
-                    f"this process cannot read a command in the log: {unknown}. The message class now rejects a "
-                    "command that it once accepted. Its validation must not depend on a clock or become stricter. "
-                    "Move that check to the handle or the handler, and start again"
+                    f"the command's class rejects a command that is already in the log: {unknown}. A check in a "
+                    "command class must not depend on a clock or become stricter. Move the check into the state "
+                    "machine's handler or the code that sends the command, and start again"
                 ) from unknown
             raise PluginMissing(
                 f"this process cannot read a command in the log: {unknown}. If other members run a newer version of "

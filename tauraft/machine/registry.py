@@ -187,7 +187,8 @@ class Registry:
         if self.has(name, version):
             raise PluginMissing(
                 f"this cluster runs {name} version {version}, but in this process that version's tables or commands "
-                f"were changed. Undo that edit, move it into a new version {version + 1}, and start again",
+                f"were changed. Make the change in a new version {version + 1} instead, restore version {version} as "
+                "it was, and start again",
                 package=package,
             )
         others = [str(brought) for fsm, brought, _ in self.supported() if fsm == name]
@@ -220,9 +221,9 @@ class Registry:
             merged(stored.schema, self._schema(name, stored.version))
         except Incompatible as difference:
             raise PluginMissing(
-                f"{name} version {stored.version} in this process would misread the cluster's data: {difference}. Restore "
-                f"the declaration and start again. To change a row, add a class with version={stored.version + 1} that "
-                "converts it in upgrade(); to change a command, add a new command",
+                f"a row or command class of {name} version {stored.version} was edited, so this process would misread "
+                f"the cluster's data: {difference}. Undo the edit and start again. To change a row, add a class with "
+                f"version={stored.version + 1} that converts it in upgrade(); to change a command, add a new command",
                 package=self.package_of(name, stored.version),
             ) from None
 

@@ -154,7 +154,14 @@ class Runner:
         if type(leaving) is fsm:
             return leaving
         if fsm not in type(self._fsms[reader]).reads:
-            raise TypeError(f"{reader} reads {fsm.__name__} without naming it in reads=")
+            raise TypeError(
+                worded(
+                    "the state machine {reader} may not read {fsm}; add {fsm} to reads= in the class definition of "
+                    "{reader}",
+                    reader=reader,
+                    fsm=fsm.__name__,
+                )
+            )
         found = self._fsms.get(fsm.fsm_name)
         if not isinstance(found, fsm):
             why = (

@@ -83,9 +83,8 @@ def member_identity(host: Any, directory: DataDirectory | None) -> bytes:
         raise DataDirectoryError(
             f"{directory.path} belongs to the peer {peer_id_of(stored)}, but the libp2p host is {host.get_id()}. "
             "Nothing was started or changed. Create the host with the same key pair at every start, or pass another "
-            "data_dir to join as a new member. If another process runs this directory's node, connect to it with "
-            "tauraft.Client(..., data_dir=...). If `tauraft restore` created the directory, it chose a new peer id; "
-            "restore into a directory that already has this host's peer id instead (see docs/libp2p.md)",
+            "data_dir to join as a new member. If you share the directory with another process or created it with "
+            "`tauraft restore`, see docs/libp2p.md",
             path=directory.path,
         )
     return identity

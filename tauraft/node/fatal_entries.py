@@ -180,7 +180,10 @@ class OfflineReplay:
         if (death.index, death.plugin) not in self._chosen:
             self._marker.acknowledge()
             text = death.describe("an earlier process died", *self._where)
-            raise Shutdown(f"{text}. Nothing was done. To try the entry once more, repeat this command.")
+            raise Shutdown(
+                f"{text}. Nothing was done. This warning appears only once: if you repeat this command, it runs that "
+                "handler again."
+            )
 
     def check_all_matched(self) -> None:
         """Raise ``InvalidOption`` if a ``--skip-entry`` option has matched no handler in the entries applied so far."""

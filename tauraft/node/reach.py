@@ -69,12 +69,13 @@ def refuse_to_hide(data_dir: str, options: NodeOptions) -> None:
     if now.listen or now.is_on_mesh or not (was_open or before.is_on_mesh or lost_its_key):
         return
     listen = f"listen=[{', '.join(repr(plain(address)) for address in before.listen)}]"
-    network = [listen] * was_open + ["host= or libp2p=, with which the node ran before"] * before.is_on_mesh
+    network = [listen] * was_open + ["host= or libp2p="] * before.is_on_mesh
     lacking = " and ".join(network + ["the node's encryption_key or key_file"] * lost_its_key)
     raise DataDirectoryError(
-        f"this program was not given {lacking}. If it ran the node of {data_dir}, other hosts could no longer connect "
-        "to that node. Nothing was started. Pass the missing options, or use tauraft.Client(..., data_dir=...), "
-        "which never runs a node. To restrict the node to this host on purpose, pass listen=['127.0.0.1:0']",
+        f"the node in {data_dir} last ran with network options that this program lacks: {lacking}. Nothing was "
+        "started, because other hosts could no longer connect to the node. Pass those options, or connect with "
+        "tauraft.Client(..., data_dir=...). To restrict the node to this host on purpose, pass "
+        "listen=['127.0.0.1:0']",
         path=data_dir,
     )
 

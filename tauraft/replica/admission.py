@@ -104,8 +104,9 @@ class Admission:
     def _check_level(self, message: Message[Any]) -> None:
         if self._machine.level < levels.DELEGATES and isinstance(message, delegation.MESSAGES):
             raise InvalidCommand(
-                f"commands for other callers need cluster level {levels.DELEGATES}, but this cluster is at level "
-                f"{self._machine.level}; nothing changed. Upgrade all members first"
+                "commands that a member runs on behalf of a caller, as the HTTP API does, need cluster level "
+                f"{levels.DELEGATES}, but this cluster is at level {self._machine.level}; nothing changed. Upgrade "
+                "all members first"
             )
 
     def _check_fields(self, payload: bytes) -> None:

@@ -105,8 +105,8 @@ def open_replica(
         raft = Raft(config, hard_state, snapshot.membership, log, parts.random, applied=snapshot.index)
     except HardStateLost as lost:
         raise DataDirectoryError(
-            f"{lost}: the record of this member's vote is lost, so it must not vote again; nothing was touched: move "
-            "the namespace's folder away, and start again to rejoin as a new member"
+            f"this member has lost the record of its vote, so it must not vote again ({lost}). Nothing was touched. "
+            "To rejoin as a new member, move the namespace's folder away and start again"
         ) from lost
     cluster_clock = ClusterClock(parts.clock, int(parts.timing.election_s * 1e9))
     cluster_clock.saw_in_log(machine.now_ns, machine.wall_ns)

@@ -510,7 +510,7 @@ class SimulatedClient:
         home = self._home
         assert home is not None
         if not home.is_up:
-            raise LinkFailed(f"{home.peer_id} does not serve yet")
+            raise LinkFailed(f"the node {home.peer_id} is not ready to accept clients yet")
         return home.service.connect_local(user, presence=home.presence)
 
     async def _open_stream(self, leader: LeaderIs | None) -> MessageStream:

@@ -94,8 +94,8 @@ def _member_from_plain(plain: Any) -> Member:
     peer_id, incarnation = plain
     if type(peer_id) is not str or type(incarnation) is not int:
         raise ValueError(
-            f"malformed member: expected a str peer id and an int incarnation, got {type(peer_id).__name__} and "
-            f"{type(incarnation).__name__}"
+            "malformed member in the stored Raft membership: expected a (str, int) pair, got "
+            f"({type(peer_id).__name__}, {type(incarnation).__name__})"
         )
     return Member(peer_id, incarnation)
 

@@ -109,8 +109,8 @@ class Referee:
                 if session is None or (answer is not None and answer.kind is AnswerKind.WITHDRAWN):
                     raise self._violation(
                         "undo",
-                        f"a row of {table.name} still holds the ticket of a wait that has ended; "
-                        "remove it in a @withdraws handler.",
+                        "a command has stopped waiting, but its Ticket from context.wait() is still in a row of "
+                        f"{table.name}; remove the Ticket in a @withdraws handler.",
                     )
 
 

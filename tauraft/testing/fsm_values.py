@@ -227,7 +227,10 @@ def _collect(make: Callable[[list[Any]], Any], parts: Sequence[Recipe]) -> Recip
 
 
 def _no_value(facts: Facts) -> Any:
-    raise ValueError("no value can be generated for one of the message's field types")
+    raise ValueError(
+        "cannot generate a test message, because one of its fields has no values to choose from, such as an enum "
+        "without members"
+    )
 
 
 def _key_of(schema: Schema) -> Any:

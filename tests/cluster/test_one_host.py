@@ -211,7 +211,7 @@ def test_a_program_without_the_address_of_tauraft_up_does_not_get_its_node(proce
     holder = processes.node(**given)
     for is_running in (True, False):
         late = processes.begin()
-        with pytest.raises(WorkerError, match=r"DataDirectoryError.*was not given listen=\['0.0.0.0:0'\] and"):
+        with pytest.raises(WorkerError, match=r"DataDirectoryError.*program lacks: listen=\['0.0.0.0:0'\] and"):
             late.answer()
         if is_running:
             assert holder.end() == 0

@@ -91,7 +91,7 @@ def test_a_key_is_changed_in_the_key_files_while_all_go_on(nodes: Nodes, tmp_pat
             lambda: new.name in members[0].member_keys()[0].keys + members[0].member_keys()[1].keys, "some accept it"
         )
         refused = rotate()
-        assert refused.exit_code == 1 and "the old key is still needed" in refused.stderr
+        assert refused.exit_code == 1 and "the old key was not removed" in refused.stderr
         files["c"].write_bytes(of_a.read_bytes())
         eventually(lambda: accept(members, OLD, new), "all accept the new key")
         assert left.counter("left").add() == 1

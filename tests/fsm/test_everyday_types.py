@@ -300,7 +300,7 @@ def test_a_frozen_model_with_a_list_in_it_cannot_be_stored():
 
 @pytest.mark.parametrize(("hint", "default"), [(Decimal, 0), (date, None)])
 def test_a_default_of_the_wrong_type_is_refused_when_the_plugin_is_defined(hint, default):
-    with pytest.raises(TypeError, match="default of the field 'due' does not have its type"):
+    with pytest.raises(TypeError, match="the field 'due' has a default of the wrong type"):
         plugin_of(record("Loan", ("due", hint, field(default=default))))
 
 

@@ -244,8 +244,8 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         runner = self.runners.get(session)
         if runner is None:
             raise InvalidCommand(
-                "cannot add cron jobs, because this session has not registered any yet; send Register with all of "
-                "the session's jobs first"
+                "a session must send the Register command before it can add more cron jobs; send Register with all "
+                "of this session's jobs"
             )
         new = tuple(job for job in jobs if not self._runs_job(runner, job))
         if not new:

@@ -85,8 +85,8 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
             raise WouldWait(
                 "would-wait",
                 worded(
-                    "cannot be elected now, and this call does not wait: the election has a leader, or the last "
-                    "leader's min_tenure has not passed"
+                    "this candidate cannot be elected without waiting, because the election already has a leader or "
+                    "the last leader's min_tenure has not passed"
                 ),
             )
         place = -command.priority, ticket.revision

@@ -446,7 +446,10 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def _look_up(self, key: Key, context: QueryContext) -> Peeked | None:
         # Below this level, the result would depend on the tauraft version of the member that answers.
         if context.level < ITEMS_BY_ID:
-            raise InvalidCommand(f"reading an item by its id needs cluster level {ITEMS_BY_ID}")
+            raise InvalidCommand(
+                "this cluster cannot read an item by its id yet; upgrade tauraft on all members, so that the cluster "
+                f"reaches level {ITEMS_BY_ID}"
+            )
         row = self.items.get(key)
         if row is None:
             return None

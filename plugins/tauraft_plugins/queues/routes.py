@@ -168,7 +168,12 @@ def _changed(swept: Swept, queue: str, id: str) -> ItemChanged:
     if swept.found is None:
         raise _unknown(queue, id)
     if not swept.count:
-        raise Refused("wrong-state", f"the item {id!r} is {swept.found}; nothing changed", state=swept.found)
+        raise Refused(
+            "wrong-state",
+            f"the item {id!r} is {swept.found}, but this request needs a ready, delayed or dead-lettered item; "
+            "nothing changed",
+            state=swept.found,
+        )
     return ItemChanged(swept.found)
 
 

@@ -100,7 +100,7 @@ class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
             check_name(name)
         if not self.names or len(set(self.names)) < len(self.names):
             raise InvalidArgument(
-                "names must have at least one name, and no duplicates; nothing was sent", option="names"
+                "pass at least one lock name, and do not repeat a name; nothing was sent", option="names"
             )
         if len(self.names) > MAX_NAMES:
             raise TooLarge(

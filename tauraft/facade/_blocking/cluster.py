@@ -156,8 +156,8 @@ class Administration(Primitives):
             except errors.InvalidCommand as error:
                 raise errors.Refused(
                     "older-members",
-                    "this node runs tauraft 0.3.0 or earlier, which does not support can-stop; ask an upgraded node, "
-                    "and name the member to stop",
+                    "this node runs tauraft 0.3.0 or earlier, which does not support can-stop; run `tauraft can-stop "
+                    "MEMBER` on a host that is already upgraded",
                 ) from error
             except errors.Unavailable:
                 if self._caller.now() >= until_s:
@@ -548,7 +548,11 @@ class Cluster(Administration):
         if not forward and not self.is_leader:
             leader = self.leader
             where = "no leader is known" if leader is None else f"{leader.peer_id} on {leader.host} leads"
-            raise errors.NotLeader(f"this process is not the leader: {where}; nothing was sent", leader=leader)
+            raise errors.NotLeader(
+                f"this process is not the leader of the Raft cluster ({where}); nothing was sent. Pass forward=True "
+                "to send the command to the leader",
+                leader=leader,
+            )
         return self._caller.submit(command, seconds)
 
 

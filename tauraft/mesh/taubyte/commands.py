@@ -104,8 +104,8 @@ class Commands:
             size_bytes += sum(len(key.encode()) for key in page.items)
             if len(keys) > MAX_LISTED_KEYS or size_bytes > MAX_LISTED_BYTES:
                 raise errors.TooLarge(
-                    f"one answer may list {MAX_LISTED_KEYS} keys with {MAX_LISTED_BYTES} bytes in total, but more "
-                    "match; use a longer prefix"
+                    f"too many keys match: an answer is limited to {MAX_LISTED_KEYS} keys and {MAX_LISTED_BYTES} "
+                    "bytes; use a longer prefix"
                 )
             if (cursor := page.cursor) is None:
                 return {"keys": keys}

@@ -113,7 +113,10 @@ def _check_structure(data: bytes) -> None:
             missing.pop()
         if not missing:
             if offset != len(data):
-                raise InvalidCommand(f"the CBOR item has {offset} bytes, but {len(data)} were sent")
+                raise InvalidCommand(
+                    f"the data must be exactly one CBOR item, but the item is {offset} bytes long and {len(data)} "
+                    "were sent"
+                )
             return
     raise InvalidCommand(f"the CBOR data has more than {MAX_ITEMS} items")
 

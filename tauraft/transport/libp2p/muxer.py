@@ -94,7 +94,8 @@ class Muxer:
             raise
         if self._ring is not None and agreed.key_name not in self._ring.names:
             raise PeerUnreachable(
-                f"the key that {peer_id} and this node had in common was removed during the handshake"
+                f"cannot connect to {peer_id}: the handshake used a cluster key that has just been removed from this "
+                "node's keys"
             )
         carrier = Carrier(session, peer_id, agreed, guarded, self)
         self.has_begun(carrier)
