@@ -183,6 +183,7 @@ def tauraft_log_store(config: LogStoreConfig) -> LogStore | None:
 
     Called in the engine, and only for names with a dot, such as ``acme.rocks``. The store must pass
     ``tauraft.testing.check_log_store``. The start fails with ``InvalidOption`` if no plugin provides the name.
+    If several plugins return a store, the node uses the first store returned.
     """
 
 
@@ -193,6 +194,8 @@ def tauraft_transport(config: TransportConfig) -> Transport | None:
     Called when a node starts, in the engine, where the transport is also entered. It must pass
     ``tauraft.testing.check_transport``, and all members must use the same one. Clients without a node use libp2p, or
     the socket of a node on their host.
+
+    If several plugins return a transport, the node uses the first transport returned.
     """
 
 

@@ -174,6 +174,7 @@ def can_stop(target: Target, member: str | None, wait: float, reserve: bool) -> 
     """Check whether MEMBER, or this host's node, can be stopped without an outage. Exits with 0 if so, or else 1.
 
     MEMBER is a peer id, or the short id, label or host that `members` shows. All namespaces of its node are checked.
+    With --address, you must pass MEMBER.
 
     Pass --reserve if you are going to stop it. Checks for other members then count it as stopped, until it has
     restarted or for at most a minute.

@@ -291,8 +291,8 @@ class Election:
         """Wait to be elected, call ``main(term)``, resign, and return the result of ``main``.
 
         If leadership is lost, a coroutine is cancelled, while a blocking function must check ``term.lost`` or call
-        ``term.check`` itself. ``LeadershipLost`` is raised once ``main`` has ended. Use ``term.token`` to fence writes
-        to other systems.
+        ``term.check`` itself. ``LeadershipLost`` is raised once ``main`` has ended. If ``main`` raises an exception of
+        its own, that exception is raised instead. Use ``term.token`` to fence writes to other systems.
 
         - ``main``: The function to run as the leader.
         - ``value``: Data that others can read while this process leads, such as its address.

@@ -310,6 +310,7 @@ class AsyncKV:
         - ``key``: Watch only this key.
         - ``prefix``: Watch the keys that start with this. With neither ``key`` nor ``prefix``, all keys are watched.
         - ``since_revision``: Start after this revision. By default, the watch starts when the block is entered.
+          A revision that does not exist yet raises ``InvalidArgument``.
         """
         if key is not None and prefix is not None:
             raise errors.InvalidArgument("pass either key or prefix, not both; nothing was sent", option="key")

@@ -107,6 +107,9 @@ class Administration(Primitives):
 
     A member is named by its peer id, or by the short id, label or host that `tauraft members` prints. A name that
     matches several members is refused.
+
+    A call that changes the membership returns when its change has taken effect. If another change is in progress, the
+    call first waits for that change to finish. The call raises ``Refused`` if this wait takes too long.
     """
 
     def add_voter(self, peer_id: str, address: str | None = None, *, force: bool = False) -> None:
@@ -133,6 +136,8 @@ class Administration(Primitives):
         self, member: str | None = None, *, wait: float | timedelta | None = 0, reserve: bool = False
     ) -> StopVerdict:
         """Check whether ``member``, or by default this host's node, can be stopped without an outage.
+
+        A client that connects by address has no node of its own, so it must pass ``member``.
 
         The check covers all namespaces of that node. If the member cannot be stopped yet, the check is repeated for up
         to ``wait`` seconds (None means forever). It returns at once if the cluster has too few members for the check
