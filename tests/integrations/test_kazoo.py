@@ -75,7 +75,7 @@ def test_an_access_list_is_refused_rather_than_ignored(clients: tuple[KazooClien
 @pytest.mark.middle
 def test_a_start_that_takes_too_long_says_what_it_waited_for(tmp_path: Path) -> None:
     client = KazooClient(f"tauraft:///kazoo?preset=local&expect=3&data_dir={tmp_path}", timeout=1)
-    with pytest.raises(client.handler.timeout_exception, match="reach a leader.*1 of 3 expected nodes"):
+    with pytest.raises(client.handler.timeout_exception, match=r"reach a leader.*1 of 3 expected nodes"):
         client.start(timeout=8)
 
 

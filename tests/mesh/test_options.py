@@ -36,7 +36,7 @@ def test_without_py_libp2p_the_options_name_the_extra(kind: str, options: dict[s
         ({"libp2p": ["0.0.0.0:4001"]}, "anyone there could join"),
         ({"libp2p": ["/ip4/127.0.0.1/udp/4001/quic-v1"]}, "must have the form"),
         ({"host_discovery": HOST}, "needs host="),
-        ({"host": HOST, "discovery": ["rendezvous:127.0.0.1:4001"]}, "rendezvous does not work with host="),
+        ({"host": HOST, "discovery": ["rendezvous:127.0.0.1:4001"]}, "cannot be used with host=; use peers="),
     ],
 )
 def test_options_that_contradict_each_other_are_refused(options: dict[str, Any], message: str, monkeypatch) -> None:

@@ -26,7 +26,7 @@ def options(**given: Any) -> NodeOptions:
         (OPEN, {}, r"listen=\['0.0.0.0:4001'\] and the node's encryption_key or key_file"),
         (OPEN, {"encryption_key": KEY}, r"listen=\['0.0.0.0:4001'\]\."),
         ({"listen": ["[::]:4001"], "insecure": True}, {}, r"listen=\['\[::\]:4001'\]\."),
-        ({"encryption_key": KEY}, {}, "given the node's encryption_key or key_file"),
+        ({"encryption_key": KEY}, {}, "lacks: the node's encryption_key or key_file"),
     ],
 )
 def test_a_program_that_would_hide_the_node_is_refused_and_told_what_to_give(
