@@ -44,10 +44,11 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class _Marker:
-    """A pluggy marker that does not import pluggy.
+    """Stands in for pluggy's ``hookspec`` or ``hookimpl`` decorator, without importing pluggy.
 
     Commands such as `tauraft lock` load a bundled plugin but need no plugin manager, and importing pluggy would slow
-    them down noticeably. Until pluggy is imported, the functions are only collected. ``flush`` then marks them.
+    them down noticeably. Until pluggy is imported, this class only remembers each function that it decorates. ``flush``
+    applies the real decorator later.
     """
 
     def __init__(self, pluggy_class: str) -> None:
@@ -69,7 +70,10 @@ class _Marker:
         return function
 
     def flush(self) -> None:
-        """Mark the collected functions. Marking is idempotent, so several threads may call this at once."""
+        """Apply pluggy's real decorator to the functions that were decorated before pluggy was imported.
+
+        This is idempotent, so several threads may call it at once.
+        """
         for function, options in self._pending:
             self._mark(function, options)
 
@@ -191,9 +195,10 @@ def tauraft_log_store(config: LogStoreConfig) -> LogStore | None:
 def tauraft_transport(config: TransportConfig) -> Transport | None:
     """Return a transport that replaces libp2p (or the in-memory transport) for this node, or None.
 
-    Called when a node starts, in the engine, where the transport is also entered. It must pass
-    ``tauraft.testing.check_transport``, and all members must use the same one. Clients without a node use libp2p, or
-    the socket of a node on their host.
+    Called on the engine thread when a node starts. The node enters the transport with ``async with`` on that thread.
+
+    The transport must pass ``tauraft.testing.check_transport``, and all members must use the same transport. Clients
+    without a node use libp2p, or the socket of a node on their host.
 
     If several plugins return a transport, the node uses the first transport returned.
     """
@@ -266,7 +271,9 @@ def tauraft_console_pages() -> list[ConsolePage]:  # type: ignore[empty-body]
 
 @hookspec
 def tauraft_plotted_metrics() -> list[str]:  # type: ignore[empty-body]
-    """Return the names of the metrics whose last hour the console should keep. Pages read them from ``view.numbers``.
+    """Return the names of the metrics that this plugin plots in the console.
+
+    The console keeps the last hour of values for each of these metrics. Pages read the values from ``view.numbers``.
 
     Called when the console of this process starts. If this hook fails, the error is logged and only this plugin's plots
     are empty.

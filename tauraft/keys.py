@@ -1,12 +1,12 @@
 """Derives, parses and formats shared keys (``key_file=``, ``encryption_key=``).
 
 A key's *rank* is its privilege level: member, operator, client or guest, from highest to lowest. A member key is 32
-random bytes. The operator key is derived from it with HKDF, and the client key from the operator key. The owner of a
-key can therefore derive the lower of these keys, but never a higher one.
+random bytes. The operator key is derived from it with HKDF, and the client key from the operator key. Whoever has an
+operator key can therefore compute the client key, but not the member key.
 
-An Ed25519 key pair is also derived from the member key. Operator and client keys contain its public half, with which
-their owners verify that a peer is a member. The client key's own secret could not prove that, because every client
-knows it. See docs/internals/connections.md.
+Clients and operators must be able to verify that a peer is a member. A shared secret cannot prove that, because other
+clients know it too. Members therefore sign with an Ed25519 key that is derived from the member key. Operator and client
+keys include the matching public key. See docs/internals/connections.md.
 
 A *join token* is a key of rank ``GUEST``. It is derived from a member key and from the token's terms (``Invitation``),
 so members can verify a token without storing it, and nobody can alter its terms.

@@ -21,7 +21,10 @@ _Arguments = tuple[tuple[Any, ...], Mapping[str, Any]]
 
 
 class NameFunction:
-    """Calls ``compute`` with the arguments of a call to ``function``, with their defaults filled in.
+    """Computes a name, such as a lock's, from the arguments of a call to the decorated ``function``.
+
+    ``compute`` is the user's callback, for example ``lambda user: f"account/{user}"``. Arguments that the call omits
+    have their default values.
 
     If all parameter names of ``compute`` also occur in ``function``, then ``compute`` gets only those arguments, by
     name. Otherwise ``compute`` gets all arguments, in the order of the signature of ``function``. The constructor
@@ -69,7 +72,11 @@ class NameFunction:
 
 
 def _selected(wanted: Signature, call: BoundArguments) -> _Arguments:
-    """Pick the arguments that the signature ``wanted`` names. Its ``*args`` or ``**kwargs``, if any, get the rest."""
+    """Return the (args, kwargs) to pass to a function with the signature ``wanted``, taken from ``call``.
+
+    Each named parameter gets the argument of the same name. If the function has ``*args`` or ``**kwargs``, they get the
+    remaining arguments.
+    """
     values = {name: call.arguments[name] for name in _named(wanted)}
     rest = {one.kind: one.name for one in wanted.parameters.values() if one.kind in _VARIADIC}
     positional: list[Any] = []

@@ -118,5 +118,8 @@ class TlsConnection(Connection):
 
 
 def connection_class(most: int, tls: ssl.SSLContext | None) -> type[Connection]:
-    """Return a class with these settings, because uvicorn creates the connections and passes them no arguments."""
+    """Return a subclass of ``Connection`` that has ``most`` and ``tls`` as class attributes.
+
+    uvicorn creates the connection objects itself, so we cannot pass these settings to the constructor.
+    """
     return type("Connection", (Connection if tls is None else TlsConnection,), {"most": most, "tls": tls})

@@ -27,7 +27,7 @@ WAIT: Final = Member("wait", schema_of(float), is_required=False)
 
 
 class Endpoint:
-    """A route with its JSON forms, which are built once."""
+    """A route, together with the converters that parse its requests and write its responses as JSON."""
 
     def __init__(self, route: Route) -> None:
         self.route = route

@@ -70,7 +70,10 @@ def status_of(error: errors.TauraftError) -> int:
 
 
 def body_of(error: errors.TauraftError) -> dict[str, Any]:
-    """Return the response for an error. ``details`` has its attributes, with integers as strings."""
+    """Return the JSON body of the response for ``error``.
+
+    The body's field ``details`` contains the error's attributes. Integers in that field are written as strings.
+    """
     names = [*error.wire_attributes, *(name for name in vars(error) if name[0] != "_" and name not in _INTERNAL)]
     details = write_untyped({name: getattr(error, name) for name in names}, ints_as_text=True)
     return {"error": {"code": error.code, "message": str(error), "outcome": error.outcome, "details": details}}

@@ -142,9 +142,10 @@ def construct(where: str, make: Callable[..., Any], /, *arguments: Any, **named:
 
 
 def object_form(members: Sequence[Member]) -> Form:
-    """Return the JSON form of an object.
+    """Return a ``Form`` (a JSON reader and writer) for objects that have the fields ``members``.
 
-    Reading produces a dict of the fields that are present. Writing takes the values from the object's attributes.
+    The reader returns a dict of the fields that are present in the JSON. The writer takes the values from the
+    attributes of a Python object.
     """
     plain = [(one.name, one.form, one.is_required) for one in members if not one.is_bytes]
     binary = [one for one in members if one.is_bytes]
@@ -459,7 +460,10 @@ def _read_untyped(found: Json, where: str) -> Any:
 
 
 def write_untyped(value: Any, *, ints_as_text: bool = False) -> Json:
-    """Convert a value whose type is not declared. An integer is a number unless JavaScript would round it."""
+    """Convert a value to JSON without a type annotation to go by.
+
+    An integer becomes a string if JavaScript would round it, or if ``ints_as_text`` is set.
+    """
     if isinstance(value, Enum):
         value = value.value
     if dataclasses.is_dataclass(value) and not isinstance(value, type):

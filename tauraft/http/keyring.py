@@ -16,11 +16,11 @@ POLL_S: Final = 3.0
 
 
 class Keyring:
-    """Verifies tokens with the keys that ``read`` returns.
+    """Verifies the API tokens of HTTP callers, using the cluster keys that ``read`` returns.
 
     It starts polling for keys when it verifies its first token, and continues until the event loop ends.
 
-    If the keys cannot be read, the previous ones stay in use, as they do in the node.
+    If the keys cannot be read, the previous ones stay in use.
     """
 
     def __init__(self, read: Callable[[], Sequence[Key]], clock: Callable[[], float]) -> None:

@@ -52,8 +52,8 @@ class Call(AsyncSubmitter, Protocol):
     session. A call is an ``AsyncSubmitter``, so a route can pass it to an async handle.
 
     A route must build the same commands when a request is retried, possibly at another member. Otherwise the retry is
-    not recognized. Build commands only from the arguments, ``who`` and ``number``, and never from a clock, a random
-    number or ``wait``.
+    not recognized. A command may depend on the route's arguments, on ``call.who`` (the caller) and on ``call.number``
+    (which identifies the request). It must not depend on a clock, a random number or ``call.wait``.
     """
 
     @property
@@ -140,7 +140,9 @@ def route(
     needs_session: bool = False,
     waits: bool = False,
 ) -> Callable[[Callable[..., Any]], Route]:
-    """Turn an async function into a route at ``/v1`` + ``path``. Return the route from ``tauraft_http_routes``.
+    """Turn an async function into a route at ``/v1`` + ``path``.
+
+    To serve the route, include it in the list that your ``tauraft_http_routes`` hook returns.
 
         @route("POST", "/acme.counter/{name}/add")
         async def add_to_count(call: Call, name: str, amount: int = 1) -> Total:
@@ -167,7 +169,8 @@ def route(
 
     - An ``int`` is a decimal string. Declare a field or parameter as ``tauraft.http.Int32`` to make it a number.
     - A ``float`` is a number. In a response, it can also be the string ``NaN``, ``Infinity`` or ``-Infinity``.
-    - A ``bytes`` field named ``x`` becomes two fields, ``x`` for text and ``x_base64``. Other bytes are base64 strings.
+    - A ``bytes`` field ``x`` has two JSON fields: ``x`` holds the value as UTF-8 text, and ``x_base64`` as base64.
+    - ``bytes`` that are not a field, such as the items of a list, are base64 strings.
     - A ``datetime``, ``date`` or ``time`` is an ISO 8601 string, and a ``datetime`` needs a time zone.
     - A ``timedelta`` is a number of seconds.
     - A ``Decimal`` or ``UUID`` is a string, and an enum or ``Literal`` is its value.

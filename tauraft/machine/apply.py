@@ -280,7 +280,7 @@ class Machine(DelegationRunner):
         }
 
     def row_digests(self) -> dict[str, int]:
-        """Return a digest of the rows of each active plugin, and one of the system's rows."""
+        """Return one digest per active plugin, computed from its rows. The key ``SYSTEM`` covers tauraft's own rows."""
         self.tables.fold(self.tables.stale_rows)
         sums = dict.fromkeys((SYSTEM, *self._fsms), 0)
         for table in self.tables:
@@ -533,8 +533,9 @@ class Machine(DelegationRunner):
     def begin_anew(self, floor: int, *, raises_ids: bool) -> None:
         """Prepare a restored state to start a new cluster, whose revisions continue at ``floor``.
 
-        The old cluster's dissolution records are cleared. Plugins that this process lacks are suspended, and the other
-        plugins' digests are updated.
+        The new cluster does not inherit the old one's ``Ending`` and ``Decision`` rows. Plugins that are not installed
+        in this process are suspended. For each installed plugin, the digest of its declarations is recomputed, because
+        the first tauraft version used another format.
         """
         self.revision = floor
 

@@ -43,8 +43,11 @@ class BatchError(Exception):
 
 @transient
 class Batch:
-    """The decoded content of a BATCH log entry. Each item is (session, sequence, acked_below, wait_ns, payload,
-    *kept).
+    """The decoded content of a BATCH log entry.
+
+    Each of the ``items`` is one command. It holds the fields of an ``Item`` as a flat sequence: (session, sequence,
+    acked_below, wait_ns, payload, *kept). The client has acknowledged the answers to its commands below the sequence
+    number ``acked_below``, except those listed in ``kept``.
     """
 
     now_ns: int

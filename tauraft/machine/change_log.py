@@ -50,8 +50,9 @@ KEPT_PASTS: Final = 4
 class RevisionChanges(NamedTuple):
     """The rows that one executed command changed, also called a *frame*.
 
-    ``session`` is the session that sent the command, or None if a timer or the end of a session caused the changes. The
-    frame covers the revisions from ``first`` to ``revision``.
+    ``session`` is the session that sent the command, or None if a timer or the end of a session caused the changes.
+
+    One command may use several revisions. ``first`` is the lowest of them, and ``revision`` is the highest.
     """
 
     revision: int
@@ -188,7 +189,7 @@ class ChangeLog:
         return max(self.base, self._reshaped_at.get(table.partition("/")[0], 0))
 
     def number_after(self, revision: int) -> int:
-        """Return the number of the first frame that ends after ``revision``, which must be at least ``base``."""
+        """Return the number of the first frame that ends after ``revision``. Requires ``revision >= self.base``."""
         return self._cut + bisect_right(self._frames, revision, lo=self._gone, key=_last_revision)
 
     def frames(self, start: int, most: int | None = None) -> Sequence[RevisionChanges]:
@@ -220,7 +221,11 @@ class ChangeLog:
 
 
 class Past:
-    """Implements ``tauraft.fsm.PastTable`` by overlaying the current table with the rows that were replaced since."""
+    """A table as it was at an earlier revision (implements ``tauraft.fsm.PastTable``).
+
+    ``replaced`` holds the old value of each row that has changed since that revision. All other rows are read from the
+    current ``table``.
+    """
 
     def __init__(self, table: Table[Any, Any], replaced: Any) -> None:
         self._table = table

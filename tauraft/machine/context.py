@@ -130,10 +130,10 @@ class SessionlessContext(CommandContext):
         super().__init__(machine)
 
     def replacing(self, usual: CommandContext) -> SessionlessContext:
-        """Reset this context for the next command that has no session, and return it.
+        """Prepare this context to stand in for ``usual`` during one command, and return it.
 
-        ``usual`` is the context in which ordinary commands run. The current log entry's index, timestamps and proposer
-        are copied from it.
+        This is for a command whose caller has no session, such as an HTTP request that acquires nothing. The current
+        log entry's index, timestamps and proposer are copied from ``usual``.
         """
         self.index, self.now_ns, self.wall_ns, self.proposer = usual.index, usual.now_ns, usual.wall_ns, usual.proposer
         self.readers.clear()

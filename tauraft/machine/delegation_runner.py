@@ -292,10 +292,10 @@ class DelegationRunner(SessionRunner):
             self._reply(gateway, attempt[1], ticket.hash, answer, undo)
 
     def _reply(self, gateway: Session, sequence: int, hash_: bytes, answer: _Answer, undo: bytes | None = None) -> None:
-        """Store ``answer`` in the gateway's session, from where it is sent to the gateway.
+        """Send ``answer`` to a gateway, such as an HTTP server, by storing it in the gateway's session.
 
-        Unlike ``_store``, this does not update the checksums that replicas compare. A command's answer is added to them
-        once, when the command runs, however many retries receive a copy.
+        Use this for copies of an answer: it leaves the checksums that replicas compare unchanged. An answer enters
+        those checksums only once, when its command runs.
         """
         gateway.answer(sequence, StoredAnswer(*answer, hash_, self.revision, undo))
         self._outcomes.append(Outcome(gateway.id, sequence, *answer))
@@ -318,7 +318,10 @@ class DelegationRunner(SessionRunner):
             self._undo_sole_grant(attempt, (session_id, sequence))
 
     def _leave_wait(self, session: Session, own_sequence: int, leaving: tuple[int, int]) -> None:
-        """Remove one attempt of a waiting request, and cancel the request if no other attempt is left."""
+        """Stop one attempt (the first try or a retry) from waiting for the answer to a request.
+
+        If no other attempt is waiting, the request itself is cancelled.
+        """
         assert session.shared_waits is not None
         wait = session.shared_waits.get(own_sequence)
         if wait is None:
@@ -342,11 +345,11 @@ class DelegationRunner(SessionRunner):
 
 
 def _is_unclaimed(session: Session, secret: bytes) -> bool:
-    """Return whether the session still accepts any secret that begins with the same bytes as ``secret``.
+    """Return whether ``session`` has not been used yet, and was opened with the same prefix as ``secret``.
 
-    If a request to open a session is retried, each attempt has a different secret, but the first
-    ``SECRET_PREFIX_BYTES`` bytes are the same. The session stores only the hash of those bytes, until a caller uses it
-    with a full secret.
+    A caller that retries opening a session gets a different secret each time, and may use whichever one reaches it.
+    These secrets share their first ``SECRET_PREFIX_BYTES`` bytes, so the session checks only that prefix at first. The
+    first full secret that is used becomes the only valid one.
     """
     return compare_digest(session.secret_hash, sha256(secret[:SECRET_PREFIX_BYTES]).digest())
 

@@ -66,9 +66,10 @@ class Checkpoints:
         self.answers[fsm] = crc32(data, self.answers.get(fsm, 0))
 
     def is_due(self, now_ns: int, rows: int) -> bool:
-        """Count the ``rows`` that an applied entry changed, and return whether a checkpoint is due.
+        """Return whether to take a checkpoint (a set of state digests) after the log entry that was just applied.
 
-        The result is the same on every replica.
+        ``rows`` is the number of rows that the entry changed. Each call adds it to a running total. The result is the
+        same on every replica.
         """
         self._rows += rows
         second = now_ns // SECOND_NS
@@ -142,7 +143,8 @@ def digest_of(packed: bytes) -> bytes:
 class Verdict:
     """The leader's decision on which state digests are correct at log index ``index``.
 
-    ``parts`` holds the packed digests. It is empty if no majority agrees on the system's own state.
+    There is one digest for each plugin, and one for tauraft's system state. ``parts`` holds them in packed form. It is
+    empty if no majority agrees on the digest of the system state.
     """
 
     index: Index

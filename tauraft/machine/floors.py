@@ -1,10 +1,12 @@
 """Chooses the revision at which a cluster continues after it has replaced another one, by restore, recover or heal.
 
-The replaced cluster may have issued revisions, and therefore fencing tokens and ids, that the restored state does not
-know about. So may any other cluster that was restored from the same backup. The new cluster must continue above all of
-them, so it uses the current time in microseconds as its revision. No cluster runs a million commands a second, so no
-cluster's revision ever overtakes the clock. The current time is therefore higher than every revision that was issued
-earlier.
+The new cluster must never repeat a revision, because fencing tokens and ids are made from revisions. The restored state
+does not show which revisions were used: the old cluster may have gone on after the backup, and other clusters may have
+been restored from the same backup.
+
+The new cluster therefore starts at the current time in microseconds, and counts up from there. No cluster uses a
+million revisions a second, so its revision never overtakes the clock. The current time is thus higher than every
+revision that was issued earlier.
 
 Two simpler rules would not work. Adding a constant to the backup's revision would give the same revisions twice if one
 backup is restored twice. Adding a safety margin to the time would put the revision ahead of the clock, so a later

@@ -49,7 +49,10 @@ class SlowCalls:
 
 
 class HandlerMonitor:
-    """Monitors the handlers of one machine. Without a clock, no handler is ever slow."""
+    """Tracks which plugin handler a state machine is running, and records the calls that are slow.
+
+    Calls are timed only if ``clock_ns`` is passed.
+    """
 
     def __init__(self, namespace: str = "", clock_ns: Callable[[], int] = int) -> None:
         self.namespace = namespace

@@ -40,8 +40,8 @@ SESSIONS = "tauraft.system/sessions"
 class Header(NamedTuple):
     """The part of a snapshot's state that is not stored in rows.
 
-    ``active`` lists (name, version, digest, package) for each active plugin. The version of ``SYSTEM`` is the cluster
-    level.
+    ``active`` lists (name, version, digest, package) for each active plugin. The list also has an item named ``SYSTEM``
+    for tauraft itself, whose version is the cluster level.
     """
 
     revision: int

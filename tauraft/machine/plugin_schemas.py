@@ -1,8 +1,8 @@
-"""The schema of each active plugin version, as the cluster stores it from level 3 on.
+"""Stores each active plugin's schema in the cluster, to detect incompatible code. Requires cluster level 3.
 
-Members check that they run the same plugin version by comparing a digest of its declarations. That digest leaves out
-defaults, enum members and the fields of commands, so that a plugin's author can add these without raising the plugin's
-``version``. Two releases of the plugin's Python package can therefore declare the same version differently.
+A plugin's author may add defaults, enum members and command fields without raising the plugin's ``version``. Two
+members can therefore run the same ``version`` from different releases of the plugin's Python package. The digest that
+members compare does not notice this, because it leaves those details out.
 
 The stored schema covers what the digest leaves out. It collects everything that any of those releases has declared. If
 the release installed in a process contradicts the stored schema, that process stops before it applies or serves
@@ -53,7 +53,7 @@ def merged(stored: bytes, new: bytes) -> bytes:
 
 
 def after_describing(row: StoredSchema | None, command: Describe) -> StoredSchema | None:
-    """Return the stored schema after applying ``command``. A command that contradicts it leaves it unchanged."""
+    """Return the stored schema ``row`` updated by ``command``, or unchanged if the two are incompatible."""
     try:
         schema = command.schema if row is None or row.version != command.version else merged(row.schema, command.schema)
     except Incompatible:

@@ -126,7 +126,10 @@ class Registry:
         return found
 
     def field_levels(self) -> dict[tuple[str, str, str], int]:
-        """Return the cluster level of each (FSM, tag, field name) that declares one (docs/internals/releases.md)."""
+        """Return the cluster level that a message field requires, for each field that declares a level.
+
+        The keys are (FSM name, message tag, field name). See docs/internals/releases.md.
+        """
         return {
             (fsm, tag, field.name): field.declared.metadata["tauraft_level"]
             for (fsm, tag), kind in self._messages.items()
@@ -228,7 +231,10 @@ class Registry:
             ) from None
 
     def addition_to(self, name: str, version: int, stored: StoredSchema | None) -> Describe | None:
-        """Return a command that adds this package's new fields to the stored schema, or None if there are none."""
+        """Return a command that adds what the locally installed plugin ``name`` declares to its ``stored`` schema.
+
+        Return None if the command would change nothing, or if ``version`` of the plugin is not installed.
+        """
         if not self.has(name, version):
             return None
         command = Describe(name, version, self._schema(name, version))

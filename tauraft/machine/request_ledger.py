@@ -31,9 +31,9 @@ EXPIRED_AT_ONCE: Final = 2_048  # more records than one log entry can add, so ex
 class Request(NamedTuple):
     """Identifies a request in the ledger. ``key`` is a hash of the request id and the caller.
 
-    ``share`` groups requests so that the ledger's capacity is divided fairly. It is the caller's session id. Callers
-    without a session are grouped by the kind of key that they use (``Rank``), and ``share`` is that rank's value,
-    negated.
+    The ledger's capacity is divided fairly among groups of requests, and ``share`` identifies the group. For a caller
+    with a session, ``share`` is the session id. For other callers, it is ``-rank.value``, so all callers of one
+    privilege level form one group.
     """
 
     key: bytes
@@ -53,9 +53,9 @@ class Record(NamedTuple):
     A caller may cancel a request while the answer is on its way. The command is then undone, so that, for example, a
     lock is not left with a caller that never learned of it.
 
-    Undoing is safe only if the answer went to a single attempt (the first try or one retry). ``sole_attempt`` is that
-    attempt's (session, sequence). It is None if the answer went to several attempts, or if the command cannot be
-    undone.
+    If a retry also received the answer, the caller may already be using the lock, so the command must not be undone.
+    ``sole_attempt`` is the (session, sequence) of the only attempt that received the answer. It is None if several
+    attempts did, or if the command cannot be undone.
     """
 
     key: bytes
@@ -93,8 +93,8 @@ class RequestLedger:
     def has_capacity(self, request: Request, quota_bytes: int) -> bool:
         """Return whether the ledger can store ``request`` without letting one group of callers crowd out the others.
 
-        Requests with the same ``Request.share`` form a group. A group may add a record only while it has fewer records
-        than the ledger has free slots.
+        Requests with the same ``Request.share`` form a group. A group is refused once it uses as much of the ledger as
+        is still free. A single group can therefore fill at most about half of the ledger.
         """
         return self._counts[request.share] < most_ids(quota_bytes) - len(self.records)
 

@@ -232,9 +232,9 @@ class Runner:
         return None if row is None or not row.suspended else self._why_suspended(fsm)
 
     def _kept(self, payload: bytes) -> Message[Any] | None:
-        """Decode a message that a timer or a session stored.
+        """Decode a message that was stored for later, such as a timer's command or a command that waits for a lock.
 
-        Return None if the plugin's active version does not know its type.
+        Return None if the message's plugin is inactive or suspended, or if its active version cannot decode the bytes.
         """
         if self._why_inactive(payload) is not None:
             return None
@@ -475,7 +475,11 @@ class Runner:
             self._effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
 
     def _finish_scope(self, first: int = 0, session: int | None = None) -> None:
-        """Commit the current transaction. If it spans several revisions, ``first`` is the first of them."""
+        """Commit the current transaction, and record its changes for the change log.
+
+        The changes are recorded under the revisions from ``first`` to the current one, because a command may use
+        several revisions. If ``first`` is 0, they are recorded under the current revision alone.
+        """
         changes = self.tables.commit()
         if changes:
             revision = self.revision

@@ -65,9 +65,10 @@ class SessionRunner(Runner):
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
     def has_grants(self, session_id: int, below: int, kept: Collection[int]) -> bool:
-        """Return whether ending the session would undo an unacknowledged grant, such as a lock.
+        """Return whether an acknowledgement from a client covers a new grant, such as an acquired lock.
 
-        The check covers only the commands whose sequence number is less than ``below`` and is not listed in ``kept``.
+        The client acknowledges the answers with sequence numbers less than ``below``, except those in ``kept``. A grant
+        is new if no earlier acknowledgement of it was applied, so that ending the session would still undo it.
         """
         session, unfinished = self.sessions.get(session_id), frozenset(kept)
         return session is not None and any(
@@ -81,8 +82,8 @@ class SessionRunner(Runner):
         Only the plugins know what a session holds, so this method runs their ``@session_ended`` handlers and rolls the
         changes back.
 
-        Never call this while applying an entry. If one plugin's rows had diverged, the result would differ between
-        replicas, and the divergence would spread.
+        Never let the result decide what a log entry does. The result depends on the rows of all plugins, so one plugin
+        whose rows had diverged could make the rest of the replicated state diverge too.
         """
         if self.is_discarded:
             return False  # there are no plugins to ask
@@ -127,10 +128,13 @@ class SessionRunner(Runner):
         fsm: str = SYSTEM,
         ticket_revision: int = 0,
     ) -> None:
-        """Store a command's answer in its session, and report it. ``fsm`` names the plugin that produced it.
+        """Store a command's answer in its session, and queue it for delivery to the client.
 
-        Some commands, such as acquiring a lock, are undone if the caller cancels before it gets the answer. For such a
-        command, ``undo`` is the encoded command, and ``ticket_revision`` is the revision at which it began to wait.
+        ``fsm`` names the plugin that produced the answer.
+
+        A command that waited, for a lock for example, may have to be undone if the caller cancels before it gets the
+        answer. For such a command, ``undo`` is the encoded command, and ``ticket_revision`` is the revision at which
+        its wait began.
         """
         revision = ticket_revision if undo is not None and self.level >= levels.KEEPS_TICKETS else self.revision
         answer = StoredAnswer(kind, data, hash_, revision, undo)
@@ -232,11 +236,13 @@ class SessionRunner(Runner):
                 self._events.append(SessionEvent("rest-ended", session_id))
 
     def _expire_in(self, session: Session, duration_ns: int) -> None:
-        """Set the session's deadline.
+        """Make the session expire ``duration_ns`` from now.
 
-        The session's expiry timer is normally not moved. When it fires too early, it reschedules itself for the new
-        deadline. The timer is moved at once only if the session starts or stops *resting*, the state in which its
-        keepalives bypass the log (docs/internals/idle.md).
+        This normally changes only ``session.expires_ns``. The expiry timer still fires at the old time, sees the new
+        deadline, and reschedules itself.
+
+        The timer is moved at once only if the session starts or stops *resting*, the state in which its keepalives
+        bypass the log (docs/internals/idle.md).
         """
         was_resting = session.is_resting(self.now_ns)
         session.expires_ns = min(self.now_ns + duration_ns, INT_MAX)
@@ -273,7 +279,11 @@ class SessionRunner(Runner):
         self._go_on_later(session)
 
     def _undo_some_grants(self, session: Session, unlearned: Sequence[tuple[int, bytes, int]]) -> None:
-        """Undo one batch of the grants that an ending session has not acknowledged. Later entries undo the rest."""
+        """Undo one batch of the grants, such as locks, that were made to a session that is now ending.
+
+        ``unlearned`` lists grants that the client never acknowledged. A timer continues the cleanup in a later log
+        entry.
+        """
         self.revision += 1
         for sequence, payload, revision in unlearned:
             session.answer(sequence, replace(session.answers[sequence], undo=None))
@@ -451,9 +461,9 @@ class SessionRunner(Runner):
         return returned
 
     def _end_waits(self, fsm: str, tags: Collection[str], why: str) -> None:
-        """Fail the waiting commands of the plugin ``fsm`` that it can no longer answer.
+        """Fail the waiting commands that the plugin ``fsm`` has no handler for after an upgrade or its retirement.
 
-        ``tags`` names the command types for which the plugin still has handlers. Commands of those types keep waiting.
+        ``tags`` lists the command types that the plugin still handles. Commands of those types keep waiting.
         """
         for session in list(self.sessions):
             for sequence, ticket in sorted(session.tickets.items()):

@@ -1,15 +1,15 @@
 """Client sessions and their stored answers, which make each command take effect exactly once (SAFETY 3 to 5).
 
-A session stores two things by sequence number: the answers that its client has not acknowledged, and the tickets of
-commands that are still waiting. It also stores the set ``acknowledged`` of sequence numbers whose answer the client has
-received or given up on. A late duplicate of such a command is ignored. A single high-water mark would not be enough,
-because a session's commands may commit in a different order than they were sent.
+A session stores two things by sequence number: the answers that its client has not acknowledged, and the commands that
+are still waiting, for a lock for example (*tickets*). It also stores the set ``acknowledged`` of sequence numbers whose
+answer the client has received or given up on. A late duplicate of such a command is ignored. A single high-water mark
+would not be enough, because a session's commands may commit in a different order than they were sent.
 
 A command whose handler fails has a stored answer too: its changes are rolled back, and then the error is stored.
 
-A session is an object in memory, and one blob in a snapshot. To take a snapshot, ``freeze`` creates a copy-on-write
-view, which encodes each session just before that session next changes. The event loop therefore does not have to encode
-all sessions at once when a snapshot starts.
+A session is an object in memory, and one blob in a snapshot. Encoding all sessions at once would block the event loop,
+so ``freeze`` returns a copy-on-write view for the snapshot to read gradually. If a session is about to change before
+the snapshot has read it, the view encodes that session first.
 """
 
 from __future__ import annotations
@@ -99,10 +99,10 @@ class OpenTicket:
 
 @dataclass(slots=True)
 class SharedWait:
-    """A waiting command of a detached session, with the attempts that wait for its answer.
+    """A waiting command, such as a lock request over HTTP, whose retries all wait for the same answer.
 
-    An *attempt* is one sending of the command by a gateway, either the first or a retry. It is identified by the
-    gateway's session and sequence number.
+    ``attempts`` has one item for each try that is still waiting. An item is the (session, sequence) under which the
+    gateway, such as the HTTP server, forwarded that try.
     """
 
     request: Request | None
@@ -155,7 +155,7 @@ class Session:
     def acknowledge(self, acked_below: int, kept: Sequence[int] = ()) -> None:
         """Drop the stored answers with sequence numbers below ``acked_below``, except those in ``kept``.
 
-        The tickets of waiting commands stay until they are answered or withdrawn.
+        A command that is still waiting, for a lock for example, is not affected.
         """
         acknowledged, answers = self.acknowledged, self.answers
         floor, kept_before = acknowledged.floor, acknowledged.kept
@@ -291,9 +291,10 @@ class Sessions:
         self._counts.update(_places(session.peer_id, session.host))
 
     def of_place(self, peer_id: str, host: str) -> int:
-        """Return the number of sessions of this peer or of this host, whichever is greater.
+        """Count the sessions of ``peer_id`` and the sessions on ``host``, and return the larger count.
 
-        Sessions are counted by host as well as by peer, because each client on a host may have its own peer id.
+        The count is used to limit how many sessions one client can open. Counting by peer alone would not be enough,
+        because each client on a host may have its own peer id.
         """
         return max(self._counts[place] for place in _places(peer_id, host))
 

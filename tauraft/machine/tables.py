@@ -123,8 +123,9 @@ class ReplicaRow:
 
 @dataclass(frozen=True, slots=True)
 class WallStep:
-    """Records that ``leader`` set the cluster's wall clock back from ``from_ns`` to ``to_ns``, at cluster time
-    ``now_ns``.
+    """Records that ``leader`` set the cluster's wall clock back from ``from_ns`` to ``to_ns``.
+
+    ``now_ns`` says when this happened, on the cluster's monotonic clock, which never goes back.
     """
 
     now_ns: int
@@ -166,9 +167,9 @@ class TokenRow:
 class QuotaRow:
     """The size limit of the state (``machine.quota``). ``size_bytes`` is 0 if an operator has turned it off.
 
-    Locks may use some extra space, the *reserve*, which is counted from ``base_bytes`` upwards. ``base_bytes`` normally
-    equals the quota. If the state was already larger than the quota when the quota was set, ``base_bytes`` is the
-    state's size at that time.
+    Locks keep working when the quota is reached: they may grow the state up to ``base_bytes`` plus a reserve.
+    ``base_bytes`` normally equals the quota. If the state was already larger than the quota when the quota was set,
+    ``base_bytes`` is the state's size at that time.
     """
 
     size_bytes: int
@@ -230,8 +231,8 @@ class System(FSM, name=SYSTEM, version=1):
     def forget_member(self, peer_id: str) -> None:
         """Delete a former member's rows from the system tables.
 
-        Its row in the table ``lasting_learners`` is kept, so that a member that may not vote stays a learner if it
-        rejoins.
+        Its row in the table ``lasting_learners`` is kept, so that a member that is barred from voting is still barred
+        if it rejoins.
         """
         self.replicas.pop(peer_id, None)
         self.memory.pop(peer_id, None)

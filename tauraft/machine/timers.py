@@ -1,16 +1,17 @@
-"""The timers of all plugins, in two replicated queues: one for cluster time (`now`) and one for the wall clock.
+"""All plugins' timers, in two replicated queues: one for the monotonic clock (`now`) and one for the wall clock.
 
 Due timers fire in the order of their deadlines, and timers with equal deadlines in the order in which they were
 scheduled. A timer's row is deleted in a separate transaction before its command runs. If the command raises and is
 rolled back, the timer therefore does not fire again (SAFETY 21).
 
-All timers that are due at an entry's timestamp fire before the entry's commands run. Thousands of due timers would
-therefore delay commands and keepalives. To prevent this, the leader gives entries earlier timestamps than its clock
-shows (``hold_back``), so that at most ``AT_ONCE`` timers are due per entry. The limit is a few times higher if the
-backlog persists.
+A log entry first fires all timers that are due at its timestamp, and then runs its commands. Thousands of due timers
+would delay those commands, and keepalives too. The leader therefore spreads such a backlog over several entries, by
+giving each entry a timestamp at which only some of the timers are due (see ``hold_back`` and ``AT_ONCE``). Entries take
+a few times more timers if the backlog persists.
 
-An earlier timestamp cannot separate timers that have the same deadline. From cluster level 2 on, at most ``AT_ONCE``
-timers therefore share a deadline, and further timers are moved a few nanoseconds later.
+Timers with the same deadline cannot be spread in this way. At most ``AT_ONCE`` timers may therefore share a deadline,
+and further timers are moved a few nanoseconds later. This limit applies from cluster level 2 on
+(docs/internals/releases.md).
 """
 
 from __future__ import annotations
@@ -105,11 +106,11 @@ class Timers:
         return None if first is None else first[0][0]
 
     def hold_back(self, now_ns: int, wall_ns: int, at_once: int = AT_ONCE) -> tuple[int, int]:
-        """Return (now, wall) timestamps for the next log entry, held back so that it fires a limited number of timers.
+        """Choose the (now, wall) timestamps of the next log entry, so that the entry does not fire too many timers.
 
-        If more than ``at_once`` timers are due at ``now_ns``, the timestamp is moved back until at most ``at_once`` are
-        due. It is never moved before the earliest deadline, so at least one due timer fires. ``wall_ns`` is treated in
-        the same way for the wall-clock timers.
+        If more than ``at_once`` timers are due at ``now_ns``, an earlier time is returned, at which at most ``at_once``
+        are due. That time is never before the earliest deadline, so at least one timer fires. The same is done for
+        ``wall_ns`` and the wall-clock timers.
         """
         system = self._system
         return _held_back(system.timers, now_ns, at_once), _held_back(system.wall_timers, wall_ns, at_once)
@@ -117,9 +118,9 @@ class Timers:
     def whose_never_end(self, order: int, now_ns: int, wall_ns: int) -> str | None:
         """Return the name of the plugin whose timers seem to keep scheduling new ones, or None.
 
-        ``order`` is the number of the last timer that was scheduled before the backlog was noticed. If all timers that
-        are due now were scheduled after that timer, the backlog is renewing itself. The result is then the plugin with
-        the most due timers.
+        Timers are numbered in the order in which they are scheduled. ``order`` is the latest number at the moment when
+        due timers began to pile up. If the timers that are due now are all newer than that, the old ones are
+        being replaced as they fire. The result is then the plugin with the most due timers.
         """
         for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
             first = table.first()

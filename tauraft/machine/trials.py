@@ -1,10 +1,13 @@
 """Tries a plugin's next version on a copy of the state, before the cluster activates it (docs/internals/releases.md).
 
-The log entry that begins a trial creates a copy-on-write view of everything that the upgrade may touch: the plugin's
-tables and timers, and the tables that the plugin reads. A background task reads that view in batches. A worker thread
-puts the rows into a separate state machine, without copying them, and runs the upgrade there. Heartbeats and commands
-continue in the meantime. Finally, the replica proposes its result, which is a digest or an error, and repeats the
-proposal until it is committed.
+Such a test run is called a *trial*. Heartbeats and commands continue while a replica runs these steps:
+
+- A log entry begins the trial. It creates a copy-on-write view of the plugin's tables and timers, and of the tables
+  that the plugin reads.
+- A background task reads the view in batches.
+- A worker thread loads the rows into a separate state machine, and runs the upgrade there. The two state machines
+  share the row objects.
+- The replica proposes the result, a digest or an error, and repeats the proposal until it is committed.
 
 ``judge`` combines the results of all voters. ``replica.upkeep`` decides when a version is tried or activated, and
 ``machine.apply`` records trials in the replicated state.
@@ -43,7 +46,10 @@ class TrialState(Enum):
 
 
 def judge(trial: Trial, voters: Collection[Member]) -> TrialState:
-    """Return the state of a trial upgrade. It has passed once every voter has reported the same upgraded state."""
+    """Return whether a trial upgrade has passed, has failed, or is still waiting for results.
+
+    It has passed once every voter has run the upgrade without error and reported the same digest.
+    """
     results = {Member(result.peer_id, result.incarnation): result for result in trial.results}
     heard = [results[voter] for voter in voters if voter in results]
     if trial.failure or any(result.error for result in heard) or len({result.state for result in heard}) > 1:

@@ -1,8 +1,8 @@
 """A placeholder for a plugin that is not installed, used while a state is restored into a new cluster.
 
 The ``tauraft`` command may have to restore a backup without the code of some plugins, for example because they are
-defined inside an application (``node.new_cluster``). The placeholder keeps such a plugin's rows as undecoded bytes, and
-cannot run the plugin's commands.
+defined inside an application. The placeholder keeps such a plugin's rows as undecoded bytes, and cannot run the
+plugin's commands. The module ``node.new_cluster`` does the restoring.
 
 The plugin is marked as suspended, so that notifications such as the end of a session are queued for it. The new
 cluster's first leader resumes the plugin (``Upkeep``).

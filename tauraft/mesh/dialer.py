@@ -65,7 +65,8 @@ class Dialer:
     async def open_on(self, connection: Any, protocol: str) -> Any:
         """Open a stream for ``protocol`` on ``connection``. Raises ``NotServed``, or an error of py-libp2p.
 
-        This waits until the peer answers or the connection ends, because a timeout could interrupt a write.
+        This has no timeout: it waits until the peer answers or the connection ends. Cancelling a write to a py-libp2p
+        stream is not safe (see ``host_loop``), and opening the stream involves writes.
         """
         self._asked_s.setdefault(connection, trio.current_time())
         stream = None

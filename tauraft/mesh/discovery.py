@@ -1,12 +1,14 @@
 """Finds the members of a namespace among the peers of a py-libp2p host, and in the application's own discovery.
 
 A connected peer is a member if it accepts the namespace's protocol. Each peer is probed directly. The protocol list
-from libp2p's identify exchange is not enough, because the peer's node may have started after that exchange. A node
-probes all connected peers when it starts, and then each new connection. Of any two members, the one that starts later
-therefore finds the other, and a peer rarely needs a second probe.
+from libp2p's identify exchange is not enough, because the peer's node may have started after that exchange.
 
-The application's discovery is a ``KadDHT`` or a ``RendezvousDiscovery``, or has the same methods as one of them. Its key
-is the namespace. The searches run in the host's loop, and the engine reads their results.
+A node probes all connected peers when it starts, and then each new connection. A probe fails if the peer's node has not
+started yet. That rarely calls for a second probe, because the peer probes this node when it does start.
+
+The application's discovery is a ``KadDHT`` or a ``RendezvousDiscovery``, or has the same methods as one of them.
+Members are looked up in it under the name of the namespace. The searches run in the host's loop, and the engine reads
+their results.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ class MeshSearch:
         self._loop.call(self._has_stopped.set)
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
-        """Do nothing, because ``start`` has the host advertise its own addresses."""
+        """Do nothing. The libp2p host advertises its own addresses once ``start`` has been called."""
 
     async def withdraw(self) -> None:
         """Do nothing, because ``stop`` ends the advertising."""

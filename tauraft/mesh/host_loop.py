@@ -67,19 +67,22 @@ def token_of(host: Any) -> TrioToken:
 
 
 def _loop_of_task(task: trio.lowlevel.Task) -> TrioToken | None:
-    """Return the token of the loop that runs ``task``, or None if this version of trio has other internals.
+    """Return the ``TrioToken`` of the event loop that runs ``task``.
 
-    Trio has no public way to do this from another thread.
+    Trio has no public way to get it from another thread, so this reads a private attribute of the task. Return None if
+    the installed version of trio lacks that attribute.
     """
     get_token = getattr(getattr(task, "_runner", None), "current_trio_token", None)
     return None if get_token is None else get_token()
 
 
 class HostLoop:
-    """The engine's handle on a running ``host``. Create it in the engine's loop, and then call ``open``.
+    """Lets tauraft's engine use a py-libp2p ``host`` that runs in any trio event loop.
 
-    When the peer of a tunnel has authenticated, ``on_authenticated`` is called in the engine's loop with the peer's
-    address.
+    Create this object in the engine's loop, and then call ``open``.
+
+    When a peer has authenticated on one of the host's streams, ``on_authenticated`` is called in the engine's loop with
+    the peer's address.
     """
 
     def __init__(self, host: Any, on_authenticated: Callable[[Any], object] | None = None) -> None:

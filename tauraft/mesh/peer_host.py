@@ -104,7 +104,7 @@ class TunnelHost(PeerHost):
         await self._opened.aclose()
 
     def route(self, namespace: str) -> str:
-        """Strip the suffix of a helper protocol, such as formation, from a namespace. The suffix begins with "/~"."""
+        """Return ``namespace`` without any suffix that begins with "/~": "shop/~formation" becomes "shop"."""
         return namespace.partition("/~")[0]
 
     # Incoming tunnels.
@@ -203,7 +203,10 @@ async def _confirm_route(stream: CarrierStream) -> None:
 
 
 async def _runs(carrier: Carrier, route: str) -> bool:
-    """Ask the node behind ``carrier`` whether it runs the namespace ``route``. Raises ``PeerUnreachable``."""
+    """Ask the peer of the connection ``carrier`` whether it runs the namespace whose name is ``route``.
+
+    Raises ``PeerUnreachable`` if the peer does not answer.
+    """
     stream = carrier.open_stream()
     try:
         with trio.fail_after(CONNECT_TIMEOUT_S):

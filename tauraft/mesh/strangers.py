@@ -1,9 +1,10 @@
 """Limits how much memory unauthenticated peers can consume in a node's own py-libp2p host. This module does no I/O.
 
-py-libp2p buffers whatever a peer sends, even beyond the stream's window, and all peers share one limit on streams. The
-host does not report when it has freed a buffer or a stream. ``StrangerTraffic`` therefore counts every byte that a
-connection receives until its peer authenticates. When the total over these connections exceeds a limit, it closes
-connections of the heaviest sender.
+py-libp2p buffers whatever a peer sends, even beyond the stream's window, and does not report when it frees a buffer.
+``StrangerTraffic`` therefore assumes that every byte from an unauthenticated peer is still in memory. When the total
+exceeds a limit, it closes connections of the heaviest sender.
+
+Each new stream counts as a fixed number of bytes too, because all peers share one limit on streams.
 """
 
 from __future__ import annotations

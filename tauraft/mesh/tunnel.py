@@ -48,7 +48,7 @@ class TunnelEnd:
 
 
 class Tunnel(GuardedStream):
-    """A stream of the libp2p host for ``protocol``, as the engine uses it.
+    """The engine's end of a socket pair that relays one libp2p stream. ``protocol`` is the stream's protocol id.
 
     ``peer_id`` is the id that the host reports. If ``is_secured`` is false, the connection uses libp2p's plaintext
     protocol, and anyone can forge that id. Once the peer has authenticated, the connection is protected from the host's

@@ -44,7 +44,10 @@ class Caller(Protocol):
 
 
 class Commands:
-    """Runs one peer's commands. ``started_ms`` is the Unix time at which this member began to serve them."""
+    """Runs the Taubyte commands that one peer sends.
+
+    ``started_ms`` is the Unix time at which this member's ``Gateway`` was created.
+    """
 
     def __init__(self, caller: Caller, started_ms: int) -> None:
         self._caller, self._started_ms = caller, started_ms

@@ -1,9 +1,10 @@
-"""Connects Taubyte's commands to the replica of one namespace.
+"""Passes commands from clients of Taubyte, a cloud platform built on libp2p, to the replica of one namespace.
 
-Each message is wrapped with its sender's peer id and rank, and is sent in one session that all senders share
-(docs/internals/detached-sessions.md). The replica and the leader then authorize it with the sender's identity, and
-never with this member's. The session forwards a write to the leader, and resends it after an election so that it takes
-effect once. The session is opened only when the first command arrives, so an unused namespace has no overhead.
+All clients share one session. The session forwards a write to the leader, and resends it after an election so that it
+takes effect once. The session is opened only when the first command arrives, so an unused namespace has no overhead.
+
+Each command carries its client's peer id and rank (privilege level). The command therefore runs with the client's
+rights, and never with those of the member that forwards it (docs/internals/detached-sessions.md).
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ SESSION_LABEL: Final = "Taubyte commands"
 
 
 class Node(Protocol):
-    """The part of ``NodeHost`` that a gateway uses."""
+    """The attributes and methods of ``NodeHost`` that this module needs."""
 
     clock: Clock
     random: Random

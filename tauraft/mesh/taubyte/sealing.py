@@ -1,9 +1,12 @@
-"""Decrypts the bodies of requests and encrypts their answers. The key that opens a body determines its sender's rank.
+"""Decrypts requests from clients of the Taubyte platform, and encrypts the answers.
+
+A sender's rank (member, operator or client) depends on which of the cluster's keys decrypts its request.
 
 A sealed body is ``{"data": nonce + ciphertext}``: a random nonce of 12 bytes, and the body's CBOR encrypted with
-AES-256-GCM and no associated data. Taubyte uses the shared key as the AES key without deriving anything, so here the
-AES key is the secret of a member, operator or client key. tauraft's own connections never use those secrets directly,
-only keys derived from them. The two protocols therefore cannot encrypt with the same key and nonce.
+AES-256-GCM and no associated data.
+
+Taubyte's protocol uses the secret of a cluster key directly for AES. tauraft's own connections use only keys that are
+derived from that secret. The two protocols therefore never encrypt with the same AES key and nonce.
 
 Nothing in a sealed body identifies its sender, receiver, namespace, command or time, so it could be replayed.
 ``Sealing`` therefore remembers recent nonces and refuses a body that it has opened before. Each process keeps its own
@@ -49,7 +52,7 @@ class Opened:
 
 
 class Sealing:
-    """Decrypts requests and rejects replays, for all namespaces of one node, which share the same keys."""
+    """Decrypts requests and rejects replays. One instance serves all namespaces of a node."""
 
     def __init__(self, remembered_nonces: int = REMEMBERED_NONCES) -> None:
         self._keys: Sequence[Key] = ()

@@ -1,4 +1,4 @@
-"""Serves one request on each stream of the host: reads it, authenticates it, runs it, and writes the answer.
+"""Reads, authenticates, runs and answers the requests of Taubyte clients. Each libp2p stream carries one request.
 
 The sender is authenticated only after its whole request has been read and decrypted. Until then, the stream is subject
 to the same limits as an unauthenticated TCP connection to a node (SAFETY 42). A peer whose last request was accepted

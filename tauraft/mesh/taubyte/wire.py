@@ -122,7 +122,10 @@ def _check_structure(data: bytes) -> None:
 
 
 def _skip_head(data: bytes, offset: int) -> tuple[int, int]:
-    """Skip the CBOR item at ``offset``, but not its nested items. Return the next offset and how many are nested."""
+    """Read the start of the CBOR item at ``offset``, and return (next offset, number of nested items that follow).
+
+    A number, or a string of known length, is skipped entirely. For other items, only the header is skipped.
+    """
     major, argument = divmod(data[offset], 32)
     offset += 1
     if major == _TAG:
