@@ -101,7 +101,7 @@ class ClusterDetector:
                 nursery.start_soon(greet, None, (place,))
 
     async def _found(self) -> tuple[dict[str, tuple[str, ...]], list[str]]:
-        """Return the nodes to contact: the addresses of each known peer, and the addresses whose peer id is unknown.
+        """Return where to look for other clusters, as ``(addresses by peer id, addresses without a peer id)``.
 
         While there is a leader, this cluster's members are left out.
         """
@@ -147,10 +147,10 @@ class ClusterDetector:
     def _introduce(self, report: PeerReport) -> None:
         """Add a peer to the replica's list of accepted senders, if the peer claims to be a member of this cluster.
 
-        This is done only while the replica knows no leader, because its membership may then be out of date.
+        This is done only while the replica knows no leader, when the replica's member list may be out of date.
 
-        The claim is not verified, just as a joining node does not verify it. That is safe because the transport checks
-        keys separately: it drops Raft messages from any peer without a member key, listed or not (SAFETY 43).
+        The claim need not be verified. The transport drops Raft messages from any peer without a member key, even if
+        the peer is on the list (SAFETY 43).
         """
         replica = self._replica
         if replica.raft.leader is None and (report.cluster_id, report.state) == (replica.cluster_id, State.MEMBER):

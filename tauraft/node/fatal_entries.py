@@ -94,7 +94,7 @@ class CrashMarker:
     def acknowledge(self) -> None:
         """Record that the last crash (``last_death``) has been reported as an error.
 
-        The next start then runs the entry again, instead of reporting the same error.
+        The next start then retries the handler that crashed, instead of reporting the same error.
         """
         assert self.last_death is not None
         self._write(replace(self.last_death, deaths=0))
@@ -122,7 +122,10 @@ class CrashMarker:
                 self.entering(outer)
 
     def finish(self) -> None:
-        """Stop recording and remove the file. Call this when the whole log has been replayed."""
+        """Stop recording which handler is running, and delete ``MARKER_FILE``.
+
+        Call this when the whole log has been replayed.
+        """
         exists = self._descriptor is not None or self.last_death is not None
         self.close()
         if exists:
@@ -169,10 +172,9 @@ class OfflineReplay:
         self.skipped: list[tuple[int, str, str]] = []  # index, plugin, handler
 
     def report_last_death(self) -> None:
-        """Raise ``Shutdown`` if this replay would run the handler in which the previous process died.
+        """Raise ``Shutdown`` if an earlier process died in a plugin handler that ``tauraft recover`` would run again.
 
-        The error is raised only once. If the operator runs the same ``tauraft`` shell command again, the replay tries
-        the handler again.
+        The error is a one-time warning. If the operator repeats the command, the handler runs.
         """
         death = self._marker.last_death
         if death is None or not death.deaths or death.plugin in self._machine.registry.left_out:
@@ -199,7 +201,10 @@ class OfflineReplay:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Monitor the entries that the ``with`` block applies, and name the handler in the error if memory runs out."""
+        """Track which plugin handler is running during the ``with`` block, so that a crash can be traced to it.
+
+        If a handler runs out of memory, raise a ``Shutdown`` that names the handler.
+        """
         self._marker.watch(self._machine)
         self._machine.monitor.observer = self
         try:

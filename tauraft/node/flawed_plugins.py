@@ -1,7 +1,7 @@
-"""Refuses a new plugin whose declarations would lose data, and warns about one that the cluster already runs.
+"""Checks for plugins whose declarations would lose data (``tauraft.fsm.flaws`` finds such declarations).
 
-``tauraft.fsm.flaws`` finds such declarations. Whether the cluster already runs the plugin is known only when the
-replica has caught up.
+A flawed plugin version is refused, unless the cluster already runs it. In that case, only a warning is logged. To tell
+the two cases apart, the check first waits until the replica has caught up.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """Calls the hooks of a node's plugins (``tauraft.hookspecs``).
 
 Notifications (the node has started, the leader has changed, metrics) are delivered on a separate thread, one at a time,
-so that a slow plugin does not hold up the engine. Only the newest notification of each kind waits, so nothing piles up.
-If no plugin implements these hooks, no thread is started. All other hooks are called in the engine's thread.
+so that a slow plugin does not hold up the engine. A new notification replaces an undelivered one of the same kind, so
+nothing piles up. If no plugin implements these hooks, no thread is started.
+
+All other hooks are called in the engine's thread.
 
 ``plugin_guards`` keeps the failure of one plugin from affecting the node or the other plugins.
 """
@@ -171,7 +173,10 @@ class HookCalls:
         self._tell("started", self._calls("tauraft_node_started", node=node))
 
     async def node_stopping(self, host: NodeHost) -> None:
-        """Deliver the waiting notifications, then the last samples, then ``tauraft_node_stopping``."""
+        """Call the plugins' ``tauraft_node_stopping`` hooks.
+
+        Before that, the plugins receive any notifications that are still queued, and the node's final metrics.
+        """
         node, self._started = self._started, None
         if node is None:
             return

@@ -1,10 +1,12 @@
 """Runs a node: one data directory, identity, libp2p host and Unix socket, with any number of namespaces.
 
-The process that holds the directory's flock runs the replicas, and serves the host's other processes through the Unix
-socket in the directory. Those processes are clients of that socket and also *standbys*: they keep trying to acquire the
-flock. When the holder exits, the first standby to get it opens the same disk with the same identity (SAFETY 7).
+Several processes on one machine may share a data directory. The process that holds the directory's flock runs the
+replicas. The others are *standbys*: they are clients of the Unix socket in the directory, and keep trying to acquire
+the flock. When the holder exits, the first standby to get the flock opens the same disk with the same identity (SAFETY
+7).
 
-    flock -> identity -> network, socket -> each namespace in use (namespace.py)
+A node starts in this order: it acquires the flock, loads its identity, opens the network and the socket, and runs each
+namespace that is in use (namespace.py).
 
 ``Cluster("/raft/a")`` has a node of its own (``open_host``). ``Node`` has many namespaces (``open_node``,
 ``open_namespace``). If a namespace fails, for example because a plugin is missing, only that namespace ends. If the
@@ -81,7 +83,10 @@ async def open_host(options: ClusterOptions, engine: Engine) -> AsyncIterator[Na
 
 @asynccontextmanager
 async def open_node(options: NodeOptions, engine: Engine, *, namespace: str = "") -> AsyncIterator[NodeHost]:
-    """Start a node or a standby. Without a ``data_dir`` option, it uses the default directory of ``namespace``."""
+    """Start a node. If another process already runs it, become a *standby*, which waits to take over.
+
+    Without a ``data_dir`` option, the node uses the default directory of ``namespace``.
+    """
     node = NodeHost(options, load_plugins(options.plugins), engine.clock, Random(engine.entropy(16)), engine)
     node.memory_limit_bytes = engine.memory_limit()
     try:
@@ -389,7 +394,10 @@ class NodeHost:
         self._lock_wanted.set()
 
     async def run(self) -> None:
-        """Wait as a standby until this process gets the lock, then run the node. A failure here ends every namespace."""
+        """Wait until this process can lock the data directory, then run the node.
+
+        If the node fails, all of its namespaces fail too.
+        """
         try:
             self._refuse_to_hide()
             await self._stand_by()
@@ -403,7 +411,10 @@ class NodeHost:
             raise
 
     def _watchdog(self) -> AbstractContextManager[None]:
-        """Watch for handlers that never return. A node that has only bundled plugins needs no thread for that."""
+        """Return a context manager that runs a thread to detect plugin handlers that never return.
+
+        tauraft's own plugins are trusted, so no thread is started if the node has no others.
+        """
         if all(name.startswith("tauraft.") for name, _, _ in self.registry.supported()):
             return nullcontext()
         from tauraft.node.watchdog import Watchdog
@@ -527,7 +538,10 @@ class NodeHost:
     # For other processes of this host.
 
     def _refuse(self, namespace: str, wants: Mapping[str, Any]) -> TauraftError | None:
-        """Return the error to send to a standby if this process cannot serve it in ``namespace``, or else None."""
+        """Check whether another local process may use ``namespace`` through this node.
+
+        Return the error to send to that process, or None if it may.
+        """
         lacking = sorted(set(wants.get("plugins", ())) - {name for name, _, _ in self.registry.supported()})
         if lacking:
             return PluginMissing(
@@ -541,7 +555,11 @@ class NodeHost:
         return None
 
     async def _open_for_another(self, stream: LocalStream, namespace: str, wants: Mapping[str, Any]) -> None:
-        """Open a namespace that a standby process uses but this process does not. It stays open afterwards."""
+        """Serve another local process that asks for ``namespace``, and open the namespace first if necessary.
+
+        This process has locked the data directory, so it runs the replicas for all processes that share the directory.
+        A namespace that is opened here stays open after the other process disconnects.
+        """
         found = self._namespaces.get(namespace)
         if found is None:
             if self.is_closing:
@@ -581,9 +599,10 @@ class NodeHost:
         self._has_saved_keys.set()
 
     async def follow_keys(self) -> None:
-        """Reload the keys whenever ``key_file``, or the file saved after joining with a token, changes.
+        """Watch the key file, and reload the keys whenever it changes.
 
-        A standby does this too, because it needs the current keys when it takes over.
+        The file is ``key_file`` if that option is set, and otherwise the one saved after joining with a token. A
+        process that is waiting to take over the node watches the file too, so that its keys are current when it does.
         """
         file = self.options.key_file
         if file is None:

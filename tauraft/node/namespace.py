@@ -3,12 +3,15 @@
 If the cluster is dissolved into another one, the namespace starts again with an empty folder and joins that one
 (docs/internals/forming.md).
 
-Several processes may share a data directory. The one that has locked the directory, the *holder*, runs the replica
-(``run``). In the other processes, the *standbys*, the ``Namespace`` connects to the holder's socket and asks the holder
-to open the namespace if necessary. ``dialer`` connects to the replica wherever it currently runs.
+Several processes may share a data directory, and each has its own ``Namespace`` object:
 
-A ``Namespace`` is closed when this process stops using it. If the holder opened it at a standby's request, it stays
-open until the node stops.
+- The *holder* is the process that has locked the directory. Its object runs the replica (``run``).
+- The other processes are *standbys*. Their objects connect to the holder's socket.
+
+``dialer`` connects to the replica in whichever process currently runs it.
+
+A process closes its ``Namespace`` when it stops using it. The exception is one that the holder opened because a standby
+asked for it, which stays open until the node stops.
 
 ``unavailable_reason`` says why nothing is served at the moment. ``fatal_error`` says why the namespace has stopped
 serving permanently: it has failed, or its replica lacks a plugin and only votes.
@@ -263,8 +266,9 @@ class Namespace:
     def note_problem(self, peer_id: str, error: Exception) -> None:
         """Record a transport error, such as a wrong key, so that the status can show it.
 
-        Such an error never stops the node, because anyone can connect with a wrong key. A node that is still forming
-        its cluster can fail on a wrong key, but only in a connection that it opened itself (``formation.driver``).
+        This method does not stop the node, because anyone can connect with a wrong key. (``formation.driver``
+        separately handles a wrong key on outgoing connections while the cluster is forming, and that case can be
+        fatal.)
         """
         replica = self.replica
         if isinstance(error, WrongKey | AnotherRelease) and replica is not None:

@@ -38,7 +38,7 @@ def remember(data_dir: str, plugins: Iterable[tuple[str, int]]) -> None:
 
 
 def lacking(data_dir: str, registry: Registry) -> list[str]:
-    """Return the names of the recorded plugins that this process lacks."""
+    """Return the names of the plugins that the node in ``data_dir`` needs but ``registry`` lacks."""
     return sorted(name for name, version in _remembered(data_dir) if not registry.has(name, version))
 
 

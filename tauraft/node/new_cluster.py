@@ -1,11 +1,14 @@
 """Begins a new cluster from a backup or from a surviving member's disk (docs/internals/new-clusters.md).
 
-``stopped_node`` opens a data directory that no process is using. ``read_disk``, ``read_first_release`` and
-``read_backup`` load a state into memory. ``begin_cluster`` writes it as the initial state of a cluster whose only voter
-is this node. The node serves it from its next start, and others can join. ``read_archive`` loads a backup only to query
-it.
+Commands such as ``tauraft recover`` use this module in three steps:
 
-Nothing here uses the network. All work runs in the calling task, because the command has nothing else to do.
+- ``stopped_node`` opens a data directory that no process is using.
+- ``read_disk``, ``read_first_release`` or ``read_backup`` loads the old state into memory.
+- ``begin_cluster`` writes that state to disk as a new cluster, whose only voter is this node.
+
+The new cluster runs when the node is next started, and other nodes can then join.
+
+``read_archive`` loads a backup only to query it. Nothing here uses the network or runs in the background.
 """
 
 from __future__ import annotations
@@ -67,7 +70,10 @@ _files: Final = RealFileSystem()
 
 @dataclass(frozen=True, slots=True)
 class OldState:
-    """A state in memory and its origin. ``members`` lists the old cluster's members, as far as this disk knows them."""
+    """The data from which a new cluster begins, loaded from a backup or from a member's disk.
+
+    ``cluster_id`` and ``members`` describe the cluster that wrote the data. ``members`` may be out of date or empty.
+    """
 
     machine: Machine
     cluster_id: str
@@ -114,11 +120,14 @@ async def read_disk(
 ) -> OldState:
     """Load the state of the member on this disk by applying its whole log.
 
-    ``without`` names plugins to leave out, with their rows. ``skip`` has pairs of an entry's index and a plugin: that
-    plugin's handlers fail in that entry instead of running.
+    ``without`` names plugins to drop, together with their rows. ``skip`` lists handler calls not to run, as pairs of a
+    log index and a plugin name. A command whose handler is skipped counts as failed.
 
-    Raises ``DataDirectoryError`` if the disk has no member or is damaged, ``Shutdown`` if a handler ends the process,
-    and ``InvalidOption`` if a pair in ``skip`` matches nothing.
+    Raises:
+
+    - ``DataDirectoryError`` if the member's data is missing or damaged.
+    - ``Shutdown`` if a handler runs out of memory, or crashed an earlier process.
+    - ``InvalidOption`` if a pair in ``skip`` matches nothing.
     """
     paths = NamespacePaths(_path(node, options))
     directory_swap.finish(_files, paths.path)
@@ -187,7 +196,7 @@ def _forget_left_out(machine: Machine) -> None:
 
 
 def _apply(machine: Machine, entry: Entry) -> int:
-    """Apply one entry, and return how many of its commands could not run because their plugin is left out."""
+    """Apply one entry, and return how many of its commands need a plugin that the operator chose to drop."""
     if entry.kind is EntryKind.BATCH:
         machine.apply(entry)
         left_out = machine.registry.left_out
@@ -218,8 +227,8 @@ def read_first_release(
 ) -> OldState | None:
     """Load the state from a data directory in the first release's format.
 
-    Return None if the directory has another format or has already been migrated. ``snapshot_dir`` is the value that the
-    old cluster used for that option. ``plugins`` is passed to ``first_release.read_state``.
+    Return None if the directory has another format or has already been migrated. If the old cluster ran with a
+    ``snapshot_dir`` option, pass the same path here. ``plugins`` is passed to ``first_release.read_state``.
     """
     from tauraft.node.first_release import read_state
 
@@ -240,7 +249,8 @@ async def read_backup(
 ) -> OldState:
     """Load the state from a backup.
 
-    Raises ``InvalidArgument`` if the backup is damaged, and ``DataDirectoryError`` if this disk already has a member.
+    Raises ``InvalidArgument`` if the backup is damaged. Raises ``DataDirectoryError`` if the data directory already has
+    data for this namespace, because a restore must not replace existing data.
     """
     path = _path(node, options)
     directory_swap.finish(_files, path)
@@ -283,8 +293,8 @@ async def begin_cluster(
 ) -> NewCluster:
     """Write the new cluster to disk.
 
-    Its revisions start above ``tokens_above``, and above the revisions of earlier clusters (``machine.floors``). The
-    ids that ``cluster.ids`` generates start above the same number, unless ``keep_ids`` is set.
+    The new cluster's revisions start above both ``tokens_above`` and the revisions of earlier clusters
+    (``machine.floors``). So do the ids that ``cluster.ids`` generates, unless ``keep_ids`` is set.
     """
     path, machine, peer_id = _path(node, options), old.machine, node.identify()
     cluster_id = os.urandom(CLUSTER_ID_BYTES)
@@ -341,7 +351,10 @@ def set_aside(node: NodeHost, options: ClusterOptions) -> str:
 
 
 def _end_sessions(machine: Machine, proposer: str) -> None:
-    """End all sessions, which releases everything that they held. A session with many waits takes several entries."""
+    """End all sessions, which releases everything that they held.
+
+    This loops because one log entry may not be enough to end a session that has many waiting commands.
+    """
     while len(machine.sessions):
         ended = [session.id for session in machine.sessions][:SESSIONS_AT_ONCE]
         items = [Item(0, 0, 0, 0, encode_message(Close(session))) for session in ended]

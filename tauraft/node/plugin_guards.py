@@ -95,7 +95,7 @@ class GuardedDiscoverer:
         self._announce_failed.set()
 
     async def keep_announcing(self) -> None:
-        """Repeat a failed announcement until it succeeds. Runs until it is cancelled."""
+        """Retry the discoverer's ``announce()`` whenever it has failed. This task runs until it is cancelled."""
         while True:
             await self._announce_failed.wait()
             for pause_s in _pauses():

@@ -44,7 +44,9 @@ class Reach:
 
 
 def remember(data_dir: str, options: NodeOptions) -> None:
-    """Save the node's listen addresses in ``data_dir``, and whether it uses a cluster key or a libp2p host.
+    """Record in ``data_dir`` how the node can be reached.
+
+    The record has the node's listen addresses, and says whether the node uses a cluster key or a libp2p host.
 
     Call this after this process has started the node and is listening.
     """

@@ -55,7 +55,7 @@ class Records:
         write_checked(self._files, self._acceptor, encode_acceptor(record))
 
     def load_dissolved(self) -> tuple[Dissolved, ...]:
-        """Return this node's former clusters, oldest first."""
+        """Return the dissolved clusters that this node was a member of, oldest first."""
         return self._read(self._dissolved, decode_dissolved) or ()
 
     def save_dissolved(self, clusters: Sequence[Dissolved]) -> None:
@@ -75,10 +75,12 @@ class Records:
 
 
 def leave_cluster(files: FileSystem, paths: NamespacePaths, ended: Dissolved) -> str:
-    """Replace the folder of a dissolved cluster with a new one that only records the dissolution.
+    """Move a dissolved cluster's folder aside, and put a new folder in its place that records the dissolution.
 
-    Return the old folder's new path, or "" if it was removed because the cluster had no data. A crash leaves either the
-    old or the new folder in place. If it is the old one, the next start calls this function again.
+    Return the path to which the old folder was moved. If the cluster had no data, delete the old folder and return "".
+
+    A crash leaves either the old or the new folder in place. If it is the old one, the next start calls this function
+    again.
     """
     before = Records(files, paths).load_dissolved()
     with directory_swap.making(files, paths.path) as made:

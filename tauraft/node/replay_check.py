@@ -40,7 +40,11 @@ class SavedDigests:
 
 
 class ReplayCheck:
-    """Compares and saves the digests of one replica. Create it before the replica applies any entry."""
+    """Checks that replaying the log after a restart gives each plugin the same rows as before.
+
+    It compares digests of the rows with those that the previous run saved. Create it before the replica applies any
+    entry.
+    """
 
     def __init__(self, replica: Replica, files: FileSystem, directory: str) -> None:
         self._replica, self._machine = replica, replica.machine
@@ -50,7 +54,7 @@ class ReplayCheck:
         self._machine.watched_index, self._machine.on_watched_index = self._saved.index, self._compare
 
     async def run(self) -> None:
-        """Save the digests as entries are applied, and once more when this task is cancelled."""
+        """Save digests of the plugins' rows periodically, and once more when this task is cancelled."""
         try:
             while True:
                 applied = trio.Event()

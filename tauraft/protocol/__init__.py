@@ -245,7 +245,7 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """Tells a client that the cluster ``cluster_id`` was dissolved, and that the replica's node joins another one.
+    """Tells a client that the cluster ``cluster_id`` was dissolved, and that its node is joining a different cluster.
 
     ``had_data`` is False if no command had taken effect in the dissolved cluster. The replica sends this message when
     the cluster dissolves. It also sends it before each later ``Welcome``, so that clients that were disconnected at the
@@ -355,8 +355,10 @@ class Events:
     true, the record lists current rows, each as ``[key, row]``. Otherwise it lists changes, each as ``[key, old,
     new]``.
 
-    A large event is split into several records, and only the final one has ``is_last`` set. Unless this message ends in
-    the middle of such an event, the client now has all events up to ``Events.revision``.
+    A large event is split into several records, and only the final one has ``is_last`` set.
+
+    The message's own ``revision`` field says how far the watch has got: the client now has all events up to that
+    revision. This does not hold if the message ends in the middle of a split event.
     """
 
     watch: int

@@ -28,9 +28,10 @@ _SEPARATOR: Final = "\0"
 
 @dataclass(frozen=True, slots=True)
 class RunFor(Command[bytes], fsm=SYSTEM):
-    """Runs the one command in ``commands`` on behalf of a gateway's caller, and returns its encoded answer unchanged.
+    """Runs a command that a gateway, such as the HTTP server, has received from one of its callers.
 
-    ``session`` and ``secret`` name a detached session, if any. ``wait_ns`` is how long the command may wait.
+    ``commands`` holds exactly one encoded command, whose encoded answer is returned unchanged. ``session`` and
+    ``secret`` identify the caller's own session, if any. ``wait_ns`` is how long the command may wait.
     """
 
     encoded_parts: ClassVar[tuple[str, ...]] = ("commands",)
@@ -47,11 +48,11 @@ class RunFor(Command[bytes], fsm=SYSTEM):
 class OpenFor(Command[int], fsm=SYSTEM):
     """Opens a session for a gateway's caller, and returns its id.
 
-    ``secret_hash`` is normally the hash of the session's secret. Sending the command again then renews the session.
+    ``secret_hash`` is normally the hash of the session's secret. Repeating the command renews the session.
 
-    It may instead be the hash of only the secret's first ``SECRET_PREFIX_BYTES`` bytes. The first caller to present a
-    full secret with that prefix then claims the session, and that secret becomes the session's secret. Sending the
-    command again renews the session until it is claimed, and is refused afterwards.
+    If a caller retries its request, each attempt has a different secret with the same first ``SECRET_PREFIX_BYTES``
+    bytes. To allow such retries, ``secret_hash`` can be the hash of that prefix alone. The first full secret that is
+    used with the session then becomes its secret. After that, repeating the command is refused.
     """
 
     peer_id: str
@@ -83,7 +84,11 @@ class CloseFor(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class AskFor(Query[bytes], fsm=SYSTEM):
-    """Runs the one query in ``queries`` on behalf of a gateway's caller, and returns its encoded answer unchanged."""
+    """Runs a query on behalf of a gateway's caller, and returns the encoded answer unchanged.
+
+    ``queries`` holds exactly one encoded query. It is a tuple because the fields in ``encoded_parts`` must be
+    sequences.
+    """
 
     encoded_parts: ClassVar[tuple[str, ...]] = ("queries",)
     peer_id: str
@@ -107,14 +112,14 @@ class AuthorizeFor(Query[None], fsm=SYSTEM):
 class Attempt(Command[None], fsm=SYSTEM):
     """The information needed to cancel a ``RunFor`` command, which a gateway sends on behalf of a caller.
 
-    This record is stored in the gateway's own session. Although it is declared as a ``Command``, nobody sends it.
+    The record is stored in the gateway's session, and is never sent as a message. ``session`` and ``sequence`` identify
+    the caller's command in the caller's own session.
 
-    ``session`` is the caller's detached session, in which the command runs, and ``sequence`` is the command's number
-    there. The other fields are set once the command has acquired something, such as a lock, so that it can be undone:
+    The other fields are set once the caller's command has acquired something, such as a lock:
 
-    - ``granted`` is the encoded command.
-    - ``revision`` is the revision at which the command began to wait.
-    - ``request`` is the key of its request id in the request ledger.
+    - ``granted`` is the encoded command to undo.
+    - ``revision`` is the revision at which the caller's command began to wait.
+    - ``request`` is the key under which the caller's request id is stored.
     """
 
     session: int

@@ -1,9 +1,13 @@
 """Defines the request that checks whether a replica can reach its leader and is up to date.
 
-The request asks to resume a session that cannot exist, and claims that the client has seen a log index far in the
-future. A replica that has not reached a client's index must assume that it is behind, so it asks the leader for the
-current commit index, which the leader confirms with a majority. The replica waits only until it has applied that real
-index, and then answers that the session does not exist. This answer therefore proves that the replica is healthy.
+The request tries to resume a session that cannot exist, and claims to have seen a log index far in the future. The
+replica concludes that it may be behind, and takes these steps:
+
+- It asks the leader for the commit index, as for a linearizable read.
+- It waits until it has applied the log up to that commit index.
+- It answers that the session does not exist.
+
+The answer "no such session" therefore proves that the replica is healthy.
 
 The request uses only existing messages, so it works with every tauraft version. It writes no log entry, and needs no
 plugin or permission.

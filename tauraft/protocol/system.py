@@ -1,7 +1,8 @@
 """tauraft's own commands, which share the log with the commands of plugins (docs/internals/log-and-disks.md).
 
 A client sends ``Barrier`` and ``Transaction`` in its session, with a sequence number, and receives an answer. Replicas
-propose the other commands without a session (session 0), and identify them by their content.
+propose the other commands without a session (session 0). Those commands have no sequence number, so a replica
+recognizes its own proposal by the content.
 """
 
 from __future__ import annotations
@@ -62,10 +63,11 @@ class Rest(Command[None], fsm=SYSTEM):
 class EndRest(Command[None], fsm=SYSTEM):
     """Makes the listed idle sessions expire normally again, one TTL after their last keepalive.
 
-    This reverses a ``Rest`` command, which let a member answer the sessions' keepalives without writing to the log.
+    After a ``Rest`` command, a member answers a session's keepalives without writing to the log. ``EndRest`` ends that
+    arrangement.
 
-    Each session is given as (session id, serial number from its ``Rest`` command, nanoseconds since its last
-    keepalive).
+    Each item of ``sessions`` is (session id, keepalive serial number, nanoseconds since the last keepalive). The serial
+    number is copied from the ``Rest`` command that is being reversed.
     """
 
     sessions: tuple[tuple[int, int, int], ...]
@@ -195,11 +197,11 @@ class VersionTried(Command[None], fsm=SYSTEM):
 class Keep(Command[None], fsm=SYSTEM):
     """Records an operator's decision on a split brain: ``cluster_id`` is the cluster to keep.
 
-    Both clusters commit this command before the discarded one dissolves (docs/internals/forming.md). If there are
-    several decisions, the highest ``number`` wins.
+    Both clusters commit this command before the discarded one dissolves (docs/internals/forming.md). Decisions are
+    numbered, and the one with the highest ``number`` wins.
 
-    The kept cluster raises its revisions and fencing tokens to at least ``floor``, which is above any that the
-    discarded cluster issued. With ``raises_ids``, it raises its id generators too.
+    The kept cluster advances its revisions and fencing tokens to at least ``floor``, which is above any that the
+    discarded cluster issued. If ``raises_ids`` is true, generated ids skip ahead too.
     """
 
     number: int
@@ -260,9 +262,9 @@ class UseToken(Command[None], fsm=SYSTEM):
 
     An empty ``peer_id`` revokes the token.
 
-    Members of older tauraft versions cannot read this command, so it must stay out of the log until all are upgraded.
-    That is why every field has a default: members announce which fields with defaults they know, and the leader refuses
-    a command that sets a field that some member has not announced (docs/internals/releases.md).
+    Older tauraft versions cannot read this command, so it must stay out of the log until all members are upgraded. The
+    leader already enforces that rule for a command that sets a new field with a default (docs/internals/releases.md).
+    Every field here has a default so that the same check covers this command.
     """
 
     number: str = ""
@@ -274,7 +276,10 @@ class UseToken(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class SetQuota(Command[None], fsm=SYSTEM):
-    """Sets the size limit of the state at an operator's request. 0 means no limit. Requires cluster level 3."""
+    """Sets the size limit of the state at an operator's request. 0 means no limit.
+
+    Requires cluster level 3 (the feature level that all members support; see ``machine.levels``).
+    """
 
     size_bytes: int
     is_automatic: bool  # if true, the leader adapts the quota to the members' memory
@@ -282,7 +287,9 @@ class SetQuota(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class AdaptQuota(Command[None], fsm=SYSTEM):
-    """Adapts the quota to the members' memory, and updates the reserve that locks may use above the quota.
+    """Adapts the quota (the size limit of the state) to the members' memory.
+
+    It also recomputes how far the state may exceed the quota so that locks keep working.
 
     The leader proposes this command automatically. It never overrides a quota that an operator has set. It requires
     cluster level 3.

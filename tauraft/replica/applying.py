@@ -255,12 +255,15 @@ class Applying:
         self._raft.never_lead()  # until the rows are replaced
 
     def take_renewed(self, meta: SnapshotMeta) -> bool:
-        """Replace this replica's diverged state with a snapshot from the leader, if possible.
+        """Handle a snapshot from the leader that may repair this replica's diverged state.
 
-        If the snapshot is ahead of this replica's log, do nothing and return True: the caller must let the Raft core
-        install it. Otherwise return False, after either loading the snapshot or ignoring it. A snapshot is ignored if
-        no repair is under way, if it is older than the applied state, or if it includes entries that are not yet
-        committed here.
+        Return whether the caller must pass the snapshot on to the Raft core:
+
+        - True: the snapshot is needed but is ahead of this replica's log, so only the core can install it.
+        - False: this method has loaded the snapshot, or has ignored it.
+
+        A snapshot is ignored if no repair is under way, if it is older than the applied state, or if it ends at an
+        entry that this replica has stored but not yet committed.
         """
         if not self.is_renewing or meta.index < self._machine.applied_index:
             return False
@@ -284,9 +287,9 @@ class Applying:
     def stop_renewing(self) -> None:
         """Stop waiting to replace this replica's diverged rows, because there is no leader to copy them from.
 
-        While it waits, the replica does not stand for election. If no other replica has a log that is long enough to
-        win, the cluster would never get a leader, so this replica continues with its own rows. The next leader detects
-        the divergence again, as it would after a restart.
+        A waiting replica does not stand for election. It may be the only one whose log is long enough to win, so
+        waiting could leave the cluster without a leader forever. The replica therefore continues with its own rows, and
+        the next leader detects the divergence again.
         """
         _log.warning(
             "there is no leader to copy the majority's rows from; this replica keeps its own rows until there is one"

@@ -16,16 +16,16 @@ voters' clocks showed in their heartbeat replies.
   cannot expire other clients' locks.
 - `now` never runs faster than the leader's clock, even to catch up. If the leader is paused for a minute, `now` stays
   almost a minute behind from then on. Catching up would cut short the locks that were granted after the pause.
-- While many timers are due, both timestamps are held back (``hold_back``, from ``machine.timers``). That time is not
-  made up either.
+- While many timers are due, both timestamps are held back (``hold_back``, from ``machine.timers``). They do not catch
+  up afterwards.
 
 `wall` is used only for cron:
 
 - `wall` is the leader's wall clock, clamped to a range around the voters' median. After an election, it stands still
   until a quorum has answered the new leader's first heartbeat, because that leader's own clock may be years off.
 - `wall` never goes back by itself. If the voters' clocks were set back by more than ``SET_BACK_NS``, the leader
-  proposes a ``SetWall`` (docs/internals/queues-and-cron.md). After a smaller step, `wall` stands still until the
-  voters' clocks have caught up with it.
+  proposes a ``SetWall`` (docs/internals/queues-and-cron.md). If they were set back by less, `wall` stands still until
+  they have caught up with it.
 """
 
 from __future__ import annotations
@@ -109,9 +109,8 @@ class ClusterClock:
     ) -> None:
         """Update the cluster's clocks after a quorum has answered a round of heartbeats.
 
-        ``leads_of_other_voters_ns`` says, for each other voter, how much more time has passed on its clock than on the
-        leader's since this replica became leader. A delayed reply makes a voter's clock look slow. Because each round
-        passes new totals instead of increments, the next round corrects that error.
+        ``leads_of_other_voters_ns`` has one number for each other voter: how much its clock has gained on the leader's
+        since the election. A delayed reply makes a number too low, but only until the next round replaces it.
 
         ``walls_of_other_voters_ns`` are the wall clocks of the other voters, as far as they are known. ``voters`` is
         the total number of voters, including this one. If it is omitted, every voter's wall clock is assumed to be
@@ -185,9 +184,9 @@ class ClusterClock:
     def until_now_ns(self, deadline_ns: int) -> int | None:
         """Return the local time remaining until the cluster time reaches ``deadline_ns``.
 
-        Each time a quorum answers a heartbeat, the cluster time may advance by up to one more election timeout. Return
-        None if the deadline lies beyond that limit. Reaching it then depends on future heartbeats, so a caller that
-        slept for the remaining time could wake too early again and again.
+        Return None if the deadline cannot be reached without another heartbeat round. The cluster time stops one
+        election timeout after the last round that a quorum answered. A caller that slept until a later deadline could
+        therefore wake too early again and again.
         """
         if deadline_ns <= self._greatest_now:
             return 0

@@ -68,10 +68,10 @@ class _Applied:
         )
 
     def commands_since(self, machine: Machine) -> int:
-        """Estimate the cost of replaying what ``machine`` has applied since these counters were recorded.
+        """Estimate the cost of replaying the entries that ``machine`` has applied since this object was created.
 
-        The unit is the cost of one typical command. Each log entry counts as one extra unit, because even an empty
-        entry takes time to apply. Commands that are large or change many rows count as several units.
+        A typical command costs 1. A command that is large or changes many rows costs more. Each log entry adds 1 to the
+        cost of its commands, because even an empty entry takes time to apply.
         """
         entries = machine.applied_index - self.index
         commands = max(
@@ -98,8 +98,8 @@ class Compaction:
     ) -> None:
         """Set up compaction.
 
-        A snapshot is due once replaying the log would take about as long as applying ``snapshot_commands`` typical
-        commands.
+        ``snapshot_commands`` is roughly the number of commands between two snapshots. An expensive command counts as
+        several.
         """
         self._raft, self._log, self._machine = raft, log, machine
         self._snapshots, self._recorder, self._channel = snapshots, recorder, channel
@@ -238,7 +238,7 @@ class Compaction:
     def ask_leader(self, *, above: Index, is_urgent: bool = False) -> None:
         """Ask the leader to offer its newest snapshot, if that snapshot's index is greater than ``above``.
 
-        With ``is_urgent``, the leader takes a new snapshot if its newest one is too old.
+        If the leader has no such snapshot and ``is_urgent`` is true, the leader takes a new one.
 
         No request is sent while a snapshot is being received. An offer of a newer snapshot would restart the transfer,
         so over a slow link no transfer would ever finish (SAFETY 47).

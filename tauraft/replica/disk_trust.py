@@ -257,9 +257,10 @@ class DiskTrust:
         return last_index if led_term == term else 0
 
     def is_tail_back(self, term: Term, commit: Index) -> bool:
-        """Return whether ``commit`` has reached the last log index that the leader of ``term`` has reported.
+        """Return whether this replica has regained any log entries that it acknowledged and then lost.
 
-        If so, this replica has regained any entries that it had acknowledged and then lost.
+        The leader of ``term`` reports where its own log ends. Once this replica's commit index (``commit``) reaches
+        that point, nothing can be missing.
         """
         led_term, last_index = self._leader_had
         return led_term == term and commit >= last_index

@@ -98,7 +98,7 @@ def _health(values: list[Any]) -> ObservedHealth:
 
 
 def _leading(values: Any, *types: type) -> list[Any]:
-    """Return the first items of the list ``values``. Raise ``WireError`` unless they have exactly these ``types``."""
+    """Return the first ``len(types)`` items of ``values``. Raise ``WireError`` unless their types are ``types``."""
     if type(values) is not list or tuple(map(type, values[: len(types)])) != types:
         raise wire.WireError(f"expected a health frame with fields of types {[kind.__name__ for kind in types]}")
     return values[: len(types)]

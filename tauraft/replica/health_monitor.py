@@ -156,9 +156,9 @@ class HealthMonitor:
     def _doubted(self, doubt: ObservedHealth, own: ObservedHealth, now_ns: int) -> ObservedHealth:
         """Return the health to report for a follower that has lost contact with its leader.
 
-        ``doubt`` is the health state that describes the lost contact, such as ``NO_LEADER``. ``own`` is the follower's
-        assessment of itself. The result is ``doubt`` with the lag and disk timing copied from ``own``, except that
-        ``lag_s`` is raised to at least the time since the last contact with the leader.
+        The result has the state of ``doubt``, such as ``NO_LEADER``. Its lag and disk timing come from ``own``, the
+        follower's assessment of itself. Its ``lag_s`` is never less than the time since the last contact with the
+        leader.
         """
         since_s = self._out_of_touch_ns(now_ns) / SECOND_NS
         return replace(

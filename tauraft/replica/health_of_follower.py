@@ -142,9 +142,11 @@ class FollowerHealth:
     def stored_index(self) -> Index:
         """Return the best estimate of the last index in the follower's log.
 
-        If the follower has acknowledged nothing in this term, use the index that it reported itself. If it has not
-        replied at all, assume that the follower lacks every entry that was written since the leader began to wait for a
-        reply.
+        The estimate is the first of these that is available:
+
+        - The last index that the follower has acknowledged in this term.
+        - The last index in the follower's report on its own health.
+        - The leader's last index at the time when it began to wait for this follower.
         """
         return self.stored.position or (self._newest_at_first if self._says is None else self._says.last_index)
 

@@ -94,7 +94,10 @@ _TYPES_OF: Mapping[type, list[Any]] = {kind: list(get_type_hints(kind).values())
 
 @transient
 class _Reading:
-    """A voter's clock readings from one heartbeat reply, relative to the leader's clock when it sent that heartbeat."""
+    """What one heartbeat reply shows about a voter's monotonic clock and wall clock.
+
+    Both are compared with the leader's clock at the moment when the heartbeat was sent.
+    """
 
     round: int
     boot: int
@@ -123,7 +126,10 @@ class Rounds:
 
     @property
     def confirmed_ns(self) -> int | None:
-        """The time at which the newest round that a quorum has answered was sent, or None if there is no recent one."""
+        """When the latest confirmed round of heartbeats was sent, or None if no recent round is confirmed.
+
+        A round is confirmed once a quorum has answered it.
+        """
         return self._sent_ns.get(self._confirmed)
 
     def have_answered(self, voters: Iterable[Member], number: int) -> bool:

@@ -1,7 +1,8 @@
 """The state that a leader keeps for one term: its heartbeat rounds and what the members' replies reveal.
 
-``Leadership`` receives heartbeat replies and forwarded commands. It builds the payload of the next heartbeat, confirms
-the cluster's clock, reports members whose disk was replaced, and suspends plugins whose state diverges.
+``Leadership`` receives heartbeat replies and forwarded commands. It builds the payload of the next heartbeat, and lets
+the cluster time advance when a quorum has replied. It also reports members whose disk was replaced, and suspends
+plugins whose state diverges.
 """
 
 from __future__ import annotations
@@ -101,12 +102,10 @@ class Leadership:
             self._proposer.look_at_timers()
 
     def lapsed_rests(self) -> list[EndRest]:
-        """Return an ``EndRest`` command for the idle sessions whose member has gone silent or was removed.
+        """Return an ``EndRest`` command for idle sessions that a silent or removed member was keeping alive.
 
-        A member answers the keepalives of an idle session without writing them to the log, and the session gets a much
-        later deadline. The session is then said to *rest*. If the keepalives stop, that member normally proposes
-        ``EndRest``, which restores the usual deadline. A silent or removed member cannot do so, and the leader proposes
-        the command in its place.
+        An idle session's keepalives are not logged. One member answers them, and proposes ``EndRest`` when they stop,
+        so that the session can expire. If that member is gone, the leader must propose the command instead.
         """
         now_ns = self._cluster_clock.greatest_now_ns
         if now_ns < self._check_rests_ns:

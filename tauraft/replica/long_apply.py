@@ -24,7 +24,10 @@ LONGEST_NS: Final = 30 * SECOND_NS  # no more heartbeats or replies are sent onc
 
 
 class LongApply:
-    """Sends heartbeats or replies while a long log entry is being applied, at most once in ``BATCH_NS``."""
+    """Shows the other members that this replica is alive while it applies a slow log entry.
+
+    A leader sends heartbeats, and a follower sends heartbeat replies, at most once every ``BATCH_NS``.
+    """
 
     def __init__(self, raft: Raft, clock: Clock, send_now: Callable[[Sequence[Message]], object]) -> None:
         self.began_ns = 0  # when the current entry began
@@ -34,10 +37,10 @@ class LongApply:
         self._raft, self._clock, self._send_now = raft, clock, send_now
 
     def progressed(self) -> None:
-        """Send a heartbeat or reply if one is due. This is called from within a plugin's handler.
+        """Send heartbeats (on a leader) or a heartbeat reply (on a follower), if they are due.
 
-        This method stores any exception in ``failure`` instead of raising it. A raised exception would make the running
-        command fail on this replica only, and the replicas would diverge.
+        This method is called from within a plugin's handler, so it stores any exception in ``failure``. Raising the
+        exception would make the running command fail on this replica only, and the replicas would diverge.
         """
         now_ns = self._clock.monotonic_ns()
         if now_ns - self.since_ns < BATCH_NS or now_ns - self.began_ns > LONGEST_NS or not has_spare_stack():

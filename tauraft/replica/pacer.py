@@ -89,8 +89,10 @@ class Pacer:
     def ticks_due(self, now_ns: int, may_idle: Callable[[], bool]) -> int:
         """Return the number of ticks to perform now, and schedule the next tick.
 
-        The result is 0 before ``next_tick_ns``, unless a heartbeat has arrived. ``may_idle()`` must return whether this
-        replica is an idle leader, which may tick less often.
+        A tick is due at ``next_tick_ns``. A follower also ticks once when a heartbeat arrives, unless it has just
+        ticked. This saves it from waking up separately for its own timer.
+
+        ``may_idle()`` must return whether this replica is an idle leader, which may tick less often.
         """
         period = self._period_ns
         has_heard_leader, self.has_heard_leader = self.has_heard_leader, False

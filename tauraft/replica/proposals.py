@@ -21,13 +21,12 @@ so that the sessions take turns quickly.
 Small entries do not help if a single command takes longer than ``SHARED_NS`` (a 1 MB value, for example). Such a
 command is called *heavy*. The commands of a session with a large backlog count as heavy too.
 
-**Heavy commands are throttled while the log is shared.** Only one entry with heavy commands is in flight at a time. It
-is followed by a pause that is two or three times as long as the time that the replicas spent on it. The replicas are
-therefore free for other commands most of the time, however many heavy commands are waiting. System commands, such as
-keepalives, never wait for a pause.
+**Heavy commands are throttled while the log is shared.** Each entry with heavy commands is followed by a pause, two or
+three times as long as the replicas spent on the entry. The replicas are therefore free for other commands most of the
+time. System commands, such as keepalives, never wait for a pause.
 
-Time in transit uses no CPU, so it counts as part of the pause. If the network round trip is longer than the pause, the
-next heavy entry is therefore sent before the previous one is applied.
+Normally, only one heavy entry is in flight at a time. On a slow network, where the round trip alone is longer than the
+pause, the next heavy entry is sent before the previous one is applied.
 """
 
 from __future__ import annotations

@@ -210,7 +210,10 @@ class Proposer:
         self._resumes_ns, self._timers_wait, self.no_timer_before_ns = NEVER_NS, True, 0
 
     def set_wall_back(self, now_ns: int) -> None:
-        """Propose a ``SetWall`` command if the voters' wall clocks have been set back (SAFETY 20)."""
+        """Propose ``SetWall`` to set the cluster's wall clock back, if a majority of the voters are far behind it.
+
+        This happens when the clocks of their machines have been set back (SAFETY 20).
+        """
         if now_ns < self._wall_settles_ns:
             return
         wall_ns = self._cluster_clock.set_wall_back(self._machine.wall_ns)

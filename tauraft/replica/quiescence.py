@@ -69,12 +69,12 @@ class Quiescence:
     # On the leader.
 
     def leader_ticked(self, leadership: Leadership, now_ns: int) -> None:
-        """Move an idle leader to the node's shared heartbeat timer, if possible.
+        """Switch an idle leader to combined heartbeats, if possible.
 
-        On that timer, the heartbeats of all idle namespaces are combined into one message for each peer.
+        The node then sends each peer one heartbeat message for all idle namespaces.
 
-        Call this right after each tick of the leader. The followers accept combined heartbeats only once they know that
-        the whole log is committed, and the ordinary heartbeats of the tick tell them so.
+        Call this right after each tick of the leader. The tick has just sent the commit index to the followers, and
+        they refuse combined heartbeats until they know that the whole log is committed.
         """
         raft, coalescer = self._raft, self.coalescer
         if not coalescer.is_worthwhile or now_ns < self._not_before_ns or not self._is_leader_idle(leadership):
@@ -171,7 +171,8 @@ class Quiescence:
     def hear_heartbeat(self, sender: str, heartbeat: BriefHeartbeat, now_ns: int) -> int:
         """Handle a coalesced heartbeat.
 
-        Return this process's boot id to accept it, or ``REFUSED`` to ask for ordinary ones.
+        If the heartbeat is accepted, return the value for the reply, which is this process's boot id. Otherwise return
+        ``REFUSED``, which asks the leader to send ordinary heartbeats again.
         """
         raft = self._raft
         leader = raft.leader

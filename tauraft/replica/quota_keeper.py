@@ -78,7 +78,10 @@ class QuotaKeeper:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether periodic calls are needed, because a command may become due even in an idle cluster."""
+        """Whether the replica must keep polling this object even while the cluster is idle.
+
+        That is so while a quota update or a memory report is pending, or when this member's memory has changed.
+        """
         return self._is_pending or self.own_memory() != self._seen_memory
 
     @property
@@ -95,7 +98,8 @@ class QuotaKeeper:
     def capacities(self) -> dict[Member, int]:
         """Return the largest safe state size of each member whose memory is known.
 
-        Below cluster level 3, members do not report their memory, so the result has only this member.
+        Members report their memory only once the cluster has reached feature level 3 (``levels.HAS_QUOTA``). Until
+        then, the result has only this member.
         """
         reported, me = self._machine.system.memory, self._raft.me
         known = {

@@ -73,7 +73,7 @@ class DeadVoters:
         disks, machines = Counter(others), Counter(machine for machine, _ in others)
 
         def company(member: Member) -> tuple[int, int, Member]:
-            """Return a sort key that ranks a learner by how many voters share its disk, and then its machine."""
+            """Return a sort key that prefers learners on a disk with few voters, then on a machine with few voters."""
             domain = domain_of(member)
             return disks[domain], machines[domain[0]], member
 

@@ -75,7 +75,7 @@ class ServedReplica(Protocol):
 
     @property
     def suspension(self) -> Suspension | None:
-        """Return the reason why the replica currently accepts no commands or linearizable reads, or None if it does."""
+        """Return why the replica currently refuses commands and linearizable reads, or None if it accepts them."""
 
     @property
     def unavailable_reason(self) -> str:
@@ -89,15 +89,19 @@ class ServedReplica(Protocol):
         """
 
     def stored(self, session: int, sequence: int) -> Outcome | StoredState:
-        """Return the stored result of a session's command, or the command's state if no result is stored.
+        """Return the stored result of a session's command.
+
+        If there is no result, return a ``StoredState`` that says why: the command has not been applied here, is still
+        waiting, or has already been acknowledged.
 
         Raise ``SessionLost`` if the session does not exist.
         """
 
     def has_grants(self, session: int, below: int, kept: Sequence[int], /) -> bool:
-        """Return whether ending ``session`` would undo a grant, such as a lock, that its client has not acknowledged.
+        """Return whether a client's acknowledgement covers a grant, such as a lock, that could still be undone.
 
-        The check covers only the commands whose sequence number is less than ``below`` and is not listed in ``kept``.
+        An unacknowledged grant is undone when ``session`` ends. The acknowledgement covers the commands with a sequence
+        number less than ``below``, except those in ``kept``.
         """
 
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:

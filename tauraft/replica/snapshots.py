@@ -245,9 +245,9 @@ class SnapshotMover:
     async def _read_in_steps(
         self, reader: SnapshotReader, machine: Machine, progress: Progress, still: Callable[[], bool]
     ) -> _Ready | None:
-        """Load a snapshot's rows like ``_read``, but in short worker thread calls, so that loading can be cancelled.
+        """Load a snapshot's rows in a worker thread, a small part at a time, so that loading can be cancelled.
 
-        Return None as soon as ``still()`` returns False.
+        The callback ``still`` says whether the snapshot is still wanted. Return None as soon as it is not.
         """
         self.state_bytes = reader.manifest.size_bytes
         with closing(reader):
@@ -396,9 +396,9 @@ class SnapshotMover:
             self._arrive(wanted, None)
 
     def _arrive(self, wanted: _Wanted, fetch: Fetch | None) -> None:
-        """Verify and load a snapshot whose download is complete.
+        """Verify and load a snapshot that is now fully available on this node.
 
-        ``fetch`` is None if the store already had the snapshot.
+        ``fetch`` is the finished download, or None if the snapshot was already in the store.
         """
         self._fetch = None
         self._arriving = wanted.message

@@ -152,8 +152,8 @@ class Upkeep:
     def commands_while_stopped(self) -> list[Message[Any]]:
         """Return the commands to propose while this replica has stopped applying entries.
 
-        Such a replica cannot see whether its announcement was applied, so it repeats the announcement at long
-        intervals.
+        The only such command is ``Announce``, which tells the cluster this member's addresses and plugin versions. A
+        stopped replica cannot see whether the command took effect, so it repeats the command at long intervals.
         """
         is_due = (self._ticks - self._stopped_at) % STOPPED_ANNOUNCEMENT_TICKS == 1
         return self._patiently([self.announcement()]) if is_due else []
@@ -194,8 +194,11 @@ class Upkeep:
     def _parts_in_trials(self) -> Iterator[Message[Any]]:
         """Yield the commands that report this replica's results of trial upgrades (dry runs of a plugin's migration).
 
-        If this process has no result for a pending trial, yield a command that requests a new trial. Do the same if a
-        trial failed before this process started.
+        Yield a request for a new trial in two cases:
+
+        - A trial is waiting for this replica's result, but this process neither has one nor is computing one. That can
+          happen after a restart.
+        - A trial failed before this process started, so the cause may have been fixed since.
         """
         for name, trial in self._machine.system.trials.items():
             if not self._registry.can_run(name, trial.version, trial.digest):
@@ -247,7 +250,8 @@ class Upkeep:
     def _due_descriptions(self) -> list[Describe]:
         """Return a ``Describe`` command for each plugin whose installed schema adds something to the stored schema.
 
-        If no schema is stored yet, only the leader proposes one, so that the members do not all send the same command.
+        Only the leader proposes a plugin's first schema, because every member would otherwise send the same command.
+        Any member may propose an addition, because it may be the only one with the newer code.
         """
         machine, system = self._machine, self._machine.system
         checked_at = machine.applied_index, self._raft.is_leader
@@ -300,16 +304,16 @@ class Upkeep:
     def _due_resumptions(self) -> list[Resume]:
         """Return a ``Resume`` command for each plugin that was suspended when a backup was restored.
 
-        A restore suspends the plugins that the restoring process does not have installed. This replica has loaded the
-        restored state, which requires those plugins, so they can run again.
+        A backup can be restored by a process that lacks some of its plugins. The restore keeps their data but suspends
+        them. A replica can load that data only with those plugins installed, so by now they can run again.
         """
         return [Resume(name) for name, active in self._machine.system.manifest.items() if active.suspended == AWAITED]
 
     def _next_step(self, activation: Activate) -> Activate | TryVersion | None:
-        """Return the next command needed to activate a plugin version, or None while its trial is running or has
-        failed.
+        """Return the next command needed to activate a plugin version.
 
-        If an older version is active, every voter must first complete a trial upgrade.
+        If an older version is active, every voter must first pass a trial upgrade (a dry run of the migration). Return
+        None if that trial is still running or has failed.
         """
         name, version, digest = activation.fsm_name, activation.version, activation.digest
         trial = self._machine.system.trials.get(name)

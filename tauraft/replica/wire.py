@@ -7,8 +7,9 @@
 - ``EXCLUDED`` tells a member that the leader has taken it out of service because its disk was restored or cloned.
 - ``MISMATCH`` reports that a message's sender or receiver had an unexpected incarnation.
 - ``WHO`` asks for the current member list, and ``MEMBERS`` is the reply (``member_filter.py``).
-- ``UNATTENDED`` reports that no client is watching or waiting on a follower (``withheld.py``).
-- ``REPORT`` carries a member's own health, and ``VIEW`` the leader's assessment of all (``health_frames.py``).
+- ``UNATTENDED`` reports that none of a follower's clients needs prompt updates (``withheld.py``).
+- ``REPORT`` carries a member's assessment of its own health (``health_frames.py``).
+- ``VIEW`` carries the leader's assessment of every member's health.
 - ``HEARTBEATS`` carries the heartbeats of many idle namespaces, and ``REPLIES`` answers them (``coalescer.py``).
 
 A replica ignores kinds of frame that it does not know. The high four bits of the first byte are the format number, and

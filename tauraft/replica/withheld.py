@@ -1,12 +1,13 @@
 """Decides when a leader sends deferred entries and commit indexes to its followers (docs/internals/loop.md).
 
 Sending a message to every follower for every write would cost more than the rest of the write. The Raft core therefore
-sends a new entry immediately only to enough followers to form a majority, and defers the other messages. This module
-sends the deferred messages together with a later entry, or after ``WITHHELD_NS`` if no entry follows. If one of the
-preferred followers stalls, a write is therefore delayed by ``WITHHELD_NS``.
+sends a new entry immediately only to enough followers to form a majority, and defers the other messages.
+
+This module sends the deferred messages together with a later entry, or after ``WITHHELD_NS`` if no entry follows. If a
+follower that got the entry immediately stalls, the write is therefore delayed by ``WITHHELD_NS``.
 
 During a steady stream of writes, the followers that the majority does not need are updated every ``WITHHELD_NS``. The
-interval grows to ``UNATTENDED_NS`` if all followers have reported that no client is watching or waiting on them.
+interval grows to ``UNATTENDED_NS`` if every follower reports that none of its clients is watching or waiting for data.
 
 The replica calls ``before_entry`` before each proposal, ``tick`` at each heartbeat, and ``plan`` after each round of
 processing. It calls ``send`` when the time ``due_ns`` is reached.

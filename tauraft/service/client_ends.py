@@ -160,7 +160,7 @@ class StreamConnection:
         self._sent_bytes = 0  # bytes sent since other tasks last ran
 
     def slice_begins(self) -> None:
-        """Reset the count of sent bytes to zero, because other tasks have just had a chance to run.
+        """Reset the count of bytes sent since the service last yielded to the event loop.
 
         The service yields to the event loop whenever this count gets too high. It counts bytes rather than requests,
         because a small query can have a large answer, which takes time to produce.
