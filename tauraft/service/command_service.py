@@ -156,14 +156,14 @@ class CommandService:
         replica: The replica that commands are proposed to.
         clock: Returns monotonic nanoseconds.
         call: Performs administrative calls (``Administration.call``).
-        at_end_of_turn: ``Engine.at_end_of_turn``. It lets the service handle messages from in-process clients without
-            another pass of the event loop.
+        at_end_of_turn: Schedules a function for the end of the engine's current turn. Messages from in-process clients
+            can then be handled without another pass of the event loop.
         authority: Called with (peer id, rank, action) for each request. It returns an error if the action is not
             allowed.
         has_ended: Returns whether a local process has exited, given the name of the file lock that the process holds
             while it lives (``storage.presence``). None if there is no data directory.
-        before: The clusters that this node belonged to earlier, as pairs of (cluster id, whether it had data). A
-            client of such a cluster is told that its cluster was dissolved.
+        before: The dissolved clusters that this node used to belong to, as ``(cluster_id, had_data)`` pairs. Each pair
+            is sent to clients as a ``Moved`` message.
         rests: Answers the keepalives of idle sessions that hold nothing. If None, every keepalive goes to the log.
         relay: Forwards the requests of local clients to another member while this replica cannot serve them. If None,
             those clients wait.

@@ -1,4 +1,4 @@
-"""Reports why the cluster has no leader, both in the log and to clients, which include the reason in their errors.
+"""Logs why the cluster has no leader, and sends that reason to clients so that they can include it in their errors.
 
 ``replica.leaderless`` determines the reason.
 """

@@ -48,7 +48,7 @@ class RelayHost(Protocol):
         """Disconnect all clients and drop all work, because the replica applies no more entries."""
 
     def serve_here(self, messages: Sequence[tuple[ClientConnection, ToReplica]]) -> None:
-        """Process on the local member the messages that were queued for relaying, before any newer messages."""
+        """Hand the messages that were queued for relaying to the local member instead, ahead of any newer messages."""
 
     def relay_ended(self) -> None: ...
 

@@ -1,8 +1,8 @@
 """Forwards the messages of one client on this host to another member, and passes the replies back.
 
-The other member sees an ordinary client that has this node's peer id and a member's rank. Processes on this host have
-that same identity when they use the local member. They can therefore keep their sessions when relaying starts or ends
-(SAFETY 34), and gain no extra rights.
+The other member sees an ordinary client with this node's peer id and member-level privileges. Processes on this host
+have that same identity when they use the local member. They can therefore keep their sessions when relaying starts or
+ends (SAFETY 34), and gain no extra rights.
 
 Nothing is retried here. If the stream fails, the client's own connection is closed, and the client resends its requests
 as it does after any reconnection (SAFETY 3, 5). ``relay.py`` decides which messages take this path.

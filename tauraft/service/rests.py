@@ -59,8 +59,10 @@ class Rests:
     def answers_here(self, session_id: int, serial: int, link: int, *, is_busy: bool) -> bool:
         """Record a keepalive, and return whether it may be answered without a log entry.
 
-        If the result is False, the caller must pass the keepalive to ``commands``. ``link`` identifies the client's
-        connection. ``is_busy`` says whether any client of this replica has a pending command.
+        If the result is False, the caller must propose the keepalive to the Raft log as usual.
+
+        ``link`` identifies the client's connection. ``is_busy`` says whether any client of this replica has a pending
+        command, in which case the result is always False.
         """
         machine, now_ns = self._machine, self._clock()
         session, quiet = machine.sessions.get(session_id), self._quiet.get(session_id)
@@ -93,9 +95,9 @@ class Rests:
     def command_refused(self, session_id: int, link: int) -> None:
         """Record that this replica refused a command that the session sent on the connection ``link``.
 
-        From now on, keepalives from that connection are written to the log. Skipping the log is safe only for a session
-        that holds nothing, and this session may yet get a lock. Its client may have sent the same command on an earlier
-        connection, and that copy could still be applied.
+        The command may still be applied, because the client may also have sent it on an earlier connection. The session
+        could then acquire something, such as a lock. Only a session that holds nothing may keep its keepalives out of
+        the Raft log, so from now on all keepalives from ``link`` are written to the log.
         """
         self._refused[session_id] = link
 

@@ -12,7 +12,7 @@ class Diverged(AssertionError):
 
 
 class Agreement:
-    """Raises ``Diverged`` if two reports for the same index differ."""
+    """Raises ``Diverged`` if replicas report different revisions or state digests for the same log index."""
 
     def __init__(self) -> None:
         self._seen: dict[int, tuple[str, int, int]] = {}

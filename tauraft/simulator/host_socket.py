@@ -1,4 +1,7 @@
-"""Simulates a node's Unix socket, using a stream of the in-memory network with a separate namespace."""
+"""Simulates a node's Unix socket on the in-memory network.
+
+A simulated local client connects to the cluster's namespace with ``SOCKET`` appended, such as ``/raft/test/socket``.
+"""
 
 from __future__ import annotations
 

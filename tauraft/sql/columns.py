@@ -1,13 +1,18 @@
 """Derives a table's SQL columns from its schema, and writes its keys and rows as JSON text.
 
-History and state hold keys and rows as JSON, with objects keyed by field name. Rows of an older plugin version can
-therefore be read with a newer one, in which a new field is NULL. ``describe_table`` returns the SELECT that turns the JSON
-into typed columns. docs/plugin-reference.md lists the SQL type of each Python type.
+The SQL database stores each row as a JSON object with the field names as keys. A row that was written before a plugin
+upgrade therefore stays readable, and any field added since is NULL.
 
-Bytes are written as DuckDB writes a BLOB as text: printable ASCII as it is, and every other byte as ``\\xNN``. Casting
-that text to BLOB restores them, however deeply they are nested. A top-level field with more than ``LARGE_BYTES`` is
-written in base64 after ``\\b64:`` instead, which takes a quarter of the space and the time. Infinite floats and NaN are
-strings.
+``describe_table`` returns the SELECT that turns the JSON into typed columns. docs/plugin-reference.md lists the SQL
+type of each Python type.
+
+Values that JSON cannot represent are written as strings:
+
+- Bytes use DuckDB's text form of a BLOB, in which unprintable bytes are ``\\xNN``. A cast to BLOB restores them,
+  however deeply they are nested.
+- A top-level bytes field larger than ``LARGE_BYTES`` is ``\\b64:`` followed by base64, which takes a quarter of the
+  space and time.
+- Infinite floats and NaN are spelled out.
 """
 
 from __future__ import annotations
@@ -183,8 +188,8 @@ _PRINTABLE = bytes(byte for byte in range(0x20, 0x7F) if byte != ord("\\"))
 def bytes_to_json(value: bytes) -> str:
     """Return a JSON string that DuckDB casts back to the BLOB ``value``.
 
-    Every changed row passes through here on each replica, in a thread that competes with the engine's loop. Each
-    operation below holds the GIL until it finishes, so the code uses Python's fastest ones: 1 MiB takes 4 ms in total.
+    Speed matters here: every replica converts every changed row, and holds the GIL while it does, which delays the
+    engine's event loop. This function converts 1 MiB in 4 ms.
     """
     if _is_printable(value):
         text = value.decode("ascii")

@@ -9,22 +9,15 @@ The database has two tables:
 Users query views of these tables: ``<fsm>_<table>`` for each plugin table, ``history`` for the changes, and any views
 that plugins declare in ``sql_views``.
 
-Rows and changes arrive as lines of text, in the format of ``sql.history`` (``load_rows``, ``add_changes``). The caller
-also supplies the view definitions and the paths of the sealed files. ``cursor().run`` runs one read-only statement and
-returns its rows, packed for the wire.
+To use it, load rows and changes as lines of text in the format of ``sql.history`` (``load_rows``, ``add_changes``).
+Then run a query with ``cursor().run``. Queries may run concurrently, but writes must come from one thread at a time.
 
-A past state is computed by undoing changes: the value of a key at revision r is the value that the first change after r
-replaced. No old state has to be stored, and ``as_of`` reaches back to the most recent gap in the history.
+``as_of`` computes a past state by undoing the later changes. It can therefore go back only to the most recent gap in
+the history.
 
-Several measures keep queries read-only. Only a single SELECT (or its EXPLAIN) is accepted, and it runs in a read-only
-transaction. DuckDB cannot open files other than the history files, load extensions or see Python variables, and its
-configuration is locked. A node runs all this in a child process (``sql.process``) that has a memory limit and cannot
-write files.
-
-Loading data hardly blocks other threads. DuckDB receives the text in pieces of about ``_PIECE_BYTES``, and splits them
-into lines without holding the GIL. Loading 4,096 lines takes 7 ms, during which other threads wait at most 2 ms.
-
-Queries run concurrently, each with its own cursor. Writes come from one thread at a time.
+Queries cannot change anything. Only a single SELECT (or its EXPLAIN) is accepted, and it runs in a read-only
+transaction. DuckDB's configuration is locked, and it cannot load extensions, see Python variables or open any files but
+the history files. ``sql.process`` adds further limits.
 """
 
 from __future__ import annotations
@@ -47,6 +40,8 @@ if TYPE_CHECKING:
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MAX_ROWS = 100_000
+# DuckDB receives text in pieces of about this size, and splits them into lines without holding the GIL. Loading 4,096
+# lines takes 7 ms, during which other threads wait at most 2 ms.
 _PIECE_BYTES = 512 << 10
 _CHUNK_ROWS = 500
 _MAX_ERROR_CHARACTERS = 2_000  # DuckDB quotes the value that it could not convert, whatever its size
@@ -204,10 +199,13 @@ class Database:
     def set_views(
         self, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
     ) -> list[str]:
-        """Replace the SQL views, and return an error message for each short name whose view could not be created.
+        """Replace all SQL views, and return an error message for each view in ``short_names`` that cannot be created.
 
-        ``views`` maps each table's view name to its SELECT from ``{source}``. ``short_names`` holds the extra views
-        that plugins declare in ``sql_views``. ``owners`` maps each table's view to the name of its plugin.
+        Args:
+            views: The SELECT for each plugin table, by view name. ``{source}`` in a SELECT is a placeholder for the
+                table that holds the JSON rows.
+            short_names: The SELECT for each extra view that a plugin declares in ``sql_views``, by view name.
+            owners: The name of the plugin that each of ``views`` belongs to.
         """
         import duckdb
 

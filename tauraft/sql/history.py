@@ -12,11 +12,11 @@ changed row, with tabs between the fields::
     change:  revision  time  view  key         old     new
 
 Times are in microseconds. ``key``, ``old`` and ``new`` are JSON, and ``old`` or ``new`` is empty if the row did not
-exist. A header's revision says how far the history is complete. Its CRC covers the block, so ``open`` discards a torn
-write, and everything after a damaged block.
+exist. ``crc32c`` covers the whole block. ``open`` discards a torn or damaged block, and everything after it.
 
-A revision with many changes takes several blocks, all in the same file. Only the header of the last block declares that
-revision complete. The earlier blocks are called *unfinished*, and ``open`` discards them if the file ends with them.
+A header names the last revision that has been written completely. Suppose that revision 8 needs three blocks, which
+always go into the same file. Their headers then say 7, 7 and 8. The first two blocks are *unfinished*, and ``open``
+discards them if the third is missing.
 
 Nothing else depends on these files (SAFETY 24). Appends are not synced, because replaying the log after a crash records
 the lost changes again. ``sync`` only has to be called before the log is compacted. Files of another cluster or format
@@ -167,7 +167,10 @@ class HistoryFiles:
         return sorted(found, key=lambda part: (part.number, part.is_sealed))
 
     def oldest(self) -> tuple[int, int | None]:
-        """Return the revision after which the history has no gap, and its time in microseconds (None if unknown)."""
+        """Return the revision at which the newest gap-free part of the history starts, and that revision's time.
+
+        The time is in microseconds, or None if it is unknown.
+        """
         first = None
         for first in reversed(self.parts()):
             if not first.continues:
@@ -212,10 +215,12 @@ class HistoryFiles:
         self._reap()
 
     def append(self, lines: bytes, stand: HistoryEnd) -> None:
-        """Append change lines, and record that the history is now complete up to the position ``stand``.
+        """Append change lines to the current file, as one block.
 
-        If the lines end in the middle of a revision, pass the unchanged position, ``self.stand``. If this raises, call
-        ``open`` and ``begin`` before appending again.
+        ``stand`` names the last revision that is complete once these lines are written. If the lines stop in the middle
+        of a revision, pass ``self.stand`` unchanged.
+
+        If this method raises, call ``open`` and ``begin`` before appending again.
         """
         assert self._file is not None
         for part in (_head(lines, stand), lines):  # written separately, because joining them could copy megabytes
@@ -286,7 +291,10 @@ def _head_of_pieces(pieces: Iterable[bytes], size_bytes: int, stand: HistoryEnd)
 
 
 def _finished_blocks(file: File) -> Iterator[tuple[HistoryEnd, int]]:
-    """Yield the position and the end offset of each block that ends a revision, up to the first damaged block."""
+    """Yield the ``HistoryEnd`` and the ending byte offset of each block that completes a revision.
+
+    Reading stops at the first damaged block.
+    """
     revision, offset, file_bytes = -1, 0, file.size()
     while True:
         line, newline, _ = file.read(offset, min(_MAX_HEAD_BYTES, file_bytes - offset)).partition(b"\n")
@@ -306,9 +314,8 @@ def _finished_blocks(file: File) -> Iterator[tuple[HistoryEnd, int]]:
 def _read(file: File, start: int, end: int) -> Iterator[bytes]:
     """Yield a byte range of a file in pieces of 1 MiB, because the range may be too large for memory.
 
-    History files have no strict size limit. One command can change any number of rows, and all those changes go into
-    the same file. Older tauraft versions even wrote them under a single checksum, so verifying it can take an equally
-    large read.
+    A history file has no strict size limit, because all the changes of one command go into the same file. Older tauraft
+    versions even wrote all those changes as a single block.
     """
     for offset in range(start, end, MIB):
         yield file.read(offset, min(MIB, end - offset))

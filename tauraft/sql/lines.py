@@ -30,8 +30,8 @@ _SYSTEM_TABLES: Final = f"{SYSTEM}/"
 class Block(NamedTuple):
     """A batch of text for the history file, with one line for each changed row.
 
-    The changes of one revision may span several batches. If this batch ends together with a revision, ``last`` holds
-    the final ``RevisionChanges`` of that revision. Otherwise ``last`` is None.
+    One revision may need several batches. ``last`` is None if this batch stops in the middle of a revision. Otherwise
+    ``last`` is the ``RevisionChanges`` that the batch ends with.
     """
 
     lines: bytes

@@ -1,9 +1,7 @@
 """Records one replica's history and answers its SQL queries, without blocking the engine's loop.
 
-Recording is always on, and cheap. The changes of each entry are kept by reference (rows are immutable) until they reach
-``FLUSH_CHANGES`` or ``FLUSH_BYTES``, a snapshot is taken, or a query arrives. A worker thread then converts them to
-lines, one block at a time, and appends them to the history file. This needs neither DuckDB nor a sync, because replaying
-the log after a crash records the lost changes again.
+Recording is always on, and does not need DuckDB. Row changes collect in memory until they reach ``FLUSH_CHANGES`` or
+``FLUSH_BYTES``, a snapshot is taken, or a query arrives. A worker thread then appends them to the history file.
 
 The first query starts DuckDB in a child process (``sql.process``). DuckDB is loaded from a copy-on-write view of the
 tables, and receives all later changes. If the child exits for any reason, the next query starts a new one.
@@ -17,14 +15,13 @@ The engine's loop never waits for this work, so the history can have *gaps*. A g
 After a gap, the next query reloads DuckDB. The ``history`` view still lists the changes before the gap, but ``as_of``
 cannot reconstruct a state from before it.
 
-When a plugin is upgraded or retired, its older rows no longer fit its tables. The history records this in a
-``RESHAPED`` line, and ``as_of`` cannot go back past that line for that plugin. Below cluster level 3, a member may
-still run a tauraft version that cannot read such a line. The recorder then leaves a gap instead, which affects all
-plugins.
+Upgrading or retiring a plugin also limits ``as_of``, because that plugin's older rows no longer fit its tables. The
+history file marks that point with a ``RESHAPED`` line. Below cluster level 3, some members may be unable to read such a
+line, so the recorder leaves a gap instead, which affects all plugins.
 
 No failure here may stop the replica (SAFETY 24), because the entry that caused it would be replayed at each start. If
-writing the history fails for any reason, the node logs a warning and resumes after a gap, at most once in ``RESUME_NS``.
-If loading DuckDB fails, the query is refused.
+writing the history fails, the node logs a warning and tries again later, leaving a gap. If loading DuckDB fails, the
+query is refused.
 
 See ``sql.database`` and ``sql.process`` for what queries may do, ``sql.history`` for the files, and ``sql.lines`` for
 the conversion to text.
@@ -91,7 +88,7 @@ class _Segment:
 class _Batch:
     """The changes that a worker thread writes in one call.
 
-    Afterwards the history is complete up to the position ``stand``.
+    ``stand`` holds the revision and log index that the history reaches once these changes are written.
     """
 
     segments: list[_Segment]  # the worker removes each one that it writes
@@ -433,9 +430,9 @@ class Recorder:
                 self._files.sync()
 
     def _write_segment(self, segment: _Segment, batch: _Batch) -> None:
-        """Write one run of consecutive changes to the history, in blocks.
+        """Write the changes in ``segment``, which is one part of ``batch``, to the history.
 
-        After the batch's last segment, the history is complete up to the position ``batch.stand``.
+        If no segments remain in ``batch``, also mark the history as complete up to ``batch.stand``.
         """
         if segment.start is not None or segment.is_reshaped:
             self._drop_database()

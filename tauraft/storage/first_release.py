@@ -2,9 +2,10 @@
 
 The conversion itself is in ``tauraft.node.first_release``.
 
-The current code must not run on data from version 0.1.0, because its small records have no checksums and its log
-segments have no sector marks. The conversion leaves the node's identity file unchanged, so that both versions can read
-it.
+The current code must not run on unconverted data, because version 0.1.0 used other file formats. It stored records such
+as the Raft vote without checksums, and wrote log segments without the marker bytes of ``marked_file``.
+
+The conversion leaves the node's identity file unchanged, so that both versions can read it.
 """
 
 from __future__ import annotations

@@ -71,9 +71,10 @@ def _root_mount(mounts: str) -> tuple[str, str]:
 
 
 def whereabouts(machine_id: str) -> str:
-    """Return a string that identifies this host, to detect members that share one (SAFETY 8).
+    """Return a string that identifies this host, to detect members that run on the same host (SAFETY 8).
 
-    Containers of one image have the same machine id on every host, so the kernel's boot id is added for them.
+    The string is normally ``machine_id``. In a container, the kernel's boot id is appended, because containers of one
+    image have the same machine id on every host. The boot id also stands in for an empty ``machine_id``.
     """
     return f"{machine_id} {boot_id()}".strip() if is_container() or not machine_id else machine_id
 

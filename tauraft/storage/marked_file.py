@@ -6,9 +6,13 @@ once, over zeros, and each sector ends in a non-zero byte (the *mark*). A torn w
 in zero. Later corruption usually leaves the mark intact, and is detected by a checksum. NTFS and SQL Server detect torn
 pages in a similar way.
 
-Callers do not see the marks, except through the method ``marks``. Their offsets count only the 511 data bytes of each
-sector. Callers must follow two rules. They must not write a position twice, except with the same bytes. They must also
-end each write with a non-zero byte, because the last sector of a write may not be full, and then has no mark yet.
+The marks are hidden from callers, except through the method ``marks``. A file offset counts only the 511 data bytes of
+each sector.
+
+Callers must follow two rules:
+
+- Never write a position twice, except with the same bytes.
+- End each write with a non-zero byte. The last sector of a write may not be full, and then has no mark yet.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The binary format of a log segment, and the classification of invalid frames (SAFETY 23).
 
-A segment is a file of frames followed by zeros. Each sector ends in a marker byte (see ``marked_file``), which the
-offsets here exclude. All numbers are little-endian::
+A segment is a file of frames followed by zeros. Each sector ends in a non-zero byte, its *mark* (see ``marked_file``).
+Offsets here do not count the marks. All numbers are little-endian::
 
     frame   = header (36) payload trailer (12)
     header  = "TRF\\x93" kind:u8 0:u8 0:u16 payload_length:u32 segment:u32 offset:u32 chain:u32 synced_up_to:u64 crc:u32
@@ -12,15 +12,13 @@ In a frame's header, ``chain`` is the CRC32C of all earlier bytes of the segment
 frames before it are unchanged. The trailer's crc covers the header and the payload. ``synced_up_to`` is a position
 (``segment << 32 | offset``); everything before it was durable when this frame was written.
 
-Each position of a segment is written once, over zeros. An invalid frame belongs to the last write, unless the
-``synced_up_to`` of a later frame covers it. An invalid last write is one of two kinds:
+Each position of a segment is written once, over zeros. An invalid frame is classified as the first of these that
+applies:
 
+- *Corrupt*: the ``synced_up_to`` of a later frame shows that the invalid frame was once durable.
 - *Torn*: a sector's mark or the frame's last byte is missing. The sync never returned, so the frame was never
   acknowledged and is dropped.
 - *Suspect*: the frame was written completely, but its bytes have changed since. It may have been acknowledged.
-
-If the ``synced_up_to`` of a later frame covers an invalid frame, the invalid frame was once durable. The segment is
-then reported as corrupt, even if the frame looks torn.
 """
 
 from __future__ import annotations

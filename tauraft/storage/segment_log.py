@@ -1,32 +1,24 @@
 """The default log store: preallocated segment files, with one write and one ``fdatasync`` per append.
 
-The log's directory holds files named ``<number>.segment``, whose format is defined in ``segment_format``. New frames
-are appended to the highest-numbered segment that has a valid first frame. The earlier segments are *sealed*.
+**Files.** The log's directory holds files named ``<number>.segment``, whose format is defined in ``segment_format``.
+New frames are appended to the highest-numbered segment that has a valid first frame. The earlier segments are *sealed*.
+A sealed segment ends with an ``INDEX`` frame, which lets ``open`` verify the whole file with one CRC.
 
-Every change to the log is a frame. An ``APPEND`` frame holds entries and Raft's hard state, and a ``STATE`` frame
-records a truncation, reset or compaction. Replaying the frames of all segments in order rebuilds the log. During the
-replay, an entry replaces any earlier entry with the same index, and all entries after that index.
+**Frames.** Every change to the log is a frame. An ``APPEND`` frame holds entries and Raft's hard state, and a ``STATE``
+frame records a truncation, reset or compaction. Replaying all frames in order rebuilds the log. During the replay, an
+entry replaces any earlier entry with the same index, and all entries after that index.
 
-Invalid bytes at the end of a segment, such as those of a torn write or of a write to a full disk, are never erased or
-overwritten. Instead, the next write starts a new segment. The first frame of the new segment records where the valid
-data of the previous segment ends, and a checksum of that data. Once a write of that first frame has been attempted,
-nothing more is written to the previous segment.
+**Failed writes.** A torn write or a full disk can leave invalid bytes at the end of a segment. They are never
+overwritten. Instead, the next write starts a new segment, whose first frame records the end and the checksum of the old
+segment's valid data. Once that write has been attempted, nothing more is written to the old segment.
 
-A sealed segment ends with an ``INDEX`` frame, which lets ``open`` verify the whole file with one CRC instead of reading
-the frames one by one.
+**Recovery.** After a crash, the last frames may be readable but not yet durable, so ``open`` writes and syncs them
+again. If the last frame was written completely but is now damaged, the log may have lost an acknowledged entry. The
+store reports this as a *suspect tail*, and ``replica.disk_trust`` decides whether the replica may still vote.
 
-The previous process may have died before syncing its last frame. Each frame records how far the log had been synced
-when the frame was written. ``open`` reads that position from the last frame, and writes and syncs everything after it
-again.
-
-The next segment file is preallocated in steps. After each append, one more part of it is filled with zeros, either when
-the replica is idle (``prepare``) or before the next append. The store uses 8 bytes of memory for the position of each
-entry, and caches recent entries up to ``cache_bytes``.
-
-If the last frame was written completely but is now damaged, the log may have lost an acknowledged entry. The store
-reports this as a *suspect tail*, and ``replica.disk_trust`` decides whether the replica may still vote.
-
-The caller decides which thread uses the store.
+**Resources.** The next segment file is filled with zeros in advance, a little after each append (``prepare``). The
+store uses 8 bytes of memory per entry, and caches recent entries up to ``cache_bytes``. The caller decides which thread
+uses the store.
 """
 
 from __future__ import annotations

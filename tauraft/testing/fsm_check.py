@@ -125,7 +125,8 @@ class Scenario:
     def submit(self, command: Command[R], *, session: int = 0) -> R:
         """Run a command and return its answer, or raise its error. A command that waits returns None and keeps waiting.
 
-        ``session`` is 0, 1 or 2. The generated steps continue with the same three sessions.
+        ``session`` is 0, 1 or 2. The random commands that ``check_fsm`` sends after the scenario use the same three
+        sessions.
         """
         if not isinstance(command, Command):
             raise TypeError(f"Scenario.submit needs a Command, got {command!r}")

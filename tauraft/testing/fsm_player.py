@@ -51,7 +51,10 @@ class GiveUp:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """A test step in which a session ends. Grants that it has not acknowledged are undone."""
+    """A test step in which a session ends.
+
+    If the session was granted something, such as a lock, and has not acknowledged the answer, the grant is undone.
+    """
 
     session: int
     has_acknowledged: bool

@@ -142,7 +142,11 @@ def _copy_global(values: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 
 def _copy_plain(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Copy the values of built-in types. Other objects may not compare equal to their own copies."""
+    """Take a snapshot of ``values``, to be compared with a later snapshot to detect changes.
+
+    Only values of plain built-in types are included. Another object might compare unequal to its own copy, and so look
+    changed when it is not.
+    """
     plain = (bool, int, float, str, bytes, list, dict, set, bytearray, type(None))
     return {
         name: repr(value) if isinstance(value, dict | list | float) else copy.copy(value)

@@ -64,7 +64,10 @@ _PLAIN_VALUE: Final = schema_of(None | bool | int | str | tuple[int, ...] | dict
 
 @dataclass(frozen=True, slots=True)
 class Fact:
-    """A value that a step sent, answered or stored. ``name`` is the field that it was found in, if any."""
+    """A value seen in a message, an answer or a stored row during a test, which later messages can reuse.
+
+    ``name`` is the field that the value was found in, if any.
+    """
 
     name: str
     value: Any
@@ -130,9 +133,11 @@ def constants_in(classes: Iterable[type]) -> list[Any]:
 class Generator:
     """Generates the field values of one test message.
 
-    It draws from the user's ``samples``, from ``constants`` in the handlers' code, and from ``facts``, the values seen
-    in earlier steps. With probability ``fidelity``, a field is taken only from the step ``focus``, so that related
-    fields match, like the name of a lock and its token.
+    Values come from the user's ``samples``, from ``constants`` in the handlers' code, and from ``facts``, the values
+    seen in earlier steps of the test.
+
+    Some fields must match each other, like the name of a lock and its token. ``focus`` therefore selects one earlier
+    step. With probability ``fidelity``, a field may reuse only the values seen in that step.
     """
 
     random: Random
@@ -234,5 +239,8 @@ def _no_value(facts: Facts) -> Any:
 
 
 def _key_of(schema: Schema) -> Any:
-    """Return the key under which samples and earlier values of this type are found: its class, if it has one."""
+    """Return the Python class that ``schema`` describes, or ``schema`` itself for types such as unions and lists.
+
+    ``Generator`` uses the result to look up known values of that type.
+    """
     return schema.cls if isinstance(schema, Scalar | Enumeration | Record | Custom) else schema

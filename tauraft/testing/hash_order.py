@@ -25,7 +25,10 @@ TIME_ZONES: Final = {"1": "UTC0", "2": "EST5", "3": "IST-5:30"}  # hash seed -> 
 
 
 def first_difference(fsms: Sequence[type[FSM]], sequences: Sequence[Sequence[Input]]) -> int | None:
-    """Return the index of the first sequence on which the processes disagree, or None if they agree on all."""
+    """Run each sequence of inputs through ``fsms`` in child processes with different hash seeds and time zones.
+
+    Return the index of the first sequence whose results differ between the processes, or None if none does.
+    """
     for fsm in fsms:
         _must_be_importable(fsm)
     places = [(fsm.__module__, getattr(sys.modules[fsm.__module__], "__file__", ""), fsm.__qualname__) for fsm in fsms]

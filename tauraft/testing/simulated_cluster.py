@@ -48,8 +48,8 @@ class SimulatedCluster:
         replicas: The number of replicas. All of them vote.
         seed: The seed for message delays and elections. The same seed gives the same run.
         namespace: The name of the cluster.
-        plugins: Plugins to load in addition to the installed ones. If you pass a state machine, its newer installed
-            versions are left out, so that a test can start on an old version and ``upgrade``.
+        plugins: Plugins to load in addition to the installed ones. To test ``upgrade``, pass an old version of a state
+            machine class here. The cluster then starts without the newer installed versions of that state machine.
     """
 
     def __init__(

@@ -105,7 +105,7 @@ class SteppedEngine(Engine):
     # Called from any thread.
 
     def pass_in_calls(self) -> None:
-        """Let time pass, from now on, whenever a caller waits for an answer."""
+        """From now on, advance the simulated clock from timer to timer while a caller waits for an answer."""
         self.post(lambda _: self.spawn(self._pass_in_calls, lambda result, error: None), None)
 
     def begin_closing(self) -> None:
@@ -190,8 +190,8 @@ class SteppedEngine(Engine):
     def _take_call(self, call: Call, reply: Reply) -> None:
         """Mark a call as pending and run it.
 
-        The simulated clock may run freely while any call is pending. If the call were marked when it is posted, the
-        clock could jump ahead before the call had even started.
+        A call is first posted to the engine, and starts here later. It is marked only now because the simulated clock
+        may advance while a call is pending, and must not jump ahead before the call has started.
         """
         # A reply is posted once to start the call, and a second time if its caller stops waiting.
         if not reply.is_done and self._under_way.pop(id(reply), None) is None:

@@ -126,7 +126,7 @@ class Alarm:
         self._sleep = trio.CancelScope()
 
     async def wait_until(self, time_s: float) -> None:
-        """Sleep until ``time_s`` on trio's clock, or until an earlier time that ``bring_forward`` sets."""
+        """Sleep until ``time_s`` on trio's clock. Another task can shorten the sleep by calling ``bring_forward``."""
         with trio.CancelScope(deadline=time_s) as self._sleep:
             await trio.sleep_forever()
 

@@ -22,11 +22,13 @@ If several keys are common to both sides, the initiator's first one is used, whi
 that has a key refuses a side that has none and reports the mismatch, so an attacker cannot force an unencrypted
 connection.
 
-Each direction then has its own AES-256-GCM key, derived with HKDF-SHA256 from the shared key, both nonces, the
-direction, both peer ids, the protocol and the namespace. A record's sequence number is both its nonce and its
-associated data, and the key binds the direction. A record that is replayed, reflected, reordered, truncated or modified
-therefore fails to decrypt. After ``rekey_after`` records, both sides derive the next key from the current one, because
-AES-GCM must not encrypt more than 2^32 records under one key.
+After the handshake, data is sent in numbered *records*, encrypted with AES-256-GCM. Each direction has its own key,
+derived with HKDF-SHA256 from the shared key, both nonces and the ``StreamContext``. A record's number serves as its GCM
+nonce and associated data. A record that is replayed, reflected, reordered, truncated or modified therefore fails to
+decrypt.
+
+AES-GCM must not encrypt more than 2^32 records under one key. After ``rekey_after`` records, both sides therefore
+derive the next key from the current one.
 
 This module only transforms bytes. Callers supply the nonces, do the I/O, and define the contents of records.
 """
@@ -87,8 +89,8 @@ class KeyRing:
 
         The result is empty if ``rank`` is more privileged than ``self.rank``.
 
-        A key of rank ``GUEST`` is a join token. It also depends on the token's terms, such as its expiry, which
-        ``invitation`` holds in encoded form.
+        For the rank ``GUEST``, the result is the keys for one join token. Pass the token's encoded terms, such as its
+        expiry, as ``invitation``. Only a member can derive these keys.
         """
         if rank is Rank.GUEST:
             return tuple(key.invite(invitation) for key in self.keys) if self.rank is Rank.MEMBER else ()
@@ -99,9 +101,11 @@ class KeyRing:
     def proofs(self, keys: Sequence[Key], transcript: bytes) -> list[bytes]:
         """Return one proof for each of ``keys``, which shows the initiator that this side has that key.
 
-        ``keys`` must come from ``of_rank``. Unless they are member keys, each proof also carries a signature that only
-        a member can create, so that a client cannot pose as a member. If this side is not a member, it cannot sign and
-        the result is empty.
+        ``keys`` must come from ``of_rank``. For member keys, a proof is just an HMAC.
+
+        Keys of a lower rank are also known to non-members, who could use them to pose as a member. Proofs for those
+        keys therefore include a signature that only a member can create. If this side is not a member, it returns no
+        proofs for those keys.
         """
         tags = [_tag(key.secret, b"responder", transcript) for key in keys]
         if not keys or keys[0].rank is Rank.MEMBER:
@@ -116,7 +120,10 @@ class KeyRing:
 
 @dataclass(frozen=True, slots=True)
 class StreamContext:
-    """The protocol, namespace and peers that derived keys are bound to, so that records are valid nowhere else."""
+    """Identifies a stream by its protocol, namespace and two peers.
+
+    These values go into the stream's encryption keys, so its data cannot be decrypted in any other context.
+    """
 
     protocol: str
     namespace: str
@@ -219,7 +226,10 @@ class Responder:
         return head + self._proofs
 
     def check_mode(self) -> None:
-        """Raise ``WrongKey`` if only one side has a shared key. Call this after sending the answer."""
+        """Raise ``WrongKey`` if only one side has a shared key.
+
+        Send the result of ``answer`` to the initiator first, so that the initiator can detect the mismatch too.
+        """
         if (self._hello[0] == _PLAIN) != (self._ring is None):
             raise _one_side_only(self._context.initiator, peer_has_key=self._ring is None)
 

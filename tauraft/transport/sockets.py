@@ -5,8 +5,9 @@ must cost almost nothing (SAFETY 42), so ``Unauthenticated`` gives them only a f
 slots are full, the oldest connection from the host with the most connections is closed. A peer that authenticates
 promptly therefore always gets in.
 
-Connections never get the last file descriptors of the process, because the log needs them for its next segment. The
-kernel assigns the lowest free number, so a new socket's number shows how many descriptors are in use.
+The last file descriptors of the process are reserved for the Raft log, which needs them for its next segment. A new
+connection is therefore closed at once if its descriptor number is near the process's limit. The kernel assigns the
+lowest free number, so a high number means that few are left.
 
 ``accept_each`` survives any error that a peer or the system causes, and ends only with its listener.
 """

@@ -1,6 +1,7 @@
 """Agrees on the keys of a new connection, inside the Noise session that has just authenticated both peers.
 
-The exchange has three messages::
+Each side chooses a random *sending key* for its own traffic, and sends it to the other. The exchange also carries the
+three handshake messages of ``secure_frames`` (greeting, answer, confirmation), which check the shared key::
 
     dialler  -> listener   a socket flag, the dialler's sending key, the ``secure_frames`` greeting
     listener -> dialler    a socket flag, the listener's sending key, the answer to the greeting
@@ -9,9 +10,9 @@ The exchange has three messages::
 A side sets the socket flag if it has direct access to the connection's socket. If both sides do, later traffic bypasses
 the Noise session and is written straight to the socket.
 
-Afterwards each direction has its own key, derived from its sender's key and from the shared key (``encryption_key``) if
-there is one. A peer without the shared key learns nothing, and both sides report the mismatch. Every connection has
-fresh keys, so traffic recorded on one connection is invalid on any other.
+Each side then encrypts with a key derived from its sending key and, if there is one, the shared key
+(``encryption_key``). A peer without the shared key learns nothing, and both sides report the mismatch. Every connection
+has fresh keys, so traffic recorded on one connection is invalid on any other.
 
 ``carrier.py`` defines the contents of the encrypted records.
 """
@@ -48,7 +49,10 @@ _HEAD_BYTES: Final = 1 + KEY_BYTES
 
 
 def muxer_of(protocol: int) -> str:
-    """Return the libp2p muxer name of a protocol version. A connection's keys are bound to this name."""
+    """Return the name under which libp2p negotiates version ``protocol`` of tauraft's stream multiplexer.
+
+    The name is also an input when a connection's encryption keys are derived.
+    """
     return f"{MUXER_PREFIX}{protocol}"
 
 

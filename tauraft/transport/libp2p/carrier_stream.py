@@ -160,7 +160,7 @@ class CarrierStream:
         return FRAME.pack(self.number, kind << 24 | len(payload)) + payload
 
     def _queue(self, size_bytes: int) -> None:
-        """Adjust the stream's and the carrier's counts of queued bytes by ``size_bytes``, which may be negative."""
+        """Add ``size_bytes``, which may be negative, to the queued byte counts of this stream and its connection."""
         self.queued_bytes += size_bytes
         self.carrier.queued_bytes += size_bytes
         if self.is_of_channel:
@@ -252,7 +252,7 @@ class CarrierStream:
     async def run(self, on_messages: Callable[[list[bytes]], object]) -> str:
         """Pass incoming messages to ``on_messages`` until the stream ends, and return the reason why it ended.
 
-        The callback runs in the carrier's task.
+        The callback runs in the task that reads the underlying connection (``Carrier``).
         """
         self._on_messages = on_messages
         self.deliver()
@@ -299,7 +299,8 @@ class CarrierStream:
     def _settle_and_tell(self) -> None:
         """Update the flow control state, and flush any new credit to the peer.
 
-        Call this only outside the carrier's task. That task uses ``_settle``, and flushes once for all streams.
+        Do not call this from the task that reads the connection (``Carrier``). That task uses ``_settle``, and flushes
+        once for all streams.
         """
         if self._settle():
             self.carrier.flush()

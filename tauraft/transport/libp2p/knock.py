@@ -9,9 +9,11 @@ It is the first exchange on a connection::
 The Noise handshake takes milliseconds, but the knock recognizes a member or client with one HMAC. Peers without a key
 can thus be rate-limited without slowing down the peers that have one (SAFETY 42).
 
-The knock grants nothing else. The Noise handshake and the key agreement still establish identities and keys. A peer may
-also skip the knock and begin with libp2p's negotiation, whose first byte differs from that of ``KNOCK``. Such a peer is
-treated as unauthenticated.
+A successful knock only marks the peer as having a key, for the purpose of such limits. The peer's identity and the
+encryption keys are established afterwards, by the Noise handshake and ``agreement.py``.
+
+A peer may also skip the knock and begin with libp2p's negotiation, whose first byte differs from that of ``KNOCK``.
+Such a peer is treated as unauthenticated.
 """
 
 from __future__ import annotations

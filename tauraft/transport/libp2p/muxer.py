@@ -179,7 +179,7 @@ class Muxer:
         greedy.end("there are too many connections")
 
     def has_place(self, carrier: Carrier) -> bool:
-        """Return whether the peer of ``carrier`` may open another stream. Members always may."""
+        """Return whether the peer on the connection ``carrier`` may open another stream. Members always may."""
         return self._taken < MAX_STREAMS or self._is_member(carrier.peer_id)
 
     def take_stream(self, stream: CarrierStream) -> None:
@@ -201,9 +201,10 @@ class Muxer:
         return MAX_UNSENT_BYTES - sum(carrier.unsent_bytes for carrier in self.carriers())
 
     def limit_unread(self, carrier: Carrier, size_bytes: int) -> None:
-        """Account for a change in a carrier's unread bytes, and close a connection if a limit is exceeded.
+        """Record a change in the unread bytes of the connection ``carrier``, and enforce the limits on unread data.
 
-        Flow control bounds each stream, but many streams together could still buffer too much.
+        Flow control bounds each stream, but many streams together could still buffer too much. A connection is closed
+        if it exceeds its own limit. If the total is too high, the connection that buffers the most is closed.
         """
         self._unread_bytes += size_bytes
         if carrier.kept_bytes > MAX_UNREAD_OF_ONE_BYTES:
