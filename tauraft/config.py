@@ -231,7 +231,7 @@ def _check_keys(keys: Sequence[Key]) -> None:
 
 
 def _check_mesh(options: ClusterOptions | NodeOptions) -> None:
-    """Reject options that contradict a py-libp2p host, through which all of the node's connections go."""
+    """Reject options that cannot be combined with ``host=`` or ``libp2p=``, which run the node on py-libp2p."""
     chosen = [name for name in ("listen", "libp2p", "host") if getattr(options, name) not in (None, ())]
     if len(chosen) > 1:
         raise InvalidOption(

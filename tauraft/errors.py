@@ -122,8 +122,9 @@ class Refused(TauraftError):
     reaches callers of every version, but always in a simplified form: a dataclass becomes a dict, and a list becomes a
     tuple.
 
-    While the client or any member runs such an old version, all other attributes are dropped. The error then keeps its
-    class only if its code is the class name in kebab-case, such as ``out-of-stock`` for ``OutOfStock``.
+    While the client or any member runs tauraft 0.3.0 or earlier, only the attributes in ``wire_attributes`` arrive. The
+    error then keeps its class only if its code is the class name in kebab-case, such as ``out-of-stock`` for
+    ``OutOfStock``.
     """
 
     def __init__(self, code: str, message: str = "", **attributes: Any) -> None:

@@ -215,8 +215,9 @@ class Administration:
         return described(self._replica.machine.tables, self._replica.recorder.shapes())
 
     async def _browse(self, arguments: dict[str, Any]) -> Any:
-        """Return one page of a table from this replica's current state. Nothing is awaited, so the rows match the
-        revision.
+        """Return one page of a table from this replica's current state, and the revision of that state.
+
+        Nothing is awaited here, so the state cannot change while the page is read.
         """
         wanted = arguments["table"]
         machine = self._replica.machine

@@ -50,7 +50,8 @@ class Backups:
     async def begin(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Open a backup and return ``{"id", "size", "about", "peer_id"}``.
 
-        If the snapshot is not ready, return only ``{"index"}``. The caller then repeats the request with that index.
+        A backup is read from a snapshot. If the snapshot is not ready yet, the result is only ``{"index"}``, the log
+        index that the snapshot must include. The caller then repeats the request with that index.
         """
         replica = self._replica
         if "index" not in arguments:

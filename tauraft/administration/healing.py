@@ -148,7 +148,10 @@ class Healing:
         )
 
     async def _dissolve_into(self, keep: bytes, contacts: Contacts, *, keep_ids: bool) -> list[str]:
-        """Dissolve this cluster into the cluster ``keep``. Return warnings about tokens or ids that may repeat."""
+        """End this cluster, so that its nodes join the cluster whose id is ``keep``.
+
+        Return warnings for the operator if fencing tokens or ``cluster.ids`` values could be issued a second time.
+        """
         machine = self._replica.machine
         floor = choose_floor(machine.revision, self._replica.clock.wall_ns(), machine.wall_ns)
         request = {

@@ -55,11 +55,13 @@ class MembershipChanges:
         self._leaving: set[Member] = set()
 
     async def add(self, member: Member, *, is_voter: bool, timeout_s: float) -> None:
-        """Add ``member``, replacing any older incarnation of its peer, and wait until this replica has applied the
-        change.
+        """Add ``member``, and wait until this replica has applied the change.
+
+        A node that lost its disk returns with the same peer id, but as a new *incarnation*, which replaces the older
+        one.
 
         This does not check first that the quorum is healthy. A new learner cannot harm the quorum, and neither can the
-        removal of an incarnation whose disk is gone.
+        removal of a member that has lost its disk.
 
         Raises ``NotLeader`` on a follower, ``IdentityInUse`` if the older incarnation is alive, ``Refused`` while
         another change is in progress, and ``Unavailable`` after the timeout.

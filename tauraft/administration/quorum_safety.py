@@ -21,9 +21,9 @@ class Standing:
 
     Attributes:
         health: The verdict of the health model, which can take seconds to notice a failure.
-        is_confirmed: The member has stored the newest entry and has answered since the request was made.
+        is_confirmed: The member has stored the newest entry and has just answered a check.
         reserved_s: For how much longer an operator has permission to stop the member, or 0.
-        cut_off_from: The peer ids of the members to which it has no connection, as far as it has said.
+        cut_off_from: The peer ids that the member says it has no connection to.
     """
 
     name: str

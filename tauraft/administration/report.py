@@ -144,7 +144,7 @@ def topics(replica: Replica) -> dict[str, str]:
 
 
 def failures_tolerated(replica: Replica) -> int:
-    """Return how many more voters can fail while writes still work. It is also 0 if the quorum is already lost."""
+    """Return how many more voters can fail while writes still work, or 0 if the quorum is already lost."""
     return replica.health.failures_tolerated()
 
 
@@ -243,7 +243,7 @@ def _lacks(replica: Replica, member: Member) -> list[str]:
 
 
 def _pending_upgrades(replica: Replica) -> list[str]:
-    """Name the members that lack a newer version of an active plugin which other members already have."""
+    """Return a message for each plugin upgrade that is held up, for example by members that lack the new version."""
     system = replica.machine.system
     offers = {
         member: row.supported

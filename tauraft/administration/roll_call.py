@@ -30,7 +30,8 @@ ASK_AGAIN_S: Final = 0.2
 def own_answer(replica: Replica, reservations: Reservations) -> dict[str, Any]:
     """Return this member's reply to a quorum check.
 
-    The reply has the seconds left on its stop reservation, and the peer ids of the members that it cannot reach.
+    ``reserved_s`` is for how much longer an operator has permission to stop this member. ``cut_off_from`` lists the
+    peer ids of the members that it cannot reach.
     """
     others = sorted(replica.raft.membership.all_members() - {replica.me})
     return {
@@ -52,11 +53,11 @@ class RollCall:
         self._cut_off_from: dict[Member, frozenset[str]] = {}
 
     async def objection(self, judge: Callable[[Standings], Objection | None]) -> Objection | None:
-        """Return why ``judge`` considers the step unsafe, or None if it is safe.
+        """Check on the members, and return the objection of ``judge`` to their state, or None if it has none.
 
-        The members' replies are collected until the verdict is clear or the time is up. No other task runs between the
-        last call of ``judge`` and the return, so the verdict is still valid when the caller gets it. Raises
-        ``NotLeader`` if the leader changes meanwhile.
+        The check lasts until the verdict is clear or the time is up. No other task runs between the last call of
+        ``judge`` and the return, so the verdict is still valid when the caller gets it. Raises ``NotLeader`` if the
+        leader changes meanwhile.
         """
         replica, raft = self._replica, self._replica.raft
         hopeless_at_s = trio.current_time() + replica.timing.election_s
@@ -129,7 +130,7 @@ class RollCall:
     async def _call(self, member: Member, index: Index) -> None:
         """Wait until ``member`` has stored the log entry ``index``, and then mark the member as working.
 
-        Also record the member's reply to ``_answer_of``, which says whether an operator is about to stop it.
+        Also ask the member whether an operator is about to stop it, and record the answer.
         """
         replica = self._replica
         if member == replica.me:

@@ -62,7 +62,7 @@ class Stopping:
         return self._verdict(member, Objection("the leader did not answer in time"))
 
     async def _ask_node(self, member: Member, arguments: dict[str, Any]) -> Verdict | None:
-        """Ask the member's node whether the member can be stopped in all of the node's namespaces.
+        """Ask the node that runs ``member`` whether it can be stopped, considering every namespace that it runs.
 
         Return None if that node cannot answer: it is down, lacks a plugin, has a full disk, or runs version 0.3.0 or
         earlier.

@@ -44,10 +44,10 @@ async def transfer_leadership(replica: Replica, to: str | None, avoid: Collectio
 
 
 async def await_successor(replica: Replica, former: str, wanted: str | None) -> LeaderInfo:
-    """Wait until this replica knows the new leader, after it forwarded a transfer request to the leader ``former``.
+    """Wait until this replica knows the new leader. Call this after asking the leader ``former`` for a transfer.
 
     The answer from ``former`` does not prove that the transfer is over, because tauraft 0.3.0 and earlier answer as
-    soon as it has started. Raises the same errors as ``transfer_leadership``.
+    soon as the transfer has started. Raises the same errors as ``transfer_leadership``.
     """
 
     def has_ended() -> bool:

@@ -47,7 +47,8 @@ def doctor(client: Client) -> Output:
 def _examined(client: Client) -> Examination:
     """Run the cluster's health check, and repeat it once after a pause if it finds an urgent problem.
 
-    Healthy members take a few seconds to reconnect after a start or a key change, which would be a false alarm.
+    Healthy members take a few seconds to reconnect after a start or a key change. A single check during that time would
+    raise a false alarm.
     """
     found = client.examine()
     if any(finding.is_urgent for finding in found.findings):

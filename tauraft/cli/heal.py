@@ -27,8 +27,8 @@ def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool) -
     a backup named archive.tar. If this command is interrupted, run it again. Fencing tokens and ids continue above
     those of both clusters.
 
-    --import-missing-keys reads that backup, so run it on a host of the discarded cluster. You can do that later,
-    without --keep.
+    --import-missing-keys copies the key-value entries that only the discarded cluster had. It reads archive.tar, so run
+    it on a host of the discarded cluster. You can do that later, without --keep.
     """
     told: dict[str, Any] = {}
     if keep or not import_missing_keys:
@@ -47,9 +47,10 @@ def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool) -
 
 
 def _import_missing_keys(target: Target, kept: str) -> int:
-    """Copy the keys that the cluster lacks from this host's newest archive, and return how many were added.
+    """Add the keys that only the discarded cluster had, and return how many were added.
 
-    Keys that were tied to a lease or a session are skipped.
+    The keys come from the newest backup of a discarded cluster on this host. Keys that were tied to a lease or a
+    session are skipped.
     """
     from tauraft.errors import CompareFailed, Refused
     from tauraft.node.new_cluster import read_archive

@@ -142,7 +142,7 @@ def progress_shown() -> Iterator[None]:
 
 @contextmanager
 def warnings_hidden(*, except_of: str = "") -> Iterator[None]:
-    """Suspend ``warnings_shown``, except for the logger named ``except_of``."""
+    """Stop printing the library's warnings during the block, except those of the logger named ``except_of``."""
 
     def is_shown(record: logging.LogRecord) -> bool:
         return record.name == except_of

@@ -227,9 +227,9 @@ async def _go_on_with(
     keep_ids: bool,
     tokens_above: int = 0,
 ) -> dict[str, Any]:
-    """Ask for confirmation, begin a new cluster from a disk's state, and return what to print.
+    """Ask for confirmation, begin a new cluster from the data in ``old``, and return what to print.
 
-    ``advice`` is shown if the old cluster had several members.
+    ``advice`` helps the user choose which member's data to use. It is shown if the old cluster had several members.
     """
     from tauraft.node import new_cluster
 

@@ -61,7 +61,7 @@ class Target:
 
     @property
     def timeout(self) -> float:
-        """The limit, in seconds, for a call that does not wait: ``--timeout``, or 10."""
+        """The timeout of an ordinary call, in seconds: ``--timeout``, or 10. Waits for locks use ``wait_timeout``."""
         return self.wait_timeout or DEFAULT_TIMEOUT_S
 
     def required_namespace(self) -> str:

@@ -51,11 +51,13 @@ def watch_table(
     low: K | None = None,
     high: K | None = None,
 ) -> None:
-    """Watch ``table`` and print what ``lines_of(frame or state, is_resync)`` returns, until the user interrupts.
+    """Watch ``table`` and print its changes until the user interrupts.
 
-    ``since`` and ``require_leader`` are the values of ``since_option`` and ``require_leader_option``. With
-    ``is_state_first`` and without ``since``, the current state is printed first. ``key``, or ``low`` and ``high``,
-    select the rows as they do in ``client.watch``.
+    ``lines_of(update, is_resync)`` returns the lines to print. ``update`` is a ``Frame`` of changes, or a ``State``
+    with all watched rows. ``is_resync`` is true for a ``State`` that replaces missed changes.
+
+    With ``is_state_first`` and without ``since``, the current state is printed first. ``since`` and ``require_leader``
+    are the command-line options of those names. ``key``, ``low`` and ``high`` are as for ``client.watch``.
     """
     begins_with_state = is_state_first and since is None
     with (
@@ -122,7 +124,7 @@ def state_line(name: str, revision: int, is_resync: bool, present: dict[str, Any
 def row_lines(
     line_of: Callable[[int, V | None], Line], is_news: Callable[[V | None, V | None], bool] = operator.ne
 ) -> Callable[[Frame[K, V] | State[K, V], bool], Iterator[Line]]:
-    """Return a ``lines_of`` function for a watch of a single key.
+    """Return a function that formats the updates of a single key, for use with ``watch_table``.
 
     ``line_of(revision, row)`` builds each line, and ``row`` is None if the key does not exist. A change is left out if
     ``is_news(old, new)`` is false.

@@ -92,8 +92,7 @@ class Acknowledging:
     def begin_anew(self, sequence: int) -> None:
         """Start over in a new session, whose first command has the number ``sequence``.
 
-        Sequence numbers are never reused. If a caller still refers to a command of the old session, that command counts
-        as acknowledged.
+        Sequence numbers are never reused, so all lower numbers belong to old sessions and count as acknowledged.
         """
         self._floor, self._listed_at, self._answered_bytes = sequence, 0, 0
         self._told.add(sequence)

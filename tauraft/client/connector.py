@@ -271,11 +271,11 @@ class _Attempt:
 class Connector:
     """Keeps ``session`` attached to a replica and runs the session's timers, for as long as ``run`` runs.
 
-    A new client fails at once if its replica lacks a plugin. With ``waits_for_plugins``, the connector keeps retrying
-    instead, so that a node in the same process stays up and votes.
+    A new client fails at once if its replica lacks a plugin. That failure also closes a node that was opened with the
+    client. With ``waits_for_plugins``, the connector keeps retrying instead, so the node stays up and votes.
 
-    The argument ``start_error`` is a function that is called after each dial until the client has been served for the
-    first time. If it returns an error, the client fails to start with that error.
+    While the client is starting, ``start_error()`` is called after each dial. If it returns an error, the start fails
+    with that error.
     """
 
     def __init__(
@@ -428,6 +428,6 @@ class Connector:
             self.session.on_time()
 
     def _reschedule(self) -> None:
-        """Move the wake-up time of ``_keep_time`` without waking it."""
+        """Make the sleeping timer task, ``_keep_time``, wake up at the session's next deadline."""
         left_s = (self.session.next_deadline() - self._clock()) / 1e9
         self._sleep.deadline = trio.current_time() + max(0.0, left_s)

@@ -46,10 +46,10 @@ class Declared:
 
 
 def unanswered(outstanding: Iterable[Submission]) -> list[Submission]:
-    """Return the commands that were sent to a cluster that has since been dissolved, and that got no answer.
+    """Sort out the commands of a session whose cluster was dissolved, and return those to resend to the new cluster.
 
-    These commands must be resent to the new cluster. The rest of ``outstanding`` were already answered or were being
-    cancelled. They need no resending, so they are marked as done.
+    A command that was sent but not answered is reset to unsent and returned. A command that was being cancelled fails
+    with a timeout. Any other command is marked as done.
     """
     again: list[Submission] = []
     for submission in outstanding:

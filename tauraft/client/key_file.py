@@ -21,7 +21,10 @@ LOOK_S: Final = 3.0
 
 
 async def follow_key_file(path: str, keys: Sequence[Key], use: Callable[[tuple[Key, ...]], object]) -> NoReturn:
-    """Call ``use`` whenever the keys in the file change, until cancelled. ``keys`` are the keys in use at first."""
+    """Watch the key file until cancelled, and call ``use(new_keys)`` whenever its keys change.
+
+    ``keys`` are the keys that the process has already loaded.
+    """
     used = seen = tuple(keys)
     complaint = ""
     while True:

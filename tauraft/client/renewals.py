@@ -32,8 +32,8 @@ class Renewals:
     def begin(self, opened_ns: int, now_ns: int) -> bool:
         """Set the first deadline of a new session. ``opened_ns`` is when the client first asked to open the session.
 
-        Return False if opening has used up more than half of the time until that deadline. The first renewal might then
-        come too late.
+        Return False if the answer to that request came so late that ``now_ns`` is more than halfway from ``opened_ns``
+        to the deadline. The first renewal might then come too late as well.
         """
         deadline_ns = opened_ns + self.ttl_ns - margin_ns(self.ttl_ns)
         if now_ns - opened_ns > deadline_ns - now_ns:

@@ -63,10 +63,11 @@ class Requests:
         return self._unanswered.pop(number, None)
 
     def wait_for_command(self) -> int:
-        """Hold back later ``in_order`` requests until a command is answered.
+        """Hold back later ``in_order`` requests until ``command_answered`` is called with the returned number.
 
-        Return a *mark*, which identifies that command. Pass the mark to ``command_answered`` when the answer arrives.
-        This lets a caller read the effect of a command whose answer it did not wait for. Marks are increasing numbers.
+        The session calls this when it submits a command whose answer nobody waits for. A later query then still sees
+        the effect of that command.
+
         A request waits only for earlier commands, so a steady stream of new commands cannot starve it.
         """
         self._newest_mark += 1

@@ -10,7 +10,7 @@ A submitted command is in one of these states (``Step``):
 - *Unsent*: it has no sequence number yet, so giving it up has no effect on the cluster.
 - *Sent*: it is resent with the same bytes after each reconnect, until it is answered.
 - *Withdrawing*: its caller was cancelled or timed out, so a ``Withdraw`` message asks the cluster to cancel the
-  command. That message is resent until the answer is WITHDRAWN, STANDS or ERROR.
+  command. That message is resent until the answer is WITHDRAWN, STANDS (too late to cancel) or ERROR.
 - *Answered*: its value has arrived, but its caller has not taken it yet.
 - *Done*: its caller has the value or an error.
 
@@ -29,9 +29,9 @@ The session is lost when a replica reports that it has ended, or when the client
 earlier than the cluster's (SAFETY 2, 17). The outcome of every outstanding command is then unknown, and none is ever
 resent (SAFETY 5).
 
-There is one exception. If the session's cluster was dissolved into another one before anybody wrote to it, no command
-can have taken effect. A new session in the other cluster then takes over the unanswered commands (``declared.py``), and
-the callers notice nothing.
+Commands move to another session in only one case. If two clusters formed under one name, a cluster with no writes can
+be *dissolved*: its nodes join the other cluster. None of its commands can have taken effect. A new session in the other
+cluster then takes over the unanswered commands (``declared.py``), and the callers notice nothing.
 """
 
 from __future__ import annotations
@@ -546,11 +546,11 @@ class Session:
             self._requests.command_answered(self._withdrawals.popitem()[1])
 
     def _may_send(self, submission: Submission) -> bool:
-        """Return whether the submission may be sent now.
+        """Return whether the submission may be sent now. Otherwise it stays in the queue, where its timeout still runs.
 
-        All earlier withdrawals must be confirmed. The unanswered commands must also stay within
-        ``MAX_UNANSWERED_BYTES``, because a replica would refuse more. The timeout of a queued submission keeps running.
-        If it expires, the command certainly has no effect.
+        A submission waits until the cluster has confirmed the cancellations of earlier commands. It also waits if it
+        would take the unanswered commands over ``MAX_UNANSWERED_BYTES``, because a replica would refuse it. A command
+        that times out in the queue certainly has no effect.
         """
         if self._withdrawals and next(iter(self._withdrawals.values())) <= submission.after:
             return False
@@ -989,7 +989,7 @@ class Session:
         self._outstanding, self._sent_bytes = {}, 0
 
     def _fail_callers(self, kind: type[errors.TauraftError], why: str) -> None:
-        """Raise an error in every caller that is still waiting. Those callers' commands are not acknowledged."""
+        """Raise an error in every caller that is still waiting, without acknowledging their commands to the cluster."""
         # Take the requests out first. Otherwise, failing the commands below would send the queries that wait for them.
         requests = self._requests.take_all()
         unsent, self._unsent, self._unsent_count = self._unsent, deque(), 0

@@ -79,9 +79,10 @@ class State(Generic[K, V]):
 class WatchRequest:
     """Describes what to watch.
 
-    ``low`` and ``high`` are encoded keys. An empty key leaves that side of the range open. If the two are equal, only
-    that key is watched. If ``since`` is None, the watch starts at the current revision. With ``requires_leader``, the
-    callers that wait for an event are woken when the watch is cut off.
+    ``low`` and ``high`` are encoded keys. An empty key leaves that side of the range open. If the two are equal and not
+    empty, only that key is watched. If ``since`` is None, the watch starts at the current revision.
+
+    With ``requires_leader``, a wait for the next event is interrupted when the watch loses contact with the leader.
     """
 
     table: TableName[Any, Any]
@@ -221,7 +222,10 @@ class Subscription:
             opened(None)
 
     def events(self, message: Events) -> None:
-        """Pass the complete frames in ``message`` to the feed. Raises ``MalformedFrame``."""
+        """Decode ``message``, and queue its frames for the caller. Raises ``MalformedFrame``.
+
+        A frame can span several messages, and is queued when its last part arrives.
+        """
         size = len(message.data)
         self._received += size
         self._buffered += size

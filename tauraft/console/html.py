@@ -63,7 +63,10 @@ class Place:
     now: datetime
 
     def address(self, page: str | None = None, parameters: Mapping[str, str] | None = None) -> str:
-        """Build the URL of another page, or of this page with other parameters. The selected past moment is kept."""
+        """Build the URL of another page, or of this page with other parameters.
+
+        If the user is viewing a time in the past, the URL keeps the ``at`` parameter that selects it.
+        """
         kept = {"at": self.parameters["at"]} if "at" in self.parameters else {}
         told = kept | dict({} if parameters is None else parameters)
         told = {name: value for name, value in told.items() if value}

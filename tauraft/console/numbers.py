@@ -29,7 +29,7 @@ class Numbers:
             self._metrics.setdefault(name, {})
 
     def take(self, samples: Iterable[Sample], time: float) -> None:
-        """Record the samples of the kept metrics. ``time`` is in seconds since 1970."""
+        """Record the samples of the metrics that the console plots. ``time`` is in seconds since 1970."""
         for sample in samples:
             metric = self._metrics.get(sample.name)
             if metric is not None and (sample.labels in metric or len(metric) < MOST_SERIES):

@@ -73,9 +73,11 @@ class Listing(list[dict[str, Any]]):
 class View:
     """The request that a console page is rendering, with methods to read the cluster's tables.
 
-    ``at`` is the past moment to show, or None for the present. ``has_signed_in`` is true if stored values may be shown,
-    and ``may_change`` is true if forms will be displayed. ``numbers`` holds this node's metrics for the last hour. For
-    ``part``, see ``Later``.
+    ``at`` is the past moment to show, or None for the present. Stored values may be shown only if the visitor
+    ``has_signed_in``. Forms are displayed only if ``may_change`` is true. ``numbers`` holds this node's metrics for the
+    last hour.
+
+    When the browser loads a slow section of the page separately, ``part`` names that section (see ``Later``).
     """
 
     parameters: Mapping[str, str]

@@ -338,7 +338,10 @@ class RaftLog:
         return self.pending_snapshot is not None and not self._is_snapshot_given
 
     def next_write(self, number: int) -> tuple[tuple[Entry, ...], SnapshotMeta | None]:
-        """Return the entries and snapshot that still need writing, and record them as the write of Ready ``number``."""
+        """Return the entries and the snapshot that still need writing to disk.
+
+        The log remembers that the ``Ready`` with this ``number`` carries them.
+        """
         snapshot = None
         if self.pending_snapshot is not None and not self._is_snapshot_given:
             snapshot = self.pending_snapshot

@@ -48,7 +48,7 @@ class Step:
 class MembershipChange:
     """A membership change, whose ``steps`` take effect in order.
 
-    A change without steps leaves the joint configuration.
+    A change without steps moves the cluster out of the joint configuration.
     """
 
     steps: tuple[Step, ...] = ()

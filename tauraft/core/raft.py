@@ -486,7 +486,8 @@ class Raft:
     def withhold_from_all_but(self, peer_ids: frozenset[str]) -> None:
         """Let the leader delay messages to followers in order to batch them. The peers in ``peer_ids`` are exempt.
 
-        Pass the peers on which clients are waiting. For every other follower, the leader delays two things:
+        Pass the peers whose own clients are waiting for answers. For the remaining followers, the leader delays two
+        things:
 
         - A new commit index is sent only together with the follower's next entries.
         - New entries, and the heartbeats that confirm a read, are delayed unless this follower is needed for a

@@ -112,9 +112,10 @@ def headless_service() -> str:
 def service_of(full_name: str, domains: Sequence[str]) -> str:
     """Derive the name of a Kubernetes service from the fully qualified name of one of its pods.
 
-    For example, ``app-0.app.default.svc.cluster.local`` gives ``app.default.svc.cluster.local``. ``domains`` are the
-    DNS search domains. If the host's name is a single label followed by one of these domains, the host belongs to no
-    service. Raises ``NoAnswer`` if the host belongs to no service.
+    For example, ``app-0.app.default.svc.cluster.local`` gives ``app.default.svc.cluster.local``.
+
+    Raises ``NoAnswer`` unless the result is a subdomain of one of the DNS search ``domains``. For example,
+    ``web1.example.com`` with the search domain ``example.com`` is an ordinary host, and belongs to no service.
     """
     service = full_name.rstrip(".").partition(".")[2]
     if not any(service.endswith(f".{domain}") for domain in domains if domain):
@@ -137,7 +138,7 @@ class DnsDiscoverer:
     ) -> None:
         """Create a discoverer for ``place``, which is NAME:PORT, NAME or empty.
 
-        ``services`` and ``headless_service`` block, so they are called in a worker thread.
+        ``services`` and ``headless_service`` are blocking functions, so they are called in a worker thread.
         """
         self._name, _, port = place.partition(":")
         self._services, self._headless_service = services, headless_service

@@ -193,7 +193,7 @@ class Lan:
                 pause_s = min(pause_s * 2, _LONGEST_PAUSE_S)
 
     async def _take_part(self) -> None:
-        """Publish and browse on behalf of the registered discoverers, until shutdown or an error."""
+        """Publish each registered discoverer's mDNS record and look for other nodes, until shutdown or an error."""
         moves, joined = self._moves, set[LanDiscoverer]()
         zeroconf = self._open()
         goodbyes: list[asyncio.Future[None]] = []
@@ -257,7 +257,8 @@ class LanDiscoverer:
     def minimum_s(self) -> float:
         """The number of seconds that a new node must search the LAN before it may form a cluster.
 
-        This is ``SEARCH_S`` once a search has run for that long on a working network. Until then it is infinite.
+        Time without a working network must not count. The result is therefore infinite until the node has completed a
+        search on a working network, and ``SEARCH_S`` afterwards.
         """
         return SEARCH_S if self._has_searched else inf
 
@@ -268,7 +269,7 @@ class LanDiscoverer:
         self._lan.join(self)
 
     async def use_keys(self, keys: Sequence[bytes]) -> None:
-        """Switch to new shared keys and publish the record again. Call this only after ``announce``."""
+        """Switch to new shared keys, and publish this node's mDNS record again. Call this only after ``announce``."""
         self._topics = tuple(Topic(self._namespace, key) for key in keys)
         await self.announce(self._peer_id, self._addresses)
 

@@ -210,7 +210,8 @@ def _is_on_loopback(address: str) -> bool:
 def _is_locked(descriptor: int) -> bool:
     """Return whether another process holds an exclusive lock on the file.
 
-    The test briefly acquires a shared lock, so processes that test at the same time do not mislead each other.
+    This function tries to acquire a shared lock. If it tried an exclusive lock, another process that checks at the same
+    time would mistake this process for the holder.
     """
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -1,14 +1,15 @@
 """Discovers nodes through a known *rendezvous* node, which tells the nodes of a namespace about each other.
 
-``Rendezvous`` is the server side. Every node runs one for all namespaces, including those that it does not run itself.
-It remembers a peer for ``LIFE_S`` after that peer's last request, and returns the addresses that the transport knows
-for it. The transport has already authenticated the peer's id and, if one is configured, the shared key.
+``Rendezvous`` is the server side. Every node has one, which serves any namespace, even one that the node is not a
+member of. The server remembers a peer for ``LIFE_S`` after that peer's last request, and returns the peer's addresses
+as the transport knows them. The transport has already authenticated the peer's id and, if one is configured, the shared
+key.
 
 ``RendezvousDiscoverer`` is the client side, which polls the server. If a host name resolves to several nodes, it asks
 all of them, because other clients may have asked any one.
 
-Each exchange is one request and one response on a transport stream. As in ``formation.messages``, they are msgpack and
-are decoded strictly.
+Each exchange is one request and one response on a transport stream. As in ``formation.messages``, both are encoded as
+msgpack and decoded strictly.
 """
 
 from __future__ import annotations

@@ -69,7 +69,8 @@ class Ways:
     def discoverers(self, namespace: str, keys: Sequence[bytes]) -> list[Discoverer]:
         """Create the discoverers for a namespace that is starting.
 
-        Raises ``DataDirectoryError`` if a method's directory is unusable and there are no ``peers=`` to fall back on.
+        Local discovery finds nodes through a shared directory. Raises ``DataDirectoryError`` if that directory is
+        unusable and there are no ``peers=`` to fall back on.
         """
         found: list[Discoverer] = []
         if self._peers:

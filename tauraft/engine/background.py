@@ -350,9 +350,10 @@ def _discard(result: object, function: Callable[..., object]) -> None:
 def _handed_back(result: Any, function: Callable[..., object]) -> Any:
     """Return the result of a user's function unchanged, or raise ``TypeError`` if the function's body has not run.
 
-    The body has not run if, for example, the result is a coroutine or a generator. A function that did run may still
-    return a lazy iterator or a context manager. That only causes a warning, because it may be deliberate, and consuming
-    the result here could block forever or have side effects.
+    For example, a coroutine or a generator as the result means that the body has not run.
+
+    A function that did run may return another lazy object, such as a ``map`` or a context manager. Such a result only
+    causes a warning, because it may be deliberate. Consuming it here could block forever or have side effects.
     """
     if _is_lazy_context_manager(result) and not _is(function, _wraps_generator):
         _warn_once(_name_of(function), "context manager")
@@ -440,9 +441,10 @@ def close_connections() -> None:
 
 
 def check_callback(function: object, what: str, takes: Sequence[str] | None) -> None:
-    """Raise ``TypeError`` unless ``function`` is a plain function that accepts the arguments in ``takes``.
+    """Raise ``TypeError`` unless ``function`` can be used as a callback.
 
-    None skips the check of the arguments. Both sync and async cluster objects call callbacks without awaiting them.
+    Callbacks are called but never awaited, so coroutine functions and generator functions are rejected. The function
+    must also accept the positional arguments named in ``takes``, unless ``takes`` is None.
     """
     if _is(_run_by_its_call(function, what, takes), inspect.iscoroutinefunction):
         raise TypeError(

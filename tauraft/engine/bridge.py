@@ -1,11 +1,12 @@
 """Carries calls from a caller's thread or event loop to the engine thread, and results back.
 
-A caller creates a ``Reply``, posts it to the engine, and waits on an asyncio future, as a parked trio task, or on a
-lock. The engine completes the reply from its own thread. The expensive part is waking the other side, which takes a
-system call and a GIL handover. Wakeups are therefore batched: all posts from one iteration of an asyncio loop wake the
-engine once, and all completions from one engine turn wake each caller's loop once.
+A caller creates a ``Reply``, posts it to the engine, and waits for it. The engine completes the reply from its own
+thread. The expensive part is waking the other side, which takes a system call and a GIL handover. Wakeups are therefore
+batched: all posts from one iteration of an asyncio loop wake the engine once, and all completions from one engine turn
+wake each caller's loop once.
 
-When the caller has received the value, it posts ``taken``. This is not urgent, so it does not wake the engine.
+When the caller has received the value, it posts ``taken``, so that the session can acknowledge the answer to the
+cluster. This is not urgent, so it does not wake the engine.
 
 If cancellation or Ctrl-C ends a wait early, the caller posts ``abandon`` instead. The engine then withdraws the waiting
 command, or releases a lock that was granted in the meantime. For a command that does not wait, it just discards the
@@ -423,8 +424,8 @@ class Completions:
     def pass_time(self, has_come: Callable[[], bool], timeout: float | None) -> float | None:
         """Return the real-time timeout for a thread that is about to block until ``has_come()`` is true.
 
-        This implementation returns ``timeout`` unchanged. An engine that runs in simulated time overrides the method to
-        advance its simulated clock instead.
+        This implementation returns ``timeout`` unchanged. An engine in simulated time overrides it to spend the wait on
+        its simulated clock, and returns how long the thread must still block in real time.
         """
         return timeout
 
@@ -576,14 +577,15 @@ class OfThisProcess:
 class Awaited:
     """The base class of conditions that tasks and threads can wait for. Subclasses implement ``_has_come``.
 
-    Waiters are stored as the keys of a dict. That preserves their order, removes one in constant time, and costs the
-    garbage collector nothing while the dict is empty, as most are.
+    Waiters are stored as the keys of a dict. A dict keeps their order and removes a waiter in constant time. Most of
+    these dicts are empty, and an empty dict costs the garbage collector nothing.
 
-    This class and its subclasses use no locks. A signal handler or a finalizer may interrupt any line here and then use
-    or close the cluster, and it would deadlock on a lock that the interrupted code holds. Instead, the waiting side
-    first adds its waiter and then checks the condition, while the signalling side first sets the condition and then
-    checks for waiters. At least one side therefore sees the other. Whichever side removes a waiter from the dict is
-    responsible for it.
+    This class and its subclasses use no locks. A signal handler or a finalizer may interrupt any line here and call the
+    cluster. That call would deadlock if the interrupted code held a lock.
+
+    Instead, the waiting side adds its waiter and then checks the condition. The signalling side sets the condition and
+    then checks for waiters. At least one side therefore sees the other. A waiter is woken only by the side that removes
+    it from the dict.
     """
 
     __slots__ = ("_waiters",)
@@ -720,7 +722,7 @@ class CancellableBlocks:
             self._post(lambda _: self._gone.set(), None)
 
     async def have_ended(self) -> None:
-        """Wait until none of the counted blocks is running. Call this in the engine's loop."""
+        """Wait until all cancellable ``with`` blocks have exited. Call this in the engine's loop."""
         import trio
 
         self._gone = trio.Event()
@@ -770,11 +772,11 @@ class InFlightWork:
             self._post(self._look, None)
 
     def is_here(self) -> bool:
-        """Return whether the current task or thread has unfinished work."""
+        """Return whether the current task or thread began a ``Work`` that has not ended yet."""
         return bool(self._scopes) and scope_here() in self._scopes.values()
 
     def rests(self, completions: Completions) -> SignalState:
-        """Return a flag that is set once every ``Work`` that was started with ``begin`` has ended.
+        """Return a flag that is set when all ``Work`` that was started with ``begin`` has ended.
 
         A ``Work`` that the calling task or thread started is ignored, because waiting for it would deadlock.
         """

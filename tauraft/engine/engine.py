@@ -2,7 +2,7 @@
 
 The engine starts with the first cluster object and stops when the last one is closed. Callers reach it only through
 ``post``, which any thread may call and which never blocks, and they get results only through ``Completions``. A *turn*
-handles everything that arrived together, and wakes the callers that it completed when it ends.
+handles everything that arrived together, and ends by waking the callers whose results are ready.
 
 A C call that holds the GIL also stalls this thread, so the engine measures how late it runs (``lag_s``) and the status
 reports that.
@@ -10,11 +10,11 @@ reports that.
 A forked child has no engine thread. The inherited engine rejects calls (``post`` raises ``ForkedProcess``), and a new
 cluster object starts a new engine. The modules that opened sockets and locks close them in the child.
 
-Two optimizations reduce latency. First, a caller that runs commands in a loop posts its next command about 0.2 ms after
-an answer, and needs the GIL to do so. The engine therefore releases the GIL and waits briefly for that post before it
-starts less urgent work (``linger``). Second, if several processes share one CPU, the engine yields the CPU before less
-urgent work, so that another process can answer a waiting caller first (``give_way``). docs/internals/loop.md lists the
-measured gains.
+A caller that runs commands in a loop posts its next command about 0.2 ms after an answer, and needs the GIL to do so.
+Before less urgent work, the engine therefore releases the GIL and waits briefly for that command (``linger``).
+
+If several processes share one CPU, the engine also yields the CPU before less urgent work (``give_way``). Another
+process can then answer a waiting caller first. docs/internals/loop.md lists the measured gains of both optimizations.
 
 The engine is a daemon thread, so a forgotten ``close`` does not keep the process alive. An ``atexit`` handler closes
 whatever is still open.
@@ -178,11 +178,12 @@ class Engine:
     def post_from_loop(self, call: Call, argument: Any, mailbox: Mailbox, /) -> None:
         """Queue ``call(argument)`` from a caller's event loop, so that all tasks of that loop share one engine wakeup.
 
-        The wakeup is normally deferred to the end of the loop's current iteration. If the engine's previous results
-        resumed only one task, there is nothing to batch, and the engine is woken immediately.
+        The engine is normally woken at the end of the caller's loop iteration, when the other tasks have queued their
+        calls too. If the latest results resumed only one task, no other call is likely, so the engine is woken
+        immediately.
 
-        A deferred wakeup may never happen, because the loop may be stopped before its iteration ends. Other threads and
-        loops therefore wake the engine themselves, even while this loop has a wakeup pending.
+        The caller's loop may be stopped before that iteration ends. Other threads therefore never rely on its pending
+        wakeup, and wake the engine themselves.
         """
         self._inbox.append((call, argument))
         is_alone, mailbox.has_woken_one = mailbox.has_woken_one, False
@@ -255,7 +256,7 @@ class Engine:
             self._refuse_all()
 
     def _refuse_all(self) -> None:
-        """Fail all pending posts after the loop has ended, so that no caller waits forever."""
+        """Fail the requests that are still queued after the loop has ended, so that no caller waits forever."""
         self._is_woken = False
         while self._inbox:
             _, argument = self._inbox.popleft()
@@ -329,7 +330,7 @@ class Engine:
         self._lingers = False
 
     def expect_successor(self) -> None:
-        """Note that the caller does not wait for the current request, and so may send another one immediately.
+        """Tell the engine that a second request may follow at once, because the caller does not wait for this one.
 
         An example is a loop that releases a lock and acquires it again. If the caller sent such a second request last
         time, the engine waits up to ``FOLLOWS_S`` for it, so that both requests reach the cluster together.
@@ -343,8 +344,9 @@ class Engine:
     def at_end_of_turn(self, call: Callable[[], object]) -> None:
         """Run ``call`` once at the end of the current turn. ``call`` must not raise.
 
-        Outside a turn, it runs after all tasks that are ready now. Starting a task for it instead would cost a whole
-        iteration of the loop.
+        A *turn* is the engine's handling of one batch of events that arrived together. If no turn is in progress,
+        ``call`` runs after all tasks that are ready now. Starting a task for ``call`` would cost a whole iteration of
+        the loop.
         """
         if call not in self._at_end:
             self._at_end.append(call)
@@ -378,7 +380,7 @@ class Engine:
         return bool(self._inbox)
 
     def _take_posts(self) -> None:
-        """Process the posts that are in the inbox now. If there are very many, let other tasks run before the rest."""
+        """Run the calls that ``post`` has queued so far. If there are very many, let other tasks run in between."""
         inbox = self._inbox
         ends_ns = 0
         for number in range(len(inbox)):
@@ -453,7 +455,10 @@ class Engine:
             self._lane.add(self._ringer, self._ring)
 
     async def _end_turns(self) -> None:
-        """Run deferred callbacks and wake callers each time that ``_request_flush`` asks for it, until cancelled."""
+        """End a turn whenever ``_request_flush`` was called, until cancelled.
+
+        Ending a turn runs the ``at_end_of_turn`` callbacks, and wakes the callers whose results are ready.
+        """
         while True:
             await self._flush.wait()
             self._flush = trio.Event()

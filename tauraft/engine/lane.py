@@ -59,7 +59,9 @@ def begin() -> Lane | None:
 
 
 class Lane(trio.abc.Instrument):
-    """Polls file descriptors and runs their callbacks while trio's loop is idle, which avoids waking a task.
+    """Polls file descriptors while trio's loop is idle, and runs their callbacks directly.
+
+    This is faster than waking a trio task to read from each descriptor.
 
     ``trio_descriptor`` is trio's epoll descriptor, ``wake_trio`` makes trio's next wait return immediately, and
     ``ready`` is trio's queue of runnable tasks.
@@ -98,9 +100,9 @@ class Lane(trio.abc.Instrument):
         self._calls[descriptor] = call
 
     async def watch(self, descriptor: int, call: Callable[[], bool]) -> None:
-        """Run ``call`` whenever ``descriptor`` is readable, and wait until it returns True or ``closing`` is called.
+        """Run ``call`` whenever ``descriptor`` is readable, and return once ``call`` returns True.
 
-        An exception from ``call`` also ends the wait, and is re-raised here.
+        The wait also ends if other code calls ``closing(descriptor)``. An exception from ``call`` is re-raised here.
         """
         errors: list[Exception] = []
         ended = trio.Event()

@@ -42,10 +42,9 @@ class Acquisitions(Generic[T]):
 
     @staticmethod
     def caller(scope: int) -> int:
-        """Return the task that made the current call.
+        """Return the task that made the current call, given the number of the running task (``scope``).
 
-        If the task ``scope`` is a helper task that runs the call for another task, return that other task. Otherwise
-        return ``scope`` itself.
+        The two are usually the same. They differ when, for example, ``asyncio.gather`` runs the call in a new task.
         """
         return _callers.get(scope, scope)
 
@@ -58,14 +57,16 @@ class Acquisitions(Generic[T]):
         self._scopes.pop(acquired, None)
 
     def own(self, caller: int) -> T | None:
-        """Return what the task or thread ``caller`` acquired most recently, such as a hold on a lock, or None."""
+        """Return the latest acquisition, such as a hold on a lock, that ``caller`` (a task or thread) owns, or None."""
         return next((one for one, owners in reversed(list(self._scopes.items())) if caller in owners), None)
 
     def orphan(self) -> T | None:
         """Return the oldest acquisition that was left behind by tasks or threads that have finished, or None.
 
-        Any caller may release such an acquisition. There can be two if a lock was lost and then acquired again. The
-        oldest is returned, so that a late ``release`` for the lost lock does not release the new one.
+        Any caller may release such an acquisition.
+
+        Suppose that a lock was acquired, lost, and acquired again. A late ``release`` for the first acquisition must
+        not release the second, so the oldest is returned.
         """
         return next((one for one, owners in list(self._scopes.items()) if all(map(has_ended, owners))), None)
 

@@ -3,10 +3,11 @@
 Messages are encoded and answers decoded in the caller's own thread or task, so a value that cannot be serialized raises
 there, before anything is sent.
 
-Each cluster object (*facade*) has one task in the engine, ``_serve``. That task opens the *host*, which provides the
-route to a replica: this process's node, the socket of this machine's node, or network addresses. A ``Connector`` then
-keeps the session connected. On closing, the task first closes the session, which releases its holds at once, and then
-closes the host.
+Each cluster object (*facade*) has one task in the engine, ``_serve``. That task first opens the *host*, an object that
+knows how to reach a replica. The replica may be in this process, behind a local socket, or on the network.
+
+While the cluster object runs, a ``Connector`` keeps its session connected. On closing, the task first closes the
+session, which releases its holds at once, and then closes the host.
 
 ``caller.py`` implements the waiting, and ``tenure.py`` decides how long a hold may be relied on.
 """
@@ -190,13 +191,13 @@ class CallerCore(OfThisProcess):
 
     @property
     def may_follow(self) -> bool:
-        """Whether the cluster object was started and has since closed, so that it may be started again."""
+        """Whether the cluster object can be restarted, which is the case after it was started and then closed."""
         return self.phase == _CLOSED and self._engine is not None
 
     def successor(self) -> Self:
-        """Return a new caller with the same settings, for restarting the cluster object.
+        """Return a new instance of this class with the same settings, for restarting the cluster object.
 
-        Repeated calls return the same one.
+        Repeated calls return the same instance.
         """
         made = type(self)(
             self._open_host,
@@ -730,7 +731,7 @@ class CallerCore(OfThisProcess):
         return reply
 
     def _resting(self) -> SignalState | None:
-        """Stop accepting work, and return a signal that is set once the results of running work are submitted.
+        """Stop accepting new work, such as queue items, and return a flag that is set when the work in progress ends.
 
         Return None if the cluster object is not running, or if called in the engine's thread.
         """
@@ -782,7 +783,7 @@ def unpacked(data: bytes) -> Any:
 
 
 class KeptHost(Protocol):
-    """A node that a ``Node`` object keeps running without a session."""
+    """A running node, as ``HostKeeperCore`` sees it."""
 
     @property
     def is_settled(self) -> trio.Event:
@@ -790,7 +791,7 @@ class KeptHost(Protocol):
 
 
 class HostKeeperCore(CallerCore):
-    """Keeps a node open, without a session."""
+    """Keeps this process's node running until it is closed. Unlike other subclasses, it opens no client session."""
 
     kept: Any = None
 

@@ -194,12 +194,15 @@ class AsyncAdministration(AsyncPrimitives):
         await self._caller.call("transfer_leadership", {"to": to}, self._caller.timeout + LEADER_WAIT_S)
 
     async def resume_plugin(self, name: str) -> Literal["suspended", "retired", "running"]:
-        """Resume a suspended plugin without upgrading it, and return the status that it had.
+        """Resume a suspended or retired plugin without upgrading it, and return the status that it had.
 
         That status is "suspended", "retired" or "running". The call is idempotent.
 
-        Use this call if the replicas diverged because of a faulty machine, and not because of the plugin's code. A
-        retired plugin becomes active again, with empty tables, as soon as all voters have it installed.
+        For a suspended plugin, use this call if the replicas diverged because of a faulty machine, and not because of
+        the plugin's code.
+
+        For a plugin that ``retire_plugin`` removed, this call lets it become active again, with empty tables, as soon
+        as all voters have it installed.
         """
         was: Literal["suspended", "retired", "running"] | None
         was = await self._caller.call("resume_plugin", {"name": name}, None)
@@ -211,8 +214,8 @@ class AsyncAdministration(AsyncPrimitives):
         The rows are lost, so take a ``backup`` first. If the plugin is still installed, ``resume_plugin`` activates it
         again with empty tables.
 
-        Returns the hosts of the members that did not answer. Before such a member starts again, either install the
-        plugin there or run `tauraft set-aside`.
+        Returns the hosts of the members that did not answer. Such a member may still need the plugin to replay its log.
+        Before it starts again, either install the plugin there or run `tauraft set-aside`.
         """
         told: dict[str, Any] = {"writing": 1}
         while told["writing"]:
@@ -305,9 +308,9 @@ class AsyncAdministration(AsyncPrimitives):
     async def _begin_backup(self) -> Mapping[str, Any]:
         """Ask the node to begin a backup, and return its answer.
 
-        A client with ``stale=True`` can take a backup without a leader. If there is no leader, this method only returns
-        ``{"index": ...}`` with the node's applied index. The caller then asks for a backup at that index, and the node
-        serves such a request on its own.
+        A client with ``stale=True`` can take a backup without a leader. In that case, this method only returns
+        ``{"index": ...}`` with the node's applied index. The next request names that index, and the node can serve it
+        without a leader.
         """
         try:
             if not await self._is_stale_and_leaderless():
@@ -375,19 +378,22 @@ class AsyncCluster(AsyncAdministration):
     Options for libp2p, which need ``tauraft[libp2p]``:
 
     - ``host`` is a running py-libp2p host. The node uses its connections and its peer id, and opens no port.
-    - ``host_discovery`` is that host's ``KadDHT`` or ``RendezvousDiscovery``, in which members look for the namespace.
+    - ``host_discovery`` is that host's ``KadDHT`` or ``RendezvousDiscovery``, through which members find each other.
     - ``libp2p`` lists addresses on which the node runs a py-libp2p host of its own, in place of ``listen``.
 
     Options of the cluster:
 
-    - ``expect`` is the number of nodes that form the cluster. Setting it rules out a second cluster.
+    - ``expect`` is the number of nodes that form the cluster. With it, nodes that cannot reach each other at first do
+      not form two separate clusters.
     - ``max_voters`` is the maximum number of voters, 5 by default.
     - ``forget_after`` is the number of seconds after which an unreachable member is removed.
     - ``preset`` is ``local``, ``regional`` or ``global``, and sets how soon a leader counts as lost.
     - ``max_level`` keeps the cluster from enabling the features of newer tauraft versions, which are numbered in
       *levels*. Set it so that a downgrade stays possible.
-    - ``bootstrap_timeout``, ``bootstrap_threshold`` and ``force_bootstrap`` control how long a new node looks for
-      others before it forms a cluster alone.
+    - ``bootstrap_timeout`` is how long a new node looks for others before it forms a cluster alone.
+    - ``bootstrap_threshold`` keeps a late node from founding the cluster. Late means starting after the others by more
+      than this fraction of ``bootstrap_timeout``.
+    - ``force_bootstrap=True`` forms a cluster alone, immediately.
     - ``lease_reads`` accepts only False, and exists only for backward compatibility.
     """
 
@@ -505,8 +511,10 @@ class AsyncCluster(AsyncAdministration):
         """Start the node, and return once it can serve.
 
         Raises ``NoLeader`` after ``timeout``, and ``PluginMissing`` if this process lacks one of the cluster's plugins.
-        With ``waits_for_plugins``, a missing plugin is not an error. The node then votes but does not apply commands,
-        and the call returns once this process's requests can be relayed to another member.
+
+        With ``waits_for_plugins``, a missing plugin is not an error: the node stays up and votes, but does not apply
+        commands. ``start`` does not wait for the plugin. It returns once this process's requests can be relayed to
+        another member.
         """
         self._caller.waits_for_plugins = waits_for_plugins
         return await super().start(timeout)
@@ -594,7 +602,7 @@ class AsyncNode:
         return import_module("tauraft.node.host").open_node(self.options, engine)
 
     async def start(self, timeout: float | timedelta | None = None) -> Self:
-        """Open the node, and return once clusters can be started on it.
+        """Open the node, and return once it is ready to run the namespaces that you pass to ``cluster()``.
 
         Raises an error such as ``DataDirectoryError`` if the node cannot be opened.
         """
@@ -623,8 +631,8 @@ class AsyncNode:
     def peer_id(self) -> str:
         """The node's peer id, which is stored in the data directory.
 
-        Raises ``Shutdown`` before the start. If another process runs the node, this object learns the peer id when one
-        of its clusters starts.
+        Raises ``Shutdown`` if the node has not been started. If another process runs the node, the peer id is known
+        once you have started a cluster from ``cluster()``.
         """
         peer_id: str = self._started().peer_id
         return peer_id

@@ -92,8 +92,8 @@ class TryTokens(Checked, Command[bool], fsm=RATES):
 class Retune(Checked, Command[None], fsm=RATES):
     """Change a limit's rate and burst for all users.
 
-    Each request for tokens carries the rate and burst that its sender expects. A request that still carries the limit's
-    original values is accepted, and is limited by the new values.
+    Each request for tokens carries the rate and burst that its sender expects, and a mismatch is normally refused.
+    After a retune, the limit's original values are still accepted, but the new values apply.
     """
 
     name: Name

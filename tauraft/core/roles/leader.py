@@ -4,9 +4,9 @@ Proposals and acknowledgements do not send entries themselves. They only record 
 ``Ready`` is built, ``flush`` sends those entries in as few Appends as flow control allows. All proposals since the
 previous ``Ready`` therefore become one Append per member.
 
-If the driver enables it (``Raft.withhold_from_all_but``), small entries and read confirmations are sent immediately
-only to the members that formed the last majority. The other members are *spare*: they get these messages from
-``send_withheld`` or with the next heartbeat. To Raft, this is merely a delayed message.
+The driver can let the leader delay some messages (``Raft.withhold_from_all_but``). Small entries and read confirmations
+then go at once only to the members whose replies made up the latest majority. The slower members are *spare*: they get
+these messages from ``send_withheld`` or with the next heartbeat. Raft tolerates such delays.
 
 This module enforces these rules of the Raft thesis:
 
@@ -433,7 +433,8 @@ class Leader:
         """Mark as *spare* the followers that the quorum does not currently need. Messages to them may be deferred.
 
         ``reached`` is the log index or read round that a majority has acknowledged, and ``reached_by(member)`` is how
-        far that member has acknowledged. A follower is spare if it has not got as far as ``reached``.
+        far that member has acknowledged. If a follower is behind ``reached``, the majority formed without it, so it is
+        spare.
         """
         prompt = self._raft.prompt_peers
         if prompt is None:
@@ -467,7 +468,7 @@ class Leader:
             self._send_heartbeats()
 
     def show_life(self) -> None:
-        """Send every member the commit index and a heartbeat, without advancing time."""
+        """Send every member the commit index and a heartbeat now, without waiting for the next tick."""
         self.send_withheld()
         self._send_heartbeats()
         self.flush()
