@@ -61,12 +61,14 @@ class FencedResource:
 class FencingSQL:
     """The SQL statements that check fencing tokens in one kind of database.
 
-    Run ``create`` once to create the table of tokens. Then run these statements before each write, in the same
-    transaction as the write. Both take the parameters ``resource`` and ``token``.
+    Run ``create`` once to create the table of tokens. Then check the token before each write, in the same transaction
+    as the write:
 
-    - First run ``remember``, unless it is empty. It stores the token in MySQL and MariaDB, which cannot store and check
-      a token in one statement.
-    - Then run ``admit``. If it returns no row, the token is stale, and you must not write.
+    - In MySQL and MariaDB, first run ``remember`` to store the token. Other databases need no separate statement for
+      that, so their ``remember`` is empty.
+    - Run ``admit``. If it returns no row, the token is stale, and you must not write.
+
+    ``remember`` and ``admit`` both take the parameters ``resource`` and ``token``.
     """
 
     create: str

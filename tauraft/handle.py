@@ -253,7 +253,7 @@ class Tenure(Protocol):
         """
 
     def return_by(self, command: Callable[[], Command[A]], returned: Callable[[A, float], object]) -> None:
-        """Register two callbacks that acquire the resource again if the session is lost before it is released.
+        """Arrange to acquire this hold again if the session is lost before the hold has been released.
 
         Once a new session is open, ``command()`` is called to build the acquire command, which is then submitted.
         ``returned(answer, started)`` receives the answer, and the time from which the new ttl counts. It should start
@@ -282,7 +282,8 @@ class Tenure(Protocol):
     def leaving(self) -> Work:
         """Mark the hold as being released, so that a concurrent ``close()`` waits for the release.
 
-        Call this when the ``with`` block exits, and call ``ended()`` on the result afterwards.
+        Call this when the ``with`` block exits. It returns a ``Work`` object, and ``close()`` waits until you call that
+        object's ``ended()``.
         """
 
 
@@ -298,14 +299,16 @@ class RaftStanding:
 class Recall:
     """Describes how a client learns that one of its holds is being revoked, and how it responds (SAFETY 46).
 
-    ``listen(known)`` builds a long-polling command. ``known`` has the fencing tokens whose revocation the client has
-    already heard of. The command waits until the cluster revokes another hold of this session, and then returns the
-    tokens of all holds that are being revoked. The client marks those holds as lost and sends the command
-    ``give_back``, which lets the next waiters acquire them.
+    - The client sends the long-polling command that ``listen(known)`` builds. ``known`` lists the fencing tokens of the
+      revocations that the client has already heard of.
+    - When the cluster revokes another hold of this session, the command returns the tokens of all holds being revoked.
+    - The client marks those holds as lost and sends ``give_back``, which lets the next waiters acquire them.
 
     All holds with the same ``listen`` function share one long-polling command, which keeps waiting even after the holds
-    are released. Declare the command's class with ``only_listens=True``. Otherwise the waiting command keeps the
-    session from counting as idle, and the session's keepalives are still written to the log.
+    are released.
+
+    Declare that command's class with ``only_listens=True``. Otherwise the session never counts as idle, and its
+    keepalives keep being written to the log.
     """
 
     token: int
@@ -321,7 +324,7 @@ class _TenureMaker(Protocol):
         """
 
     def now(self) -> float:
-        """Return the current time of the clock that holds use (CLOCK_BOOTTIME), in seconds.
+        """Return the current time in seconds, on the clock that measures each hold's ttl (CLOCK_BOOTTIME).
 
         To get the ``started`` argument of ``tenure``, call this *before* submitting the command that acquires the hold.
         """
@@ -329,7 +332,7 @@ class _TenureMaker(Protocol):
     def place(self) -> tuple[str, bool]:
         """Return the peer id of the local node, and whether this process runs that node.
 
-        The second value is False in a standby or a local client, which use a node in another process. The peer id is
+        The second value is False if this process uses a node that another process on this machine runs. The peer id is
         empty if there is no local node.
         """
 
@@ -456,18 +459,21 @@ class AsyncBackgroundWork(_BackgroundWork):
         """
 
     async def wait_stopped(self, timeout: float) -> None:
-        """Wait up to ``timeout`` seconds for the stopped work to end. This is called after the session has ended."""
+        """Wait up to ``timeout`` seconds for ``tasks`` to finish.
+
+        This is called during a close, after the tasks have been told to stop and the session has ended.
+        """
         await self.tasks.wait(timeout)
 
 
 class BackgroundWork(_BackgroundWork):
-    """The sync version of ``AsyncBackgroundWork``, whose ``tasks`` are threads.
+    """Runs threads that start and stop with the cluster object. This is the sync version of ``AsyncBackgroundWork``.
 
     Override ``on_start``, and run long work with ``self.tasks.start(function)``. Threads cannot be cancelled, so the
     function must return when ``tasks.is_closed`` becomes true.
 
-    ``self.holder`` gives the work access to the cluster. To let a job finish during a graceful close, call ``work =
-    self.holder.begin_work()`` before the job, and ``work.ended()`` after it.
+    Send commands through ``self.holder``. To make a graceful close wait for a job, call
+    ``job = self.holder.begin_work()`` when the job begins, and ``job.ended()`` when it is done.
 
     Closing the cluster object calls ``on_closing``, tells the tasks to stop, calls ``on_stop``, ends the session, and
     finally calls ``wait_stopped``. If one of your methods raises during the close, the exception is logged.
@@ -485,7 +491,10 @@ class BackgroundWork(_BackgroundWork):
         """
 
     def wait_stopped(self, timeout: float) -> None:
-        """Wait up to ``timeout`` seconds for the stopped work to end. This is called after the session has ended."""
+        """Wait up to ``timeout`` seconds for ``tasks`` to finish.
+
+        This is called during a close, after the tasks have been told to stop and the session has ended.
+        """
         self.tasks.wait(timeout)
 
 
@@ -697,7 +706,10 @@ class AsyncWatch(AsyncWith, _Watch[R]):
     _caller: _AsyncWatchOpener
 
     def map(self, translate: Callable[[R], Iterable[S]]) -> AsyncWatch[S]:
-        """Return a new, unstarted watch that replaces each event with the events that ``translate`` returns for it."""
+        """Return a copy of this watch whose events are converted by ``translate``. The copy has not started yet.
+
+        ``translate`` takes one event, and returns any number of events to yield in its place.
+        """
         before = self._translate
         return AsyncWatch(
             self._caller, self._request, lambda frame: (made for item in before(frame) for made in translate(item))
@@ -756,7 +768,10 @@ class Watch(With, _Watch[R]):
     _caller: _WatchOpener
 
     def map(self, translate: Callable[[R], Iterable[S]]) -> Watch[S]:
-        """Return a new, unstarted watch that replaces each event with the events that ``translate`` returns for it."""
+        """Return a copy of this watch whose events are converted by ``translate``. The copy has not started yet.
+
+        ``translate`` takes one event, and returns any number of events to yield in its place.
+        """
         before = self._translate
         return Watch(
             self._caller, self._request, lambda frame: (made for item in before(frame) for made in translate(item))

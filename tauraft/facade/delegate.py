@@ -99,11 +99,11 @@ class Delegate:
     ) -> R:
         """Run ``command`` and return its answer.
 
-        Cancel this call if the caller disconnects. Cancelling withdraws the command and undoes anything that it was
-        granted, unless a retry of the same request also relies on it.
+        Cancel this call if the caller disconnects. Cancelling withdraws the command, and releases any lock or other
+        grant that the command has won. The grant is kept if a retry of the same request relies on that grant.
 
         Args:
-            command: The command. With a ``request_id``, every retry must build an equal one.
+            command: The command to run. Retries with the same ``request_id`` must pass equal commands.
             session: The credential of a detached session. Commands that wait or hold something need one.
             request_id: The caller's id for this request. A retry within 120 s of the answer gets the same answer.
             wait: How many seconds the command may wait, for a lock for example, before it raises ``WaitTimeout``.
@@ -177,12 +177,16 @@ class Delegate:
     async def open_session(
         self, ttl: float = 15.0, label: str | None = None, *, retry_key: bytes | None = None
     ) -> SessionGrant:
-        """Open a detached session that ends ``ttl`` seconds after its last keepalive.
+        """Open a detached session, for a caller that sends its own keepalives, such as an HTTP client.
 
-        ``retry_key`` makes the call safe to retry, and must be unguessable. Calls with the same ``retry_key`` open a
-        single session, but each returns a different credential. As soon as one credential is used, the other
-        credentials become invalid, so two callers never share a session by accident. From then on, the ``retry_key`` is
-        refused until the session ends. Without a ``retry_key``, a retry opens another session.
+        The session ends ``ttl`` seconds after its last keepalive. The result includes a secret credential, which the
+        caller passes with each later request.
+
+        To make this call safe to retry, pass an unguessable ``retry_key``. A retry with the same key returns the same
+        session with a new credential. Without a key, a retry opens another session.
+
+        Two callers must never share a session by accident. So once one credential has been used, the session's other
+        credentials become invalid, and its ``retry_key`` is refused until the session ends.
         """
         if not MIN_SESSION_TTL_S <= ttl <= MAX_SESSION_TTL_S:
             raise errors.InvalidArgument(

@@ -192,7 +192,7 @@ def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def _of_warnings(told: Sequence[Facts], reported: Collection[str]) -> Iterator[Finding]:
-    """Report the members' own status warnings, which include their advice.
+    """Turn the warnings in each member's status into findings. The text of a warning already includes advice.
 
     Warnings that differ only in their figures are merged. A warning is left out if its topic is in ``reported``,
     because another finding already covers that topic (see ``administration.report.topics``).

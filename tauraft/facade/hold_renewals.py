@@ -6,10 +6,11 @@ room for other commands.
 
 A command with several renewals is atomic. If it is refused because one hold has ended, the batch is split in half and
 resent until that hold is isolated, so only that hold is lost. If there is no answer or the cluster is overloaded,
-renewals are retried until their deadlines pass. A hold's new deadline counts from before its renewal was sent (SAFETY
-2).
+renewals are retried until their deadlines pass.
 
-``tenure.py`` defines a hold's deadline and declares the hold lost when it passes.
+A renewed ttl counts from a time taken just before the renewal was sent, not from the answer (SAFETY 2).
+
+``tenure.py`` keeps each hold's deadline, and declares the hold lost when the deadline passes.
 """
 
 from __future__ import annotations

@@ -163,7 +163,7 @@ class AsyncPrimitives(AsyncWith):
         return self
 
     def _begin_anew(self) -> bool:
-        """Prepare for a restart if this object was started and closed before. Return whether it was."""
+        """If this object was started and then closed, reset it for a restart and return True. Else return False."""
         if not self._caller.may_follow:
             return False
         self._background.reset()
@@ -192,7 +192,7 @@ class AsyncPrimitives(AsyncWith):
         await self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
     async def _leave(self) -> None:
-        """Let a subclass act after running work has finished, and before the session ends."""
+        """Do nothing by default. Closing calls this hook once the jobs have finished, before it ends the session."""
 
     async def __aenter__(self) -> Self:
         if not self._heeds_signals:
@@ -477,19 +477,17 @@ class AsyncPrimitives(AsyncWith):
         the run fails as after any exception and the process continues. Ctrl-C and the exceptions of signal handlers
         still reach the application.
 
-        If daylight saving time skips the scheduled time, ``gap="run_after"`` runs the job right after the clocks
-        change, and ``"skip"`` omits the run. If the scheduled time occurs twice, ``repeat="first"`` runs the job once,
-        and ``"both"`` runs it twice. These options do not affect ``@every`` schedules, or schedules whose minute or
-        hour field starts with ``*``.
-
         - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or
           ``@every 30s``, a ``timedelta`` as an interval, or a ``datetime`` for a single run. None uses the schedule
           that ``schedules.put(name, ...)`` declared. A wrong spec raises ``InvalidSpec``, whose ``field`` names the
           wrong part.
-        - ``timezone`` is the zone of a cron line. ``gap`` and ``repeat`` say what happens to the times that daylight
-          saving skips or repeats.
-        - ``run_on`` selects the process: ``leader`` (a process that uses the Raft leader's data directory, or any
-          process if there is none), ``any``, ``all``, or a ``label``.
+        - ``timezone`` is the zone of a cron line.
+        - ``gap`` applies when daylight saving time skips the scheduled time. ``"run_after"`` runs the job right after
+          the clocks change, and ``"skip"`` omits the run.
+        - ``repeat`` applies when the scheduled time occurs twice. ``"first"`` runs the job once, and ``"both"`` twice.
+          Neither ``gap`` nor ``repeat`` affects ``@every``, or a schedule whose minute or hour starts with ``*``.
+        - ``run_on`` selects the process: ``leader``, ``any``, ``all``, or a ``label``. ``leader`` means a process that
+          uses the Raft leader's data directory. If no such process has registered the job, another process runs it.
         - ``delivery`` says whether a tick runs again if its process is lost while running it.
         - ``misfire`` says which missed ticks are run late. ``grace`` is how many seconds late a tick may be.
         - ``overlap`` says what happens if the previous tick is still running.
@@ -736,8 +734,8 @@ class AsyncPrimitives(AsyncWith):
         memory or disk space. The node logs a warning and keeps running. Queries for a moment before the latest gap
         raise ``Compacted``, but the older rows remain in the ``history`` view.
 
-        A plugin's tables cannot be queried for a moment before that plugin was upgraded or retired. If the cluster
-        level is below 3, or the history is kept in memory, no table at all can be queried for such a moment.
+        After a plugin is upgraded or retired, the earlier state of its tables can no longer be queried. This limit
+        extends to all tables if the cluster level is below 3, or if the history is kept in memory.
         """
         return AsyncPast(self, _check_moment(time, revision))
 

@@ -82,7 +82,10 @@ def _of_silent(one: Facts, told: Sequence[Facts], has_leader: bool) -> Finding:
 
 
 def _of_running(one: Facts, told: Sequence[Facts]) -> Finding | None:
-    """Return the finding about a member that is known to run, or None if it is healthy and has answered."""
+    """Diagnose a member that is known to be running. Return its problem with advice, or None to report nothing.
+
+    ``one`` holds the facts collected about this member, and ``told`` holds the facts about all members.
+    """
     name, peer_id, health = one["name"], one["peer_id"], one.get("health", {})
     state, text = health.get("state"), f"{name} {health.get('description')}"
     is_urgent = one["is_voter"] and not _is_working(one)

@@ -49,7 +49,7 @@ class Reminders:
         self._next_s = 0.0  # the earliest time at which the next query may be sent
 
     def add(self, caller: CallerCore, reply: Reply, reminder: Reminder) -> None:
-        """Queue a log line about a caller that has been waiting on ``reply`` for ``reminder.after`` seconds."""
+        """Queue a "still waiting" log line. Call this once ``caller`` has waited ``reminder.after`` s for ``reply``."""
         self._callers.add(caller)
         self._due.setdefault((caller, reminder.what), deque()).append((reply, reminder))
         if not self._is_working:

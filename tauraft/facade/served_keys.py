@@ -9,10 +9,12 @@ from tauraft.storage.user_key import user_key
 
 
 def served_keys(cluster: Any) -> tuple[Key, ...]:
-    """Return the current keys of a cluster or client object. This reads files, so call it in a worker thread.
+    """Return the cluster keys with which the HTTP API authenticates requests to ``cluster``.
 
-    If no key is configured, the result is this user's default key. That holds even with ``insecure=True``, so that a
-    server is never open to everybody. The result is empty while a node that joins with a token has not received the
+    ``cluster`` is a cluster or client object. This function reads files, so call it in a worker thread.
+
+    If no key is configured, the result is this user's default key. That holds even with ``insecure=True``, so that the
+    HTTP API is never open to everybody. The result is empty while a node that joins with a token has not received the
     keys yet. Raises ``OSError``, ``ValueError`` or ``DataDirectoryError`` if a file cannot be used.
     """
     options = cluster.options

@@ -34,9 +34,10 @@ A = TypeVar("A")
 class EngineTenure(SignalState):
     """Tracks the deadline of one hold, implementing ``tauraft.handle.Tenure``.
 
-    The engine renews the hold, and any thread may read this object. A process may have thousands of holds, and the
-    garbage collector visits every object. To keep the number of objects low, this one object is also the hold's
-    ``state`` and the callback that runs when the session ends.
+    The engine renews the hold, and any thread may read this object.
+
+    A process may have thousands of holds, and every extra object slows garbage collection. This class therefore does
+    without two helper objects: the ``state`` property returns ``self``, and ``self`` is called when the session ends.
     """
 
     def __init__(
@@ -183,7 +184,7 @@ class EngineTenure(SignalState):
         self._blocks[work.number] = work
 
     def binds(self, caller: CallerCore) -> bool:
-        """Return whether this hold belongs to a lost session of ``caller``, and its ``with`` block is still running."""
+        """Return whether ``caller`` is still inside this hold's ``with`` block after losing the hold's session."""
         return caller is self._caller and caller.life is not self._life and not self.has_ended
 
     def _await(self, payload: bytes) -> None:
@@ -344,7 +345,10 @@ class RecallListener:
         self._caller.send_without_waiting(tenure.recall.give_back)
 
     def _lose_all(self) -> None:
-        """Release all revocable holds, because the request that listens for revocations has failed.
+        """Give up every hold that the cluster can revoke, such as a lock that an operator can break.
+
+        This is called when the request that listens for revocations fails. Without that request, this process would not
+        notice a revocation.
 
         Listening resumes when the next hold is acquired.
         """

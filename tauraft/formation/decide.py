@@ -6,17 +6,21 @@ reads no clocks and does no I/O.
 
 The *genesis* is the record that founds a cluster. These are the rules in order of priority (docs/internals/forming.md):
 
-- A node with a membership on disk never founds a cluster. It keeps searching for its members indefinitely.
+- A node with a membership on disk never founds a cluster. It searches indefinitely for the other members.
 - If a node's cluster was dissolved into another cluster, the node joins only that other cluster, or a successor of it.
 - If a peer is already in a cluster, the node asks to join that cluster. A node with a join token does nothing else.
 - With ``expect=N``, the node waits for N nodes, and then uses Paxos to choose one genesis. It refuses to continue if it
-  finds more than N. If it meets an undecided node that runs without ``expect``, it lets that node found the cluster,
-  and then joins it.
-- Without ``expect``, the founder is the node with the lowest peer id, not counting nodes that started late. The other
-  nodes *defer* to it, which means that they promise not to found a cluster themselves. The founder writes the genesis
-  only after *every* reachable undecided peer has reported that it defers. A peer keeps deferring until the founder
-  falls silent or defers to a third node. Two nodes that can reach each other therefore never both write a genesis, even
-  if they disagree about which other nodes exist.
+  finds more than N. If a peer that is not in a cluster yet runs without ``expect``, the node lets that peer found the
+  cluster, and then joins.
+- Without ``expect``, the founder is the node with the lowest peer id. Nodes that started much later than the oldest
+  node are not candidates.
+
+Without ``expect``, the other nodes *defer* to the founder: they promise not to found a cluster themselves. The promise
+holds until the founder falls silent or defers to a third node.
+
+The founder writes the genesis only after *every* reachable peer without a cluster has reported that it defers. Two
+nodes that can reach each other therefore never both write a genesis, even if they disagree about which other nodes
+exist.
 """
 
 from __future__ import annotations

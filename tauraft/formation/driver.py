@@ -155,9 +155,10 @@ class Formation:
         - ``request`` identifies this node when it asks to join.
         - ``age_s`` returns the time since the process started.
         - ``waiting`` is called with a description of what the node is waiting for.
-        - ``dissolved`` lists the clusters that the node was in before. It joins the successor of the last one.
-        - ``admits`` returns whether a peer may belong to the cluster. Once this node is a member, it sends no Hello to
-          a peer that is not admitted, because that peer would conclude that it can join.
+        - ``dissolved`` lists the clusters that the node was in before. The node joins the cluster into which the last
+          of them was dissolved.
+        - ``admits`` returns whether a peer may belong to the cluster. Once this node is a member, it greets only such
+          peers, because a peer takes a greeting (``Hello``) as a sign that it can join.
         - ``keep_keys`` is called with the member keys after a join token has admitted this node.
         """
         self._transport = transport
@@ -516,10 +517,11 @@ class Formation:
         return answer
 
     async def _exchange(self, pause_s: float) -> None:
-        """Exchange reports with all peers that have answered before.
+        """Send this node's ``PeerReport`` to peers, and collect their reports in return.
 
-        A peer that was heard from within the last ``pause_s`` is skipped, but only if this node's report is unchanged.
-        If there is a cluster to join, only two of its members are contacted.
+        If there is a cluster to join, contact at most two of its members. Otherwise contact the peers that have
+        answered before. Among those, skip any that already has this node's current report and answered less than
+        ``pause_s`` ago.
         """
         saying, now_s = self._saying(), self._active_age_s()
         members = self._live_members()
@@ -590,9 +592,10 @@ class Formation:
         return self._defers_to, self._genesis is None, frozenset(self._met())
 
     def _met(self) -> dict[str, _Peer]:
-        """Return the peers that are known to exist, as opposed to those that only a discoverer has reported.
+        """Return the peers that this node has talked to, and the peers that those have reported meeting.
 
-        Only these peers count as founders and are reported to other nodes.
+        A discoverer may list a peer that does not exist. Such a peer must not be considered as a founder, or be
+        reported to other nodes.
         """
         return {peer_id: peer for peer_id, peer in sorted(self._peers.items()) if peer.was_met}
 

@@ -3,16 +3,18 @@
 A ``Genesis`` holds the cluster's id and its first voters. It is written once and never changes. Its encoding has a
 format number, and unknown formats are rejected, because a node must never misread which cluster it belongs to.
 
-``Acceptor`` and ``Proposer`` do no I/O. An acceptor updates its ``AcceptorRecord`` as it answers, and **the record must
-be on disk before the answer is sent**.
+Each node is an ``Acceptor``, and may also be a ``Proposer``. Neither class does I/O. An acceptor updates its
+``AcceptorRecord`` as it answers, and **the record must be on disk before the answer is sent**.
 
-A Paxos ballot is a pair (round, peer id), so two proposers never use the same ballot. After a restart, a proposer uses
-a higher round than any that it has promised. If acceptors report that they have already accepted a genesis, the
-proposer proposes the genesis with the highest ballot instead of its own. Choosing a genesis needs promises and
-acceptances from more than half of the N nodes, so any two choices share an acceptor. Together, these rules ensure that
-only one genesis is ever chosen.
+These rules ensure that only one genesis is ever chosen:
 
-``decide`` determines which node proposes and when, and ``driver`` handles the files and messages.
+- A ballot is a pair (round, peer id), so two proposers never use the same ballot.
+- After a restart, a node proposes in a higher round than any that it has promised as an acceptor.
+- If acceptors have already accepted a genesis, the proposer drops its own and proposes the accepted genesis with the
+  highest ballot.
+- A choice needs promises and acceptances from more than half of the N nodes, so any two choices share an acceptor.
+
+``decide.py`` determines which node proposes and when, and ``driver.py`` handles the files and messages.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ class Genesis:
 
 @dataclass(frozen=True, slots=True)
 class Dissolved:
-    """A cluster that this node belonged to before it was dissolved into the cluster ``into``.
+    """A former cluster of this node. That cluster was dissolved, and its nodes were sent to the cluster ``into``.
 
     ``had_data`` is True if the dissolved cluster had been written to. ``contacts`` lists the members of ``into`` with
     their addresses at that time. See docs/internals/forming.md.
@@ -233,7 +235,7 @@ class Proposer:
         return True
 
     def accepted(self, sender: str, ballot: Ballot) -> bool:
-        """Record an acceptance. Return True once a majority has accepted, which makes ``chosen`` the genesis."""
+        """Record that ``sender`` has accepted the proposal. Once a majority has, set ``chosen`` and return True."""
         if ballot != self.ballot or self.proposal is None:
             return False
         self._acceptances.add(sender)

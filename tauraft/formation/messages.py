@@ -38,9 +38,11 @@ class KnownPeer:
 class PeerReport:
     """A node's description of itself, sent in a ``Hello`` and in the answer to one.
 
-    ``is_pristine`` says whether the node's cluster has never been written to. A node reports it only to members of
-    other clusters, and only if a majority of its own cluster has just confirmed it. ``dissolved`` lists the clusters
-    that the node was in before, most recent last.
+    ``is_pristine`` says whether the node's cluster has never been written to. The field is set only in answers to
+    members of other clusters. A majority of the node's own cluster must have just confirmed the value. In all other
+    cases, the field is None.
+
+    ``dissolved`` lists the clusters that the node was in before, most recent last.
     """
 
     peer_id: str

@@ -72,9 +72,11 @@ class Message(Generic[R_co]):
     - ``tag``: The message's permanent name on the wire and on disk. It defaults to the class name.
     - ``by_timer``: Only the state machine's own timers can send the command.
     - ``by_operator``: The sender needs an operator key or a member key.
-    - ``declares``: The command only carries settings that the program sends again at each start. A cluster that has
-      applied only such commands counts as empty, so it may still merge into another cluster of the same name.
-    - ``takes_work``: The command fetches a work item, so a cluster object does not send it while closing.
+    - ``declares``: The command only carries settings that the program sends again at each start. Nothing is lost if
+      they are discarded, so a cluster that has applied only such commands may still merge into another cluster of the
+      same name.
+    - ``takes_work``: The command fetches a work item. A cluster object that is closing takes no new work, so it does
+      not send the command.
     - ``only_listens``: The command only waits for a notification, and acquires nothing. Its session therefore still
       counts as idle, and the session's keepalives are not written to the log.
 
@@ -212,9 +214,9 @@ class withdraws(Generic[C]):
     handler must then release whatever the answer granted. This time window is short: a client acknowledges an answer
     with its next command, when it closes, or after a quarter of a second at the latest.
 
-    If the session was lost, ``context.session`` is None, and the handler cannot know whether the caller has used an
-    answer. A session rarely ends with an unacknowledged answer. It happens if the client is killed, cut off or closed
-    while the answer is on its way.
+    If the session was lost, ``context.session`` is None. Do not assume then that an unacknowledged answer went unused:
+    the client may have acted on it. This case is rare, because the client must be killed, cut off or closed while the
+    answer is on its way.
     """
 
     def __init__(self, kind: type[C]) -> None:
@@ -268,8 +270,8 @@ class Context(Protocol):
     def new_revision(self) -> int:
         """Allocate and return a new revision, greater than all earlier ones.
 
-        No two grants may share a fencing token. A handler that makes several grants, in one command or at the end of a
-        session, therefore needs a revision for each.
+        Revisions serve as fencing tokens, and no two grants may share a token. If a handler makes several grants, call
+        this once for each grant.
         """
 
     @property
@@ -313,9 +315,10 @@ class Context(Protocol):
         """A random generator seeded by the revision, so it gives the same numbers on every replica."""
 
     def wait(self, kind: type[Command[R]]) -> Ticket[R]:
-        """Create a ticket that makes the caller wait until a handler passes it to ``context.answer``.
+        """Create a ticket with which the current command can be answered later.
 
-        ``kind`` is the class of the current command. Store the ticket in a table, and return it from the handler.
+        ``kind`` is the class of the current command. Store the ticket in a table, and return it from the handler. The
+        client then waits until some handler passes the ticket to ``context.answer``.
         """
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:
@@ -332,8 +335,9 @@ class Context(Protocol):
         The command runs without a session. If the time has already passed, the command runs right after the timers that
         were due earlier. If a timer's handler sets a new timer for a past time, the new timer fires 10 ms later.
 
-        If the wall clock is set back, all wall-clock timers fire early. Their handlers must therefore check
-        ``wall_ns``.
+        With ``clock="wall"``, ``at_ns`` is a time on the cluster's wall clock. If that clock is set back, tauraft fires
+        all such timers at once, so that their plugins can reschedule them. The handler must therefore check ``wall_ns``
+        to see whether its time has really come.
         """
 
     def cancel(self, key: str) -> None:

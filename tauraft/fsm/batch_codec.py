@@ -23,7 +23,9 @@ Unpack: TypeAlias = Callable[[Sequence[Any]], Sequence[Any]]
 
 
 def batch_decoder(schema: Schema, *, freezes: bool = False) -> Callable[[Sequence[bytes]], Sequence[Any]]:
-    """Return a function that decodes a batch of stored values. ``freezes`` is passed to ``codec_of``.
+    """Return a function that decodes a batch of stored values.
+
+    With ``freezes=True``, mappings are decoded as ``FrozenMap`` (see ``codec_of``).
 
     The function raises ``CodecError`` if a value is invalid, or if plugin code such as a ``__post_init__`` changes a
     value during decoding.

@@ -1,11 +1,12 @@
 """Checks and encodes many keys or rows of one type at once, for bulk writes and for hashing the state.
 
-A batch of dataclasses or tuples is split into one column per field, and the types in a column are checked together. This
-takes a third of the time of handling each value, and gives equal bytes.
+A batch of dataclasses or tuples is split into one column per field, and the types in a column are checked together.
+Compared with encoding the values one by one, this takes a third of the time and produces the same bytes.
 
-This module handles only *plain* values, which need no conversion. These are msgpack's own scalar types, literals, and
-tuples of both. A dataclass with such fields is plain too, if creating it runs no custom code. The caller must pass any
-other batch to the type's own codec, which converts each value or explains what is wrong with it.
+This module handles only *plain* values, which need no conversion. The plain types are msgpack's own scalar types,
+``Literal`` types, and tuples whose items have those types. A dataclass with such fields is plain too, if creating it
+runs no custom code. The caller must pass any other batch to the type's own codec, which converts each value or explains
+what is wrong with it.
 """
 
 from __future__ import annotations

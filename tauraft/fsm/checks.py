@@ -55,9 +55,10 @@ class Checked:
 
 @cache
 def _checks_of(kind: type[Any]) -> tuple[tuple[str, Check, str, bool, bool], ...]:
-    """Return (field name, check, name to use in errors, whether None is allowed, whether it is a float) for each field.
+    """Return the checks that the fields of the dataclass ``kind`` declare with ``Annotated``.
 
-    A string after the check in ``Annotated`` replaces the field's name in error messages.
+    Each item is ``(field name, check, name in errors, may be None, is a float)``. Errors use the field's name, unless
+    the annotation gives another: ``Annotated[str, check_name, "lock name"]``.
     """
     hints = get_type_hints(kind, include_extras=True)
     return tuple(found for field in fields(kind) for found in _checks_in(hints[field.name], field.name, False))

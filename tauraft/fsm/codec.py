@@ -81,9 +81,11 @@ def message_codec(kind: type) -> ValueCodec:
 def codec_of(schema: Schema, *, freezes: bool = False, restores: bool = False) -> ValueCodec:
     """Return the codec of a schema. The options affect decoding and validation, but never the encoded bytes.
 
-    With ``freezes``, which tables use, mappings are decoded as ``FrozenMap`` instead of ``dict``, and values of
-    registered types must be hashable. With ``restores``, which clients use for answers, any change that a
-    ``__post_init__`` makes during decoding is undone.
+    Tables pass ``freezes=True``. Mappings are then decoded as ``FrozenMap`` instead of ``dict``, and values of
+    registered types must be hashable.
+
+    Clients pass ``restores=True`` to get an answer exactly as it was sent. If a ``__post_init__`` changes a field
+    during decoding, the codec puts the decoded value back.
     """
     return _build(
         schema,

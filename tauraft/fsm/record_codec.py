@@ -45,8 +45,9 @@ def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
 
     A field that equals its default can be left out of the stored bytes, whereas a ``REQUIRED`` field is always written.
 
-    ``level`` is the cluster level whose encoding rules apply. It defaults to 2, the level of tauraft 0.3.0. A default
-    value that 0.3.0 could not encode thus stays ``REQUIRED``, and newer tauraft versions store the same bytes as 0.3.0.
+    ``level`` is the cluster level whose encoding rules apply. Level 2 is that of tauraft 0.3.0. At that level, the
+    result is ``REQUIRED`` for a default that 0.3.0 could not encode, so that newer tauraft versions store the same
+    bytes as 0.3.0. Types that are new in level 3 always use the rules of level 3.
     """
     if not field.has_default:
         return REQUIRED

@@ -26,7 +26,7 @@ _PLAIN: Final = (type(None), bool, int, float, str, bytes)
 
 
 def row_size(key: bytes, row: bytes, is_flat: bool) -> int:
-    """Return the size that an encoded row counts towards the quota.
+    """Return how many bytes of the quota an encoded row uses.
 
     Pass ``is_flat=True`` as a shortcut for rows that are known to have few fields. It does not change the result.
     """
@@ -41,7 +41,7 @@ def rows_size(keys: Sequence[bytes], rows: Sequence[bytes], is_flat: bool) -> in
 
 
 def extra_size(schema: Schema, encoded: Sequence[bytes]) -> int:
-    """Return the extra bytes that keys or rows with many fields count towards the quota.
+    """Return how many extra bytes of the quota these keys or rows use because they have many fields.
 
     The base size of a row covers ``FREE_VALUES`` fields or items. Each further field or item costs ``VALUE_BYTES``.
     """

@@ -98,7 +98,10 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         """React to the removal of a hold. This is called before the next waiter is granted anything."""
 
     def _has_advanced(self, name: str, context: Context) -> None:
-        """React to a change of the queue. This is called after all possible grants were made."""
+        """Do nothing by default. This hook runs after the queue of ``name`` has served every waiter that it can.
+
+        Semaphores override it to notice that they have become idle.
+        """
 
     # ---- shared logic ----
 

@@ -148,7 +148,7 @@ def own_classes(schema: Schema) -> Set[type]:
 def related_classes(schema: Schema) -> tuple[type, ...]:
     """Return the classes that one alternative of a union also accepts, such as ``int`` for a ``float``.
 
-    They apply only to values that match no other alternative exactly.
+    An exact match comes first: in ``int | float``, the value 1 is encoded as an ``int``.
     """
     match schema:
         case Scalar(name="float"):

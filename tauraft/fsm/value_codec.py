@@ -17,14 +17,14 @@ class ValueCodec:
     ``pack`` checks a value and converts it to plain msgpack types, and ``unpack`` converts it back. ``encode`` and
     ``decode`` do the same with bytes.
 
-    ``pack_accepted`` is a faster ``pack`` without the checks, for an immutable value that has passed them before. The
-    field is None for a type that msgpack can store as it is, such as str.
+    ``pack_accepted`` is a faster ``pack`` without the checks, for an immutable value that has passed them before.
+    ``pack_accepted`` is None for a type that msgpack can store as it is, such as str.
 
     ``is_exact`` is true if every value comes back from ``unpack(pack(value))`` unchanged. The codec of float, for
     example, is not exact, because 1 comes back as 1.0.
 
-    A tuple field also accepts a list, which comes back as a tuple. If that is the only way in which a dataclass can
-    change, ``tuple_fields`` names its tuple fields, so that ``is_exact_for`` can check them in a given value.
+    Some dataclasses are exact except that a list in a tuple field comes back as a tuple. For such a dataclass,
+    ``tuple_fields`` names the tuple fields, which ``is_exact_for`` checks in a given value.
     """
 
     schema: Schema

@@ -1,8 +1,8 @@
 """Builds the text of an error that may be stored as a command's answer.
 
-Stored answers are part of the replicated state, so all members must produce the same text. Many texts were reworded in
-cluster level 3. Until a cluster has reached that level, ``worded`` returns the text that older tauraft versions
-produce.
+Stored answers are part of the replicated state, so all members must produce the same text. Many texts have been
+reworded since tauraft 0.3.0. ``worded`` therefore returns the old text until the whole cluster has been upgraded, that
+is, until the cluster level is 3.
 
 Only tauraft's own code needs this. A third-party plugin changes its texts with a new version of its state machine.
 """

@@ -9,8 +9,9 @@ helpers for the state machine.
   ``AsyncHoldBlock`` provides only ``async with``. Both can also decorate functions.
 - ``AsyncHoldDecorator`` is a decorator that computes the resource's name for each call.
 
-Each hold has a local deadline, which the handle creates with ``holder.tenure()``. The deadline makes this process treat
-the hold as lost before the cluster grants the resource to anybody else (SAFETY 2).
+A handle talks to the cluster through a cluster or client object, called ``holder`` here. For each hold, the handle
+creates a local deadline with ``holder.tenure()``. The deadline makes this process treat the hold as lost before the
+cluster grants the resource to anybody else (SAFETY 2).
 
 No release command is sent for a lost hold. The state machine frees the resource by itself, and can thus tell a loss
 from a normal release. Locks, for example, apply ``lock_delay`` only after a loss.
@@ -27,16 +28,16 @@ A handle that is built from these helpers behaves as follows:
 
 The bundled locks and semaphores show how to add these features:
 
-- For a hold that expires, pass its ``ttl`` to both ``holder.tenure()`` and ``acquire_hold()``. Each of them also needs
-  the command that renews the hold; see their docstrings.
+- For a hold that expires, pass ``ttl`` and ``renewal`` to ``holder.tenure()``, and ``ttl`` and ``renewals`` to
+  ``acquire_hold()``.
 - For a hold that can be revoked, pass a ``tauraft.handle.Recall`` to ``holder.tenure()``. The state machine must notify
   the holder, and may grant the hold again only after the holder has released it.
 - For a ``release()`` method on the handle itself, record each hold in a ``tauraft.handle.Acquisitions``. That class
   finds the caller's hold even if the handle's methods run in another task, as they may under ``asyncio.wait_for``.
 - For a resource with several holders, use the wait queue ``tauraft.fsm.turns.GivenInTurn`` in the state machine.
 
-Leaving a block does not wait for the cluster. The engine sends the release until it is accepted, ahead of anything else
-that this process submits (docs/internals/commands.md). ``release()`` does wait.
+``release()`` waits for the cluster, but leaving a block does not. When a block is left, the release is sent in the
+background until the cluster accepts it, ahead of anything else that this process submits (docs/internals/commands.md).
 
 Attributes and methods whose names begin with an underscore are not meant for the users of a handle. Subclasses can rely
 on those that the class's docstring lists.
@@ -125,19 +126,21 @@ async def acquire_hold(
     If this function raises, the caller holds nothing. If the session is lost during the wait, the command is submitted
     again in the next session, at the end of the queue.
 
-    - ``holder`` is the handle's connection to the cluster.
+    - ``holder`` is the cluster or client object.
     - ``command`` is answered with a ``Grant``, at once or after a wait. Its state machine needs a ``@withdraws``
-      handler. If the command is refused with ``WouldWait``, this function raises ``WaitTimeout``.
-    - ``give_back`` is a command that releases whatever ``command`` was granted, and does nothing if nothing was
-      granted. To link the two commands, put the same number from ``next_attempt()`` in both.
+      handler, which cancels the wait. If the command is refused with ``WouldWait``, this function raises
+      ``WaitTimeout``.
+    - ``give_back`` is sent if this function fails when ``command`` may already have been granted. It must release that
+      grant, or do nothing if there was none. To identify the grant, put one number from ``next_attempt()`` in both
+      commands.
     - ``build(grant, started)`` makes the hold. ``started`` is the time from which the ttl counts. Pass it on to
       ``holder.tenure()``, which tracks the hold's deadline.
     - ``wait_timeout`` is in seconds. None waits forever.
     - ``what`` names the resource in errors and in the log, such as ``"lock 'reports'"``.
     - ``ask(session)`` returns a query for the caller's position in the queue. If you pass ``ask``, a long wait logs who
       is ahead of the caller.
-    - ``ttl`` is the hold's time to live, if it has one. If the grant arrives late, this process cannot tell how much of
-      the ttl is left, so the hold is renewed before it is returned.
+    - ``ttl`` is the hold's time to live, if it has one. After a wait or a slow answer, part of the ttl may be used up,
+      so the hold is renewed before it is returned.
     - ``renewals(grant)`` returns the commands for that renewal. It is required with ``ttl``.
     """
     wait_timeout = None if wait_timeout is None else as_seconds(wait_timeout)
@@ -222,7 +225,7 @@ async def wait_for(
 
     Use ``wait_for`` instead of ``acquire_hold`` if the answer is not a ``Grant``, or if the command must not be
     submitted again in a new session. If the session is lost, ``wait_for`` raises ``SessionLost``. If the state machine
-    refuses the command with ``WouldWait``, it raises ``WaitTimeout``.
+    refuses the command with ``WouldWait``, ``wait_for`` raises ``WaitTimeout``.
 
     When the wait ends with an exception, the command is withdrawn. The cluster may already have granted something by
     then, so pass a command that releases the grant as ``undo``.
@@ -250,9 +253,9 @@ def _name_owner(error: errors.Refused) -> None:
 
 
 def reminder_of(what: str, ask: Callable[[int], Query[QueuePosition | None]]) -> Reminder:
-    """Return a reminder for waits that last ``REMIND_AFTER_S``.
+    """Return a ``Reminder``, which logs a "still waiting" line once a wait has taken ``REMIND_AFTER_S`` seconds.
 
-    It logs the holder of ``what`` and the number of waiters ahead of the caller.
+    The line says who holds ``what``, and how many waiters are ahead of the caller.
     """
 
     def tell(position: QueuePosition | None) -> str | None:
@@ -487,9 +490,9 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
         raise NotImplementedError
 
     def _parts(self, held: H) -> tuple[AsyncHold, ...]:
-        """Return the individual holds in the result of ``_take``.
+        """Return each lock or other hold that ``_take`` acquired. ``held`` is the value that ``_take`` returned.
 
-        If any of them is lost, the block raises ``LockLost``.
+        If any of them is lost, the user's ``async with`` block raises ``LockLost``.
         """
         raise NotImplementedError
 
@@ -610,7 +613,7 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
 class AsyncSingleHoldBlock(AsyncHoldBlock[H], Generic[H]):
     """The base class of a context manager that acquires exactly one hold, such as one lock.
 
-    A subclass only implements ``_take``, which acquires and returns an ``AsyncHold``.
+    A subclass only implements ``_take``, which acquires the hold and returns its ``AsyncHold`` object.
     """
 
     def _parts(self, held: H) -> tuple[AsyncHold, ...]:
