@@ -149,7 +149,7 @@ class TauraftScheduler(Scheduler):
     def _resign(self) -> None:
         """Give up the leadership without waiting for the cluster to confirm.
 
-        When all beats shut down together, the last one has no quorum to wait for.
+        When all ``celery beat`` processes shut down together, the last one has no quorum left to confirm anything.
         """
         term, self._term = self._term, None
         if term is not None and not term.lost.is_set():

@@ -186,8 +186,8 @@ def check_address(uri: str) -> None:
 def cluster_at(uri: str) -> AnyCluster:
     """Return this process's shared cluster object for ``uri``, starting it if necessary.
 
-    Raises ``NoLeader`` if the cluster is not ready within ``START_S``. Later calls wait only one second before they
-    raise, until the cluster is ready.
+    Raises ``NoLeader`` if the cluster is not ready within ``START_S``. After that failure, each call waits only one
+    second for the cluster to become ready.
     """
     if os.getpid() != _process:
         _unlocked()  # forked by C code, such as uWSGI, which does not run Python's fork hooks

@@ -293,8 +293,8 @@ class _Connection(ConnectionHandler):
     def _serve(self, cluster: AnyCluster) -> None:
         """Run the client's requests until it closes.
 
-        While the client is idle, poll the cluster, as kazoo's pings do. The client then learns of an outage before its
-        locks pass to others.
+        While the client is idle, query the cluster in place of kazoo's pings. The query's interval and timeout are each
+        a third of the session's ttl, so the client notices an outage before its session expires and it loses its locks.
         """
         queue, session = self.client._queue, self._session
         assert session is not None

@@ -57,7 +57,10 @@ class Hit(Command[int | None], fsm=WINDOWS):
 
 @dataclass(frozen=True, slots=True)
 class Forget(Command[int], fsm=WINDOWS):
-    """Deletes the windows of one key, or all windows if ``key`` is None. Returns how many were deleted."""
+    """Delete the rate-limit windows (hit counts) of ``key``, and return how many were deleted.
+
+    If ``key`` is None, delete the windows of all keys.
+    """
 
     key: str | None = None
 
@@ -72,9 +75,10 @@ class WindowEnds(Command[None], fsm=WINDOWS, by_timer=True):
 class Seen:
     """The current state of a rate-limit window.
 
-    ``count`` is the number of hits in the window. For a sliding window, ``before`` is the number of hits in the
-    previous window. ``ends_in`` is the number of seconds until the window ends. For a moving window, it is the number
-    of seconds until the oldest hit expires.
+    - ``count``: The number of hits in the window.
+    - ``before``: The number of hits in the previous window. Only the sliding-window strategy uses this field.
+    - ``ends_in``: The seconds until the window ends. With the moving-window strategy, which tracks each hit separately,
+      the seconds until the oldest hit expires.
     """
 
     count: int = 0

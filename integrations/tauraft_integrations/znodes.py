@@ -1,9 +1,14 @@
 """A state machine that implements ZooKeeper's tree of znodes, for ``tauraft_integrations.kazoo``.
 
-It follows ZooKeeper's rules. A node needs a parent, and the parent numbers its sequential children. An ephemeral node
-has no children and is deleted when its session ends. A node's version counts its writes. The changes in one ``Write``
-are atomic. Paths are absolute and have no trailing slash, and "/" always exists. Nodes have no ACLs, because the
-cluster's keys control access.
+The tree follows ZooKeeper's rules:
+
+- A znode needs a parent, and the parent numbers its sequential children.
+- An ephemeral znode has no children and is deleted when its session ends.
+- A znode's version counts its writes.
+- The changes in one ``Write`` are atomic.
+- Paths are absolute and have no trailing slash, and "/" always exists.
+
+Znodes have no ACLs, because tauraft controls access with the cluster's secret keys.
 
 A refusal has the code ``zookeeper.<number>.<place>``, where ``number`` is ZooKeeper's error code without its sign, and
 ``place`` is the index of the failed change.

@@ -334,8 +334,8 @@ class TauraftBackend(BaseTaskBackend):
     def _write(self, claim: tauraft.Claim, record: Record, ttl: float | None = None) -> None:
         """Store the task's record, retrying while the claim is valid, so that an election does not lose a result.
 
-        The write is also retried while the cluster's memory quota is exceeded. Giving up would return the task to the
-        queue, and the task would use up its attempts without ever running.
+        The write is also retried while the cluster's memory quota is exceeded. The record is first written before the
+        task runs, so giving up would use up the task's attempts without ever running it.
         """
         while True:
             try:

@@ -64,7 +64,7 @@ class Arrival:
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """A session that took part in the last round, with ``count`` parties."""
+    """A session that took part in the barrier's last round. ``count`` is how many of the waiters were its own."""
 
     count: int
     owner: Owner
@@ -205,7 +205,10 @@ class CyclicBarriers(FSM, name=CYCLICS, version=1):
             context.answer(arrival.ticket, Arrived(actor, act))
 
     def _trip(self, name: str, size: int, context: Context) -> None:
-        """Complete a round: release the first ``size`` waiters, and expect their sessions again in the next round."""
+        """Complete a round of the barrier by releasing the first ``size`` waiters.
+
+        Their sessions are recorded in ``members``, so that ``on_loss`` applies if one of them is lost between rounds.
+        """
         row = self.barriers[name]
         expected: dict[int, Expected] = {}
         for place, (key, arrival) in enumerate(list(islice(self.arrivals.under(name), size))):

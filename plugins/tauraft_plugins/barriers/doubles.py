@@ -1,14 +1,13 @@
 """The state machine for double barriers: a fixed number of tasks or threads (*parties*) enter and leave together.
 
 When all parties have arrived, one commit lets them in. When the last party asks to leave, one commit lets them all out.
-A party that arrives in the meantime waits for the next round. A party's *place* is the revision of its ``Enter``. A
-party that abandons its wait counts as having left.
+A party that arrives in the meantime waits for the next round. A party that abandons its wait counts as having left.
 
 ``on_loss`` decides what happens when a party's session is lost:
 
 - ``break`` sends ``BrokenBarrier`` to the other parties of the lost party's round, whether they wait to enter or to
   leave. Parties that are still inside get the error when they leave.
-- ``shrink`` reduces ``parties``.
+- ``shrink`` reduces the number of parties that the barrier waits for.
 - ``ignore`` lets another party replace one that was lost before entering. A party that was lost inside counts as having
   left.
 
@@ -51,7 +50,10 @@ class Arrival:
 
 @dataclass(frozen=True, slots=True)
 class Inside:
-    """A party that has entered the barrier. ``leaving`` is set while it waits to leave."""
+    """A party that has entered the barrier. ``leaving`` is set while it waits to leave.
+
+    The party is identified by its *place*, which is the revision of its ``Enter`` command.
+    """
 
     owner: Owner
     sequence: int
@@ -223,10 +225,10 @@ class DoubleBarriers(FSM, name=DOUBLES, version=1):
     # ---- completing a round ----
 
     def _settle(self, name: str, context: Context) -> None:
-        """Advance the barrier after a change.
+        """Let parties leave or enter the double barrier, if a change has made that possible.
 
-        If all parties inside are waiting to leave, release them. If the next round has enough parties, admit them. If
-        no party remains, delete the barrier.
+        The parties that have entered may leave once all of them have asked to. The next group may then enter, once
+        enough parties have arrived. A barrier with no parties left is deleted.
         """
         row = self.barriers[name]
         if row.inside and row.leaving == row.inside:

@@ -90,7 +90,7 @@ def addresses_from(served: Sequence[Serving], me: Owner) -> list[str]:
 def _answers(address: str) -> bool:
     """Return whether the address accepts connections.
 
-    It may not, if its node has just died or listens only on loopback.
+    Connecting can fail because the node has just died, or because it listens only on loopback.
     """
     host, _, port = address.removeprefix(TLS).rpartition(":")
     try:

@@ -233,8 +233,11 @@ class _Search:
     def _moments(self, at: datetime) -> tuple[tuple[int, bool], ...]:
         """Return the UTC times at which a job scheduled for the local time ``at`` runs.
 
-        There are zero, one or two, depending on daylight saving. Each comes with a flag, which is False if ``at`` does
-        not exist and the job runs at the end of the gap instead.
+        The result is normally one ``(time, True)`` pair. Daylight saving causes two exceptions:
+
+        - If the clocks go back and ``at`` occurs twice, there are two pairs if ``_runs_twice`` is set.
+        - If the clocks jump forward over ``at``, the result is empty. With ``_runs_after_gap``, it is instead the pair
+          ``(time of the jump, False)``.
         """
         before, behind = self._offset(at, 0), self._offset(at, 1)
         first = _utc_us(at, before)
@@ -244,11 +247,11 @@ class _Search:
             return ((first, True), (_utc_us(at, behind), True)) if self._runs_twice else ((first, True),)
         return ((self._end_of_gap(_utc_us(at, behind), first, behind), False),) if self._runs_after_gap else ()
 
-    def _end_of_gap(self, low_us: int, high_us: int, behind: timedelta) -> int:
-        """Find the instant in (``low_us``, ``high_us``] at which the zone's UTC offset becomes equal to ``behind``."""
+    def _end_of_gap(self, low_us: int, high_us: int, new_offset: timedelta) -> int:
+        """Find the instant between ``low_us`` and ``high_us`` at which the clocks jump forward to ``new_offset``."""
         while high_us - low_us > SECOND_US:
             middle = (low_us + high_us) // (2 * SECOND_US) * SECOND_US
-            if moment(middle).astimezone(self._zone).utcoffset() == behind:
+            if moment(middle).astimezone(self._zone).utcoffset() == new_offset:
                 high_us = middle
             else:
                 low_us = middle

@@ -37,9 +37,9 @@ def next_undecided(row: JobRow, stand: Stand, after_us: int) -> int | None:
 
 
 def jitter_us(job: str, row: JobRow, stand: Stand, at_us: int) -> int:
-    """Return the jitter by which a tick is delayed.
+    """Return the pseudo-random delay for the job's run that is scheduled at ``at_us``.
 
-    It is the same on every replica, and is less than the time to the next tick so that ticks stay in order.
+    Every replica computes the same delay. The delay ends before the next scheduled time, so runs stay in order.
     """
     most = int(row.policy.jitter * SECOND_US)
     if not most:
@@ -96,10 +96,13 @@ def set_back(stand: Stand, wall_us: int) -> Stand:
 
 
 def advanced(stand: Stand, due: list[int], folded: tuple[int, int] | None, chosen: list[int]) -> Stand:
-    """Return a job's progress after the times in ``due`` and ``folded`` (see ``what_is_due``) have been dealt with.
+    """Return a job's progress (``Stand``), moved past the scheduled times that have just become due.
 
-    ``chosen`` lists the times that were picked to run, and the rest were skipped as too late. If the clock is set back
-    later, the chosen times do not run again, but the skipped times get another chance.
+    - ``due``: The scheduled times that were considered one by one.
+    - ``folded``: The range of further times that were all skipped after a long outage, or None.
+    - ``chosen``: The times in ``due`` that were picked to run. The others were too late.
+
+    If the clock is later set back, the chosen times do not run again, but the skipped times get another chance.
     """
     if not due:
         return stand
@@ -131,7 +134,7 @@ def _with_island(stand: Stand, high_us: int) -> tuple[tuple[int, int], ...]:
 
 
 def grace_us(row: JobRow) -> int:
-    """Return how many microseconds late a tick of this job may start."""
+    """Return how many microseconds after its scheduled time a run of this job may still start."""
     if row.policy.grace is not None:
         return int(row.policy.grace * SECOND_US)
     return SKIP_GRACE_US if row.policy.misfire == "skip" else LAST_MOMENT_US

@@ -1,10 +1,12 @@
 """The state machine for cron. It decides when a job is due and which process runs it, and records the outcome.
 
-A *tick* is one scheduled run of a job. It is a row of ``ticks``, keyed by job and scheduled time. A tick is FIRED when
-it is due and RUNNING once a process has sent ``Start``. It ends as OK, FAILED, LOST or SKIPPED. The main tables are:
+A *tick* is one scheduled occurrence of a job, such as today's 03:00 backup. A *run* is one attempt by one process to
+execute a tick. A tick is FIRED when it is due and RUNNING once a process has sent ``Start``. It ends as OK, FAILED,
+LOST or SKIPPED. The main tables are:
 
     jobs         each job's declaration
     stands       each job's progress through its schedule, and its next due time
+    ticks        each tick's state, by job and scheduled time
     pending      the ticks that are waiting for a process to run them
     stuck        the jobs that have a pending tick, but no suitable process to run it
     live         the ticks that are running or waiting for a retry, which ``overlap`` checks
@@ -14,7 +16,7 @@ it is due and RUNNING once a process has sent ``Start``. It ends as OK, FAILED, 
     runners      the processes that have registered to run jobs
     idle         the registered processes that are waiting for work
     ledger       a bounded list of finished ticks, oldest first
-    ended        the same for each job
+    ended        the finished ticks of each job
 
 A *runner* is a process that has registered to run jobs. A *crew* is a group of runners that share a list of jobs. The
 list is stored once per crew, and not once per runner.
@@ -233,13 +235,14 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self._settle_stuck(tuple(sorted({*had, *jobs})), context)
 
     def _add_jobs(self, session: int, jobs: tuple[str, ...], who: Owner, context: Context) -> None:
-        """Register further jobs for a runner, by adding it to one more crew (runners that share a list of jobs).
+        """Add ``jobs`` to the jobs that a process (a *runner*) has registered to run.
 
         Rewriting the runner's whole job list on every call would take quadratic time. The runner therefore has several
         lists, which merge like the digits of a binary counter: adding jobs one by one gives lists of sizes [1], [2],
         [2, 1], [4] and so on. With n jobs, the runner has O(log n) lists, and each job is copied O(log n) times.
 
-        The merging is deterministic, so processes that add the same jobs in the same order share the same crews.
+        The merging is deterministic, so runners that add the same jobs in the same order get the same lists. Each list
+        is stored once, and the runners that share it are called a *crew*.
         """
         runner = self.runners.get(session)
         if runner is None:
@@ -557,7 +560,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._end((job, at), context, state="LOST" if began else "SKIPPED", reason=reason)
 
     def _stop_all(self, job: str, context: Context) -> None:
-        """End all of the job's running and pending ticks, for ``overlap="replace"``."""
+        """End all of the job's runs, whether started or still waiting, for ``overlap="replace"``."""
         self._skip_pending(job, "overlap", context)
         for (_, _), at in list(self.live.under(job)):
             self._end((job, at), context, state="LOST", reason="replaced")
@@ -590,7 +593,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._settle(job, context)
 
     def _settle_one(self, session: int, runner: Runner, context: Context) -> None:
-        """Find a waiting tick for a process that has just become idle.
+        """Give a process that has just become idle a job that is due and still needs a process.
 
         The search starts at a different job each time, so that no job starves.
         """
@@ -621,7 +624,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         return None if found is None else found[1]
 
     def _is_there(self, job: str, run_on: str) -> bool:
-        """Return whether any registered process may run the job, whether it is idle or busy."""
+        """Return whether any registered process is eligible to run the job. Busy processes count too."""
         place = ANYWHERE if run_on in ("leader", "any", "all") else f"group/{run_on}"
         return any(self._any_member(crew, place) for (_, crew), _ in self.crews_of.under(job))
 
@@ -629,7 +632,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         return next(self.members.under(crew, place), None) is not None
 
     def _give_to_all(self, job: str, order: int, at: datetime, context: Context) -> bool:
-        """Queue one run of this tick for each process that is registered for the job. Return False if no process is."""
+        """Queue the run scheduled for ``at`` on every process registered for the job. Return False if there is none."""
         crews = [crew for (_, crew), _ in self.crews_of.under(job)]
         sessions = [session for crew in crews for (_, _, session), _ in self.members.under(crew, "")]
         if not sessions:
@@ -724,7 +727,10 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._part_ended(key, tick, context)
 
     def _drop_owed(self, session: int, context: Context) -> None:
-        """Cancel the ``run_on="all"`` runs that a departed process had not started."""
+        """Cancel the runs that are still queued for a process that no longer runs jobs.
+
+        Only ``run_on="all"`` jobs have such runs, because they queue one run for each process.
+        """
         for place, owed in list(self.owed.under(session)):
             del self.owed[place]
             key = owed.job, owed.at
@@ -760,7 +766,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         self._settle(job, context)
 
     def _end(self, key: Key, context: Context, **changes: Any) -> None:
-        """Store the tick's final state, and end its runs."""
+        """Store the final state of a tick (one scheduled occurrence of a job), and end all attempts to run it."""
         job, _ = key
         before = self.ticks[key]
         order = before.order
@@ -913,13 +919,13 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
 
 def _places(runner: Runner) -> Iterator[tuple[int, str, int]]:
-    """Yield the index entries through which the scheduler finds this process, as ``(crew, key, rank)`` tuples.
+    """Yield the ``(crew, key, rank)`` index entries under which the scheduler looks up ``runner``.
 
-    - ``crew`` is the id of a job list that the process has registered.
-    - ``key`` is matched against a job's ``run_on``. It is ``ANYWHERE``, ``peer/ID`` for the process's node, or
-      ``group/LABEL`` for its label.
-    - ``rank`` is a preference, lowest first. For ``peer/ID``, the process that runs the node has rank 0, and the other
-      processes that use the node have rank 1.
+    - ``crew`` is the id of a job list that the runner has registered.
+    - ``key`` says where the runner is, for a job's ``run_on``: ``ANYWHERE``, ``peer/<node id>`` or ``group/<runner's
+      label>``.
+    - ``rank`` is 1 in the ``peer/`` entry of a runner whose node runs in another process, and otherwise 0. The
+      scheduler prefers rank 0.
     """
     for crew in runner.crews:
         yield crew, ANYWHERE, 0

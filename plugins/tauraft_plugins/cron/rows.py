@@ -16,7 +16,7 @@ from tauraft_primitives.cron.messages import Policy, Schedule
 
 @dataclass(frozen=True, slots=True)
 class JobRow:
-    """A job's declaration, which is rewritten only when it changes.
+    """A job's schedule and policy. Declaring the job again with the same values does not rewrite this row.
 
     ``who`` is the process that declared this version, and is recorded from cluster level 2 on.
     """
@@ -31,12 +31,14 @@ class JobRow:
 class Stand:
     """Records how far a cron job has progressed through its schedule.
 
-    The job has run or skipped every scheduled time up to ``mark_us``, and continues from there.
+    The job continues with the first scheduled time after ``mark_us``.
 
-    If the clock is set back, ``mark_us`` moves back too, and some scheduled times come round again. To avoid running
-    them twice, the job remembers which periods it has covered: the current period is (``since_us``, ``mark_us``], and
-    ``islands`` lists the others. A time that was skipped for being too late belongs to no period, so it gets another
-    chance to run.
+    If the clock is set back, ``mark_us`` moves back too, and some scheduled times come round again. The job therefore
+    remembers the periods that must not run twice. The current period is (``since_us``, ``mark_us``], and ``islands``
+    lists the others.
+
+    When a time is skipped for being too late, a new period starts after it. The skipped time can thus still run if the
+    clock is set back.
     """
 
     mark_us: int
@@ -52,9 +54,11 @@ class Runner:
 
     ``replica`` is the node that the process uses, and ``is_own`` says whether that node runs inside the process.
 
-    A *crew* is a group of runners that share a list of jobs. A process that registers all its jobs at once is in one
-    crew, whose id is ``crew``. If it adds jobs later, the added jobs may form a separate list, so the process is in
-    several crews. ``crew`` is then the newest, and ``earlier`` has the others, longest list first.
+    Runners with the same list of jobs share one stored copy of it, and are called a *crew*. The field ``crew`` is the
+    id of this runner's newest list.
+
+    Jobs that are added later can go into a separate list, which avoids rewriting a long one. ``earlier`` has the ids of
+    the runner's older lists, longest first.
     """
 
     owner: Owner
@@ -70,10 +74,10 @@ class Runner:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One attempt by one process to run a tick.
+    """One attempt by one process to run ``job`` for the scheduled time ``at``.
 
-    ``sequence`` identifies the ``Serve`` command that received the tick. ``failures`` counts the tick's earlier
-    failures in this process.
+    ``sequence`` identifies the ``Serve`` command with which the process asked for work. ``failures`` counts the
+    process's earlier failed attempts for the same scheduled time.
     """
 
     job: str

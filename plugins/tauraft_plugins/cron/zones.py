@@ -141,8 +141,8 @@ class _Yearly:
     def _at(self, moment_s: int, year: int, offset_s: int) -> int:
         """Return the UTC offset at ``moment_s``.
 
-        ``moment_s`` is read from a clock that is ``offset_s`` seconds ahead of UTC, so pass 0 for a UTC time. The start
-        and end of daylight saving time are converted to that same clock for the comparison.
+        ``offset_s`` says how to interpret ``moment_s``. It is 0 if ``moment_s`` is in UTC. If ``moment_s`` is a local
+        time, ``offset_s`` is how many seconds that time is assumed to be ahead of UTC.
         """
         if self._begin is None:
             return self._standard_s

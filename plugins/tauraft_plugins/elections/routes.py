@@ -34,13 +34,16 @@ async def campaign(call: Call, name: str, value: bytes = b"", priority: Int32 = 
 
 @route("POST", "/elections/{name}/proclaim", needs_session=True)
 async def proclaim(call: Call, name: str, token: int, value: bytes) -> None:
-    """Change the leader's published value. This fails with `not-holder` unless the session leads with `token`."""
+    """Change the leader's published value.
+
+    Fails with `not-holder` unless the session is the leader and `token` is its token.
+    """
     await call.submit(Proclaim(check_name(name), token, value))
 
 
 @route("POST", "/elections/{name}/resign", needs_session=True)
 async def resign(call: Call, name: str, token: int) -> None:
-    """Give up leadership. This fails with `not-holder` unless the session leads with `token`."""
+    """Give up leadership. Fails with `not-holder` unless the session is the leader and `token` is its token."""
     await call.submit(Resign(check_name(name), token))
 
 

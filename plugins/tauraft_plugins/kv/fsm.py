@@ -1,13 +1,16 @@
 """The state machine for the key-value store, and for the leases that keys can be attached to.
 
 Each write has a revision. As in etcd, ``created_revision`` is the revision at which the key was created, and
-``version`` counts its writes since then. A key with a ttl has one timer. The timer carries the revision of the write
-that set it, and does nothing if the key has been written again.
+``version`` counts its writes since then.
+
+A key with a ttl is deleted by a timer. The timer does nothing if the key has been written again since it was set.
 
 A *lease* belongs to a session and has a ttl. Its id never changes, but a transfer to another session gives it a new
 token, which fences off the former holder. When a lease is revoked, expires, or loses its session, its keys are deleted
-in the same revision. Keys can also be attached directly to a session. Lease ids and session ids are both revisions, so
-they never collide. Writing a key without ``attach`` detaches it.
+in the same revision.
+
+A key can be attached to a session in place of a lease. The id alone says which of the two is meant, because both kinds
+of id are revisions and so never collide. Writing a key without ``attach`` detaches it.
 
 All pages of a listing are read at the revision of the first page, which is stored in the cursor (``context.at``).
 """

@@ -8,14 +8,14 @@ A request for several locks is granted when all of them are free and it is first
 holds none of them. To keep such a request from starving, a free lock is *reserved* for it while it is first in that
 lock's queue.
 
-A hold ends when it is released, when its ttl or session expires, or when the caller gave up before learning of the
+A hold ends when it is released, when its ttl or session expires, or when the caller gives up before learning of the
 grant. The hold counts as *lost* only if its ttl or its session expired.
 
 An operator's ``Break`` invalidates the token at once and notifies the holder (``AwaitRecall``). The ttl can no longer
 be renewed. The lock is free when the holder releases it, or when its ttl or session expires (SAFETY 46).
 
-Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or what it waits for changes. There are
-three cases:
+Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or what it waits for changes. It looks for
+a cycle of requests that wait for each other's locks:
 
 - If all locks in the cycle are held, the most recent request is refused, with an error that names the locks.
 - If a lock in the cycle is only reserved, nobody is refused. Suppose that A has reserved lock x and waits for lock y,
@@ -371,8 +371,10 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
     def _settle(self, context: Context, *changed: str | int) -> None:
         """Grant locks and resolve deadlocks after a change.
 
-        Each item of ``changed`` is either the name of a lock that may now be granted, or the revision of a request that
-        may now be in a cycle. One grant can lead to further grants, which are queued to avoid deep recursion.
+        In ``changed``, a str is the name of a lock that may now be granted. An int is the id (revision) of a waiting
+        request that may now be deadlocked.
+
+        One grant can lead to further grants, which are queued to avoid deep recursion.
         """
         to_do = deque(changed)
         while to_do:

@@ -1,11 +1,13 @@
 """The state machine for work queues. Each item is in exactly one state, and each transition takes O(log n) time.
 
 An item is *ready*, *delayed*, *claimed* or *dead* (dead-lettered), or it has finished as *acked*, *expired* or
-*purged*. Finished items are recorded in a bounded *ledger*. An item is one row of ``items``, keyed by queue and id,
-from its put until the ledger evicts it (docs/internals/queues-and-cron.md). The main indexes are:
+*purged*. Finished items are recorded in a bounded *ledger*. Each item is one row of ``items``, keyed by queue and id.
+The row stays until the ledger evicts it (docs/internals/queues-and-cron.md).
+
+A producer can put items in a *group*, whose items are delivered one at a time and in order. The main indexes are:
 
     line                 the ready, delayed and claimed items, oldest first
-    lanes                the same per group; only a group's first item can be claimed, which keeps the group in order
+    lanes                the items of ``line``, by group; only a group's first item can be claimed
     ready                the items that can be claimed now, in the order of delivery
     claims, by_session   the claimed items, by token and by the session and command that claimed them
     waiters, wanted      the blocked claim requests, by queue and by the group that they want ("" for any)
@@ -13,8 +15,8 @@ from its put until the ledger evicts it (docs/internals/queues-and-cron.md). The
 A blocked request is served as soon as ``ready`` has an item for it, because a command that makes an item claimable also
 offers it to the first matching request.
 
-One command may claim many items, so the command's revision cannot serve as a claim's token. Each claim gets a unique
-token from ``context.new_revision()``.
+Each claim needs a unique token, and one command may claim many items. Tokens therefore come from
+``context.new_revision()``.
 
 An item has at most two timers. The timer ``at/N`` ends its delay or its claim, and ``ttl/N`` expires the item. N is the
 revision at which the item was put.
@@ -490,11 +492,11 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     # ---- matching items with claim requests ----
 
     def _take(self, queue: str, waiter: Waiter, context: Context) -> tuple[tuple[Claimed, ...], list[Place]]:
-        """Claim the available items for a request.
+        """Claim the available items for a request, and return ``(claims, freed)``.
 
-        Items that have no attempts left are dead-lettered on the way, which can unblock the next item of their group.
-        Return the claims, and the positions of those unblocked items. The caller must pass the positions to ``_offer``,
-        which delivers the items to waiting requests.
+        An item with no attempts left is dead-lettered instead of claimed. If the item belongs to an ordered group, the
+        group's next item becomes available. ``freed`` identifies such items, and the caller must pass it to ``_offer``
+        so that waiting requests get them.
         """
         taken: list[Claimed] = []
         freed: list[Place] = []
@@ -725,7 +727,7 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
         return self._end(key, row, state, context)
 
     def _end(self, key: Key, row: ItemRow, state: ItemState, context: Context) -> list[Place]:
-        """Give an item its final state like ``_finish``, but leave updating the queue's counts to the caller."""
+        """Move an item to the final ``state``. Unlike ``_finish``, this does not update the queue's counts."""
         opened = self._leave(key, row, context)
         del self.contents[key]
         changes = self._end_claim(row)

@@ -5,9 +5,12 @@ behind it, so neither side starves. When a reader reaches the front, one command
 the next writer.
 
 A party (a task or thread, see ``tauraft_primitives.locks.messages``) that holds the read lock can acquire it again at
-once, ahead of the queue. If it asks for the write lock, it would wait for itself, so it gets ``UpgradeRefused``. For
-the same reason, a party that holds the write lock and requests the lock again without a timeout gets ``Deadlock``.
-``Downgrade`` turns a writer into a reader.
+once, ahead of the queue. ``Downgrade`` turns a writer into a reader.
+
+Two kinds of request are refused, because the party would wait for itself:
+
+- A reader that asks for the write lock gets ``UpgradeRefused``.
+- A writer that asks for either lock with no timeout would wait forever, and gets ``Deadlock``.
 """
 
 from __future__ import annotations

@@ -253,10 +253,10 @@ class AsyncDoubleBarrier:
             self._blocks.pop(sys._getframe(1), None)
 
     def _left_here(self) -> int | None:
-        """Return the barrier entry of the party whose ``with`` block is being exited.
+        """Return the id that the caller got on entering the barrier, for the ``with`` block that is now exiting.
 
-        The entry is looked up by stack frame, because a generator may finish in a different task or thread from the one
-        it started in.
+        A ``with`` block inside a generator can start in one task or thread and end in another. The id is therefore
+        looked up by the block's stack frame first, and by the current task or thread only as a fallback.
         """
         return self._blocks.get(sys._getframe(2)) or self._mine()
 

@@ -236,9 +236,10 @@ class Acted(Command[None], fsm=CYCLICS):
 
 @dataclass(frozen=True, slots=True)
 class GiveUp(Command[None], fsm=CYCLICS):
-    """Break a cyclic barrier if the party that sent ``Arrive`` with this ``attempt`` is still waiting or acting.
+    """Break a cyclic barrier because a caller was interrupted, or because its ``action`` callback failed.
 
-    Sent when the caller was interrupted or the action failed.
+    ``attempt`` identifies the caller's ``Arrive`` command. The barrier breaks only if that caller is still waiting or
+    running the callback.
     """
 
     name: str

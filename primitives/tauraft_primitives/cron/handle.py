@@ -5,13 +5,15 @@ A *tick* is one scheduled run of a job. Each cluster object has one ``AsyncCron`
 command at a time. Job functions run concurrently with that loop: coroutine functions as tasks, and plain functions in
 worker threads. They never run on the engine's thread.
 
-A function runs only after the cluster has confirmed ``Start``. Without that confirmation the tick is handed back
-(SAFETY 22). The outcome of a run is resent until the cluster accepts it or the session ends.
+Before it calls a job's function, this process sends a ``Start`` command and waits for the cluster to confirm it.
+Without that confirmation, the tick is returned to the cluster and the function is not called (SAFETY 22). The outcome
+of a run is resent until the cluster accepts it or the session ends.
 
-Each run has a local deadline (``tauraft.handle.Tenure``). The run is marked as lost when the session is lost, when the
-run times out, or when ``overlap="replace"`` replaces it. This always happens before the cluster gives the tick to
-another process. ``AsyncTick.lost`` is then set, and a coroutine is cancelled. A lost run is never reported as
-successful, because its function may have returned early on seeing ``lost``.
+A run is *lost* when its session is lost, when it times out, or when ``overlap="replace"`` replaces it.
+``AsyncTick.lost`` is then set, and the job's function is cancelled if it is a coroutine. A local deadline
+(``tauraft.handle.Tenure``) ensures that the run is marked as lost before another process gets the tick.
+
+A lost run is never reported as successful, because its function may have returned early on seeing ``lost``.
 
 When the cluster object closes, it stops accepting ticks (``on_closing``). Running functions may finish and report their
 outcome while the session lasts.

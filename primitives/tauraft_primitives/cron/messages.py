@@ -224,11 +224,15 @@ class Policy(Checked):
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """The stored record of one scheduled run, keyed by job and scheduled time.
+    """The stored record of one scheduled run of a job, which can take several attempts.
 
-    ``order`` is the revision at which the run (tick) was created. One SKIPPED row can stand for many ticks, and
-    ``until`` is then the time of the last one. ``token``, ``runner`` and ``started`` describe the latest attempt.
-    ``failures``, ``losses`` and ``open_runs`` count the attempts that failed, were lost, and have not ended yet.
+    - ``order``: The revision at which this record was created.
+    - ``token``, ``runner``, ``started``: The details of the latest attempt.
+    - ``failures``, ``losses``: How many attempts failed, and how many were lost.
+    - ``open_runs``: How many attempts have not ended yet.
+    - ``until``: The last scheduled time covered, if this record stands for a whole series of skipped runs.
+
+    The record's key is the job and the scheduled time.
     """
 
     state: TickState
@@ -309,9 +313,11 @@ class Register(Command[None], fsm=CRON, declares=True):
 class Serve(Command[Assigned], fsm=CRON, declares=True, takes_work=True):
     """Wait until the calling process is assigned a run of one of the jobs that it has registered.
 
-    The fields let the scheduler place jobs that must run on a particular node. Processes with the same data directory
-    share one node, which runs inside one of them. ``replica`` is the peer id of the caller's node, or "" for a remote
-    client. ``is_own`` is true if the node runs inside the calling process.
+    The fields tell the scheduler where the caller is, for jobs that must run on a particular node:
+
+    - ``replica``: The peer id of the caller's node, or "" for a remote client.
+    - ``is_own``: Whether that node runs inside the calling process. If several processes share the node, the scheduler
+      prefers this one.
     """
 
     waits: ClassVar[bool] = True

@@ -1,8 +1,11 @@
 """The handles for leader elections: ``AsyncElection``, ``AsyncTerm`` and ``AsyncRaftLeadership``.
 
-A *term* is one period of leadership in such an election, and is unrelated to Raft terms. A campaign is a single command
-that blocks in the cluster and returns the term's fencing token. A term is a hold, like a held lock (``tauraft.holds``).
-It lasts as long as the session, and this process marks it as lost before the cluster elects another leader.
+A *term* is one period of leadership in such an election, and is unrelated to Raft terms. Like a held lock
+(``tauraft.holds``), a term lasts as long as the session. This process marks the term as lost before the cluster elects
+another leader.
+
+To become the leader, a process sends one ``Campaign`` command. The cluster answers with a fencing token once the
+process is elected.
 
 ``leadership`` wraps a term in a ``with`` block. In a coroutine, losing the term cancels the block. The term is released
 only after the block has exited, so that the next leader does not overlap with it. If another task or thread calls
@@ -289,9 +292,11 @@ class AsyncElection:
     ) -> R:
         """Wait to be elected, call ``main(term)``, resign, and return the result of ``main``.
 
-        If leadership is lost, a coroutine is cancelled, while a blocking function must check ``term.lost`` or call
-        ``term.check`` itself. ``LeadershipLost`` is raised once ``main`` has ended. If ``main`` raises an exception of
-        its own, that exception is raised instead. Use ``term.token`` to fence writes to other systems.
+        If leadership is lost while ``main`` runs, this method waits for ``main`` to end and raises ``LeadershipLost``.
+        If ``main`` raises an exception of its own, that exception is raised instead.
+
+        An async ``main`` is cancelled when leadership is lost. A blocking ``main`` must check ``term.lost`` or call
+        ``term.check`` itself. Use ``term.token`` to fence writes to other systems.
 
         - ``main``: The function to run as the leader.
         - ``value``: Data that others can read while this process leads, such as its address.
@@ -373,15 +378,18 @@ class AsyncRaftLeadership(AsyncLeading):
         self._election = AsyncElection(holder, RAFT)
 
     async def run(self, main: Callable[[AsyncTerm], AsyncReturned[R]]) -> R:
-        """Wait to be elected, call ``main(term)``, resign, and return its result. See ``AsyncElection.run``."""
+        """Wait to be elected, call ``main(term)``, resign, and return the result of ``main``.
+
+        See ``AsyncElection.run`` for what happens if leadership is lost.
+        """
         AsyncCalls.check(main, "main", ["term"])
         return await _under(self, main)
 
     async def leader(self) -> Leader | None:
-        """Return the process that has won ``raft_leadership()``, or None.
+        """Return the process that is currently the leader through ``raft_leadership()``, or None.
 
-        The winner is one of the processes that use the Raft leader's node, so its ``owner.peer_id`` identifies that
-        node.
+        That process is elected from among those that use the Raft leader's node. The result's ``owner.peer_id``
+        identifies the node.
         """
         return await self._election.leader()
 
@@ -412,7 +420,8 @@ class AsyncRaftLeadership(AsyncLeading):
     def _following(self, term: AsyncTerm, standing: RaftStanding) -> AsyncTerm:
         """Arrange to cancel the caller's ``raft_leadership()`` block when another node becomes the Raft leader.
 
-        This process resigns only after its ``with`` block has exited, so its successor's block cannot overlap with it.
+        Raft leadership can move at any moment, but the right to run the block is a separate election. This process
+        resigns from that election only after its block has exited, so the next process's block cannot overlap with it.
         """
 
         def cut() -> None:

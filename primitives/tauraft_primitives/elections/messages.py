@@ -158,8 +158,8 @@ class CampaignStanding(Query[QueuePosition | None], fsm=ELECTIONS):
 class TermRow:
     """The stored state of an election's current leader.
 
-    ``since_ns`` and ``elected_ns`` are the time of the election, on the wall clock and in cluster time. ``sequence`` is
-    the sequence number of the ``Campaign`` command.
+    ``since_ns`` is the wall-clock time of the election. ``elected_ns`` is the same moment in cluster time. ``sequence``
+    is the sequence number of the ``Campaign`` command.
     """
 
     token: int

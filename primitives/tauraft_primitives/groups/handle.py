@@ -82,9 +82,9 @@ class AsyncMembership(AsyncHold):
     def _has_returned(self, joined: Joined, started: float) -> None:
         """Switch to the new token after an automatic rejoin.
 
-        This runs on the engine's thread and may race with ``leave``. This method and ``leave`` each write their own
-        state before reading the other's. At least one of them therefore sees both changes and releases the new
-        membership.
+        This runs on the engine's thread and may race with ``leave``. This method stores the new token before it reads
+        ``_is_released``, and ``leave`` sets ``_is_released`` before it reads the token. Whichever way they interleave,
+        at least one of them releases the new membership.
         """
         holder = self._holder
         tenure = holder.tenure(ttl=None, started=started, renewal=None)

@@ -52,11 +52,11 @@ class Lease:
 
     @classmethod
     def grant(cls, holder: Holder, ttl: float | timedelta, adopt: int | None = None) -> Self:
-        """Create a lease for this session, or accept one that was transferred to it.
+        """Create a lease, or accept one that another session has transferred.
 
         - ``holder``: The cluster object whose session will own the lease.
         - ``ttl``: How many seconds the lease lasts without being renewed.
-        - ``adopt``: The id of a lease that another session has transferred to this one.
+        - ``adopt``: The id of a lease that another session has transferred to the session of ``holder``.
         """
         ttl = check_seconds(ttl, "ttl", MIN_LEASE_TTL_S)
         if adopt is not None:

@@ -167,10 +167,10 @@ class AwaitEnd(Command[None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS, only_listens=True):
-    """Wait until an operator breaks one of this session's locks that the caller does not yet know to be broken.
+    """Wait for news that an operator has broken one of this session's locks.
 
-    ``known`` has the tokens of the broken locks that the caller already knows about. The command returns the tokens of
-    all the session's broken locks (``tauraft.handle.Recall``).
+    ``known`` has the tokens of the broken locks that the caller already knows about. As soon as any other lock of the
+    session is broken, the command returns the tokens of all its broken locks (``tauraft.handle.Recall``).
     """
 
     known: tuple[int, ...]
@@ -236,8 +236,9 @@ class WaitExplained:
 class LockExplained:
     """The details that `tauraft explain lock` shows.
 
-    ``ends`` is a sentence that says what will end the hold, or why there is no holder. ``cooling`` is set during a
-    ``lock_delay``. Times are on the cluster's wall clock.
+    ``ends`` is a sentence that says what will end the hold, or why there is no holder. ``cooling`` is true while nobody
+    may acquire the lock because its last holder lost it only recently (the ``lock_delay`` option). Times are on the
+    cluster's wall clock.
     """
 
     info: LockInfo

@@ -50,13 +50,13 @@ class Begun:
 
 @dataclass(frozen=True, slots=True)
 class Begin(Checked, Command[Begun], fsm=ONCE):
-    """Wait until the work is done, or until this caller is chosen to run it.
+    """Wait until the run-once task ``name`` has a result, or until this caller is chosen to run the task.
 
     ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
     instead of waiting.
 
-    Set ``expires`` if the result will have a TTL. If some member does not support TTLs, the cluster then refuses this
-    command, before the work runs. Without ``expires``, the refusal would come only when the result is sent.
+    ``expires`` announces that the task's result will have a TTL. A cluster that does not support TTLs on every member
+    can then refuse now, and not after the task has run.
     """
 
     name: Name

@@ -35,7 +35,7 @@ class PartitionInfo:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PartitionsInfo:
-    """A group's partitions and the ``workers`` that share them, in the order in which they joined."""
+    """A group's partitions and its workers. ``workers`` is in order of joining."""
 
     name: str
     workers: tuple[Owner, ...]

@@ -1,11 +1,11 @@
 """The handles for work queues: ``AsyncQueue``, and ``AsyncClaim`` for a claimed item.
 
 Claiming is a single command that blocks in the cluster. If anything fails before the caller receives the claim, the
-engine returns the item to the queue (``submit_soon``), and the attempt is not counted.
+item is returned to the queue in the background, and the attempt is not counted.
 
 This process marks a claim as lost before the cluster gives the item to another worker (SAFETY 2). To be sure of that,
-it counts the visibility timeout from when it sent the request. A long wait for an item uses up that time, so after such
-a wait the claim is extended before the caller receives it.
+it counts the visibility timeout from when it sent the request. If the request waited long for an item, little of the
+timeout is left, so the claim is extended before the caller receives it.
 
 The cluster decides whether a claim is still valid, by its token. An acknowledgement is therefore accepted even after
 this process has marked the claim as lost, as long as the claim has not ended in the cluster. Once the cluster has ended
@@ -385,8 +385,9 @@ class AsyncQueue:
         """Return the item with this ``id`` without claiming it, or None if the cluster has no record of it.
 
         The item can be in any state. A finished item is returned without its body. The cluster forgets a finished item
-        when its id is reused, or when 10,000 more items have finished in all queues together. This call needs cluster
-        level 3.
+        when its id is reused, or when 10,000 more items have finished in all queues together.
+
+        To use ``get``, every member must run a tauraft version newer than 0.3.0 (cluster level 3).
         """
         query = Peek(self.name, check_name(id, "id"))
         with _needs_level("reading an item by its id"):
@@ -394,10 +395,14 @@ class AsyncQueue:
         return None if found is None else found.info
 
     async def cancel(self, id: str, *, interrupt: bool = False, if_revision: int | None = None) -> ItemChange:
-        """Remove a ready, delayed or dead-lettered item. If the result is true, the item is never delivered again.
+        """Remove a ready, delayed or dead-lettered item, and return an ``ItemChange``.
 
-        The result is false if the item is claimed, finished or unknown, and its ``previous_state`` says which. The id
-        of a removed item can be put again at once, despite ``dedupe_for``. This needs cluster level 3.
+        If the ``ItemChange`` is truthy, the item is never delivered again. It is falsy if the item is claimed, finished
+        or unknown, and ``ItemChange.previous_state`` says which.
+
+        Once an item is removed, ``put`` accepts its id again at once, despite ``dedupe_for``.
+
+        To use ``cancel``, every member must run a tauraft version newer than 0.3.0 (cluster level 3).
 
         If a worker claims the item at the same moment, either the claim or the cancellation succeeds, but never both.
 
@@ -593,8 +598,8 @@ class AsyncQueue:
     async def _confirmed(self, taken: Sequence[Claimed], visibility: float, started: float) -> list[AsyncClaim]:
         """Build the claims for the items in ``taken``.
 
-        This process counts the visibility timeout from ``started``, when it asked for the items. After a long wait,
-        little of that time is left. In that case, extend the claims first, and leave out any that have already expired.
+        ``started`` is when this process asked for the items, and the visibility timeout is counted from then. If the
+        wait used up much of the timeout, this method extends the claims and leaves out any that have already expired.
         """
         holder = self._holder
         claims: list[AsyncClaim] = []
@@ -649,10 +654,10 @@ class AsyncQueue:
 
 @contextmanager
 def _needs_level(action: str) -> Iterator[None]:
-    """Reword an ``InvalidCommand`` from the block to say that ``action`` needs a higher cluster level.
+    """Catch ``InvalidCommand`` in a ``with`` block, and raise it again with advice to upgrade the cluster.
 
-    Until all members have been upgraded, the cluster refuses commands that use newer fields. Its own error only names
-    the unknown field.
+    Until all members have been upgraded, the cluster refuses commands that use newer fields. The original error only
+    names the unknown field. The new one says which cluster level ``action`` needs.
     """
     try:
         yield

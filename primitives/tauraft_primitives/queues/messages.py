@@ -158,8 +158,10 @@ class QueueStats:
 class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
     """Add an item, unless the queue already has its ``id``. If ``id`` is None, the queue generates one.
 
-    ``put_many`` passes the bodies of further items in ``more``, which needs cluster level 3. Those items have the same
-    options as the first. They get the revisions that follow the first item's, and ids from ``generated_id``.
+    ``put_many`` passes the bodies of further items in ``more``. Those items have the same options as the first. They
+    get the revisions that follow the first item's, and ids from ``generated_id``.
+
+    To use ``more``, every member must run a tauraft version newer than 0.3.0 (cluster level 3).
     """
 
     queue: Name
@@ -311,9 +313,10 @@ class Pause(Checked, Command[None], fsm=QUEUES):
 class Swept:
     """The result of one batch of ``Redrive`` or ``Purge``, which changed ``count`` items.
 
-    To get the next batch, send the command again with this result's ``after`` and ``up_to``. ``after`` is the revision
-    at which this batch stopped, or None if no batch is left. ``up_to`` is the revision at which the first batch ran, so
-    that newer items are left alone.
+    To get the next batch, send the command again with these two fields:
+
+    - ``after``: The cursor from which to continue, or None if no batch is left.
+    - ``up_to``: The cluster's revision when the first batch ran. Items that were added since then are left alone.
 
     A ``Purge`` with ``everything`` goes through the items by id, so it uses ``after_id`` in place of ``after``.
 
@@ -329,13 +332,16 @@ class Swept:
 
 @dataclass(frozen=True, slots=True)
 class Redrive(Checked, Command[Swept], fsm=QUEUES):
-    """Make items available for delivery again. The command has two modes, each with its own fields.
+    """Requeue one batch of dead-lettered items, or reschedule a single item.
 
-    By default, requeue one batch of at most ``limit`` dead-lettered items. The batch covers the items that were put
-    after revision ``after``, up to revision ``up_to`` (None means now).
+    - ``limit``: The most items to requeue.
+    - ``after``: The cursor from the previous batch's result (``Swept``).
+    - ``up_to``: Skip the items that were added after this revision. None means the current revision.
 
-    With ``id``, make that one item available in ``delay`` seconds. It must be ready, delayed or dead-lettered. If
-    ``if_revision`` is set too, nothing happens unless the item was put at that revision.
+    With ``id``, the command reschedules only that item, which must be ready, delayed or dead-lettered.
+
+    - ``delay``: In how many seconds the item can be delivered.
+    - ``if_revision``: Reschedule the item only if it was added at this revision.
     """
 
     queue: Name
@@ -349,17 +355,21 @@ class Redrive(Checked, Command[Swept], fsm=QUEUES):
 
 @dataclass(frozen=True, slots=True)
 class Purge(Checked, Command[Swept], fsm=QUEUES):
-    """Delete items from a queue. The command has three modes, each with its own fields.
+    """Delete one batch of items from a queue, or cancel a single item.
 
-    By default, delete one batch of ready and delayed items, or of dead-lettered items if ``dead`` is set. The batch
-    covers the items that were put after revision ``after``, up to revision ``up_to`` (None means now).
+    By default, the command deletes ready and delayed items.
 
-    With ``everything``, delete one batch of items in any state, including the ids that are remembered for
-    deduplication. The batch covers the ids that follow ``after_id``, and spares items that were put after revision
-    ``up_to``. The last batch also deletes the queue's settings.
+    - ``dead``: Delete dead-lettered items instead.
+    - ``everything``: Delete items in any state, and the ids that are remembered for deduplication. The last batch also
+      deletes the queue's settings.
+    - ``after``: The cursor from the previous batch's result (``Swept``).
+    - ``after_id``: The cursor to use with ``everything``.
+    - ``up_to``: Spare the items that were added after this revision. None means the current revision.
 
-    With ``id``, cancel that one item. A claimed item is cancelled only if ``interrupt`` is set. If ``if_revision`` is
-    set too, nothing happens unless the item was put at that revision.
+    With ``id``, the command cancels only that item.
+
+    - ``interrupt``: Cancel the item even if it is claimed.
+    - ``if_revision``: Cancel the item only if it was added at this revision.
     """
 
     queue: Name
@@ -482,12 +492,13 @@ class ItemRow:
     """The stored state of a queue item, without its body.
 
     - ``order``: The revision at which the item was put.
-    - ``due_ns``: When its delay or its claim expires.
-    - ``token``: The token of its claim. An acknowledged item keeps it, so that ``AckedBy`` can report which claim
+    - ``due_ns``: When the item's delay or claim expires.
+    - ``token``: The claim's token. It is kept after an acknowledgement, so that ``AckedBy`` can report which claim
       finished the item.
-    - ``session``, ``sequence``: The command that claimed the item.
-    - ``ended``: The revision at which its id became free for reuse, or None until then. The id becomes free when the
-      item has finished and its ``dedupe_for`` period, if any, is over.
+    - ``session``: The session that claimed the item.
+    - ``sequence``: The sequence number of the command that claimed the item.
+    - ``ended``: The revision at which the item's id became free for reuse, or None until then. The id becomes free when
+      the item has finished and any ``dedupe_for`` period is over.
     """
 
     state: ItemState
@@ -518,7 +529,7 @@ class ItemRow:
     def status(self) -> ItemStatus:
         """The item's state as shown to users.
 
-        Cancelled items are stored as purged, so that older clients can read them.
+        A cancelled item is shown as "cancelled", although it is stored as "purged" so that older clients can read it.
         """
         return "cancelled" if self.state == "purged" and self.is_cancelled else self.state
 
