@@ -83,8 +83,9 @@ def member_identity(host: Any, directory: DataDirectory | None) -> bytes:
         raise DataDirectoryError(
             f"{directory.path} belongs to the peer {peer_id_of(stored)}, but the libp2p host is {host.get_id()}. "
             "Nothing was started or changed. Create the host with the same key pair at every start, or pass another "
-            "data_dir to join as a new member. If you share the directory with another process or created it with "
-            "`tauraft restore`, see docs/libp2p.md",
+            "data_dir to join as a new member. If another process runs the node of this directory, connect to it with "
+            "tauraft.Client(..., data_dir=...). To restore a backup, first start a node on this libp2p host, and then "
+            "restore into that node's directory",
             path=directory.path,
         )
     return identity
