@@ -85,6 +85,7 @@ def test_who_asks_again_at_once_is_waited_for(caller: Caller, monkeypatch: pytes
     caller.asks("first")
     assert caller.next_is("first") < 1  # nobody knows yet how prompt this caller is
     caller.asks("second")
+    wait_until("the engine lingers", lambda: caller.engine._lingers)  # it does not if a post is waiting already
     caller.notes("third")
     caller.next_is("third")  # taken where the second was answered
     assert caller.next_is("second") < 4

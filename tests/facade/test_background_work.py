@@ -53,6 +53,14 @@ class Recorder(BackgroundWork):
             raise KeyError(hook)
 
 
+def has_finished(work: Recorder) -> bool:
+    """Return whether the tasks have finished already. Their threads may need another moment to exit."""
+    running = work.tasks.count
+    for thread in work.threads:
+        thread.join(5)
+    return running == 0 and not any(thread.is_alive() for thread in work.threads)
+
+
 def failing_in(hook: str) -> type[Recorder]:
     return type("Failing", (Recorder,), {"fails_in": hook})
 
@@ -65,7 +73,7 @@ def test_work_that_is_added_before_the_start_runs_until_the_close() -> None:
         assert cluster.get("started") == b""
         assert [thread.is_alive() for thread in work.threads] == [True]
     assert work.calls == WHOLE_LIFE
-    assert not work.threads[0].is_alive()
+    assert has_finished(work)
 
 
 def test_work_that_is_added_to_a_running_cluster_starts_at_once_and_only_once() -> None:
@@ -132,7 +140,7 @@ def test_work_that_fails_to_start_on_a_running_cluster_can_be_tried_again() -> N
         kind.fails_in = ""
         work = cluster.background(kind)
     assert work.calls == WHOLE_LIFE
-    assert not any(thread.is_alive() for thread in work.threads)
+    assert has_finished(work)
 
 
 @pytest.mark.parametrize("hook", WHOLE_LIFE[1:])
