@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from tauraft.engine import bridge
+from tauraft.engine.engine import Engine
 
 CHANCE = 0.3
 LONGEST_PAUSE_S = 0.08
@@ -60,9 +61,9 @@ def pytest_runtest_call(item):
             (threading.Thread, "start"),
             (threading.Thread, "run"),
             (threading.Event, "set"),
-            (bridge.Pending, "begin"),
-            (bridge.Pending, "result"),
-            (bridge.AsyncPending, "begin"),
+            (Engine, "post"),
+            (Engine, "post_from_loop"),
+            (bridge.Pending, "run"),
             (bridge.Completions, "complete"),
         ]:
             patch.setattr(owner, name, jitter.around(getattr(owner, name)))

@@ -512,8 +512,10 @@ class AsyncPending(Reply):
         """Schedule ``call(self)`` in the engine. That call is responsible for eventually completing this result."""
         self._way.post_from_loop(call, self, self.mailbox)
 
-    async def result(self) -> Any:
+    async def run(self, call: Call) -> Any:
+        """Schedule ``call(self)`` in the engine and return the result. If interrupted, abandon the request."""
         try:
+            self._way.post_from_loop(call, self, self.mailbox)
             await self.mailbox.park(self, self._given_up)
             return self._given()
         except BaseException:
@@ -548,8 +550,9 @@ class Pending(Reply):
     def begin(self, call: Call) -> None:
         self._way.post(call, self)
 
-    def result(self) -> Any:
+    def run(self, call: Call) -> Any:
         try:
+            self._way.post(call, self)  # inside the try, because Ctrl-C often arrives while this wakes the engine
             self.handle.acquire()
             return self._given()
         except BaseException:

@@ -39,8 +39,8 @@ class AsyncCaller(CallerCore):
 
     async def start(self, timeout: float | None) -> None:
         self._prepare_start()
-        reply = self._tell(AsyncPending, self._begin_start)
         try:
+            reply = self._tell(AsyncPending, self._begin_start)
             if not await reply.comes_within(timeout):
                 raise self._no_leader(timeout)
             if reply.error is not None:
@@ -80,16 +80,14 @@ class AsyncCaller(CallerCore):
 
     async def submit(self, command: Command[R], timeout: float | None, reminder: Reminder | None = None) -> R:
         reply = self._submission(AsyncPending, command, timeout, reminder)
-        reply.begin(self._begin)
-        answer: R = decode_answer(command, await reply.result())
+        answer: R = decode_answer(command, await reply.run(self._begin))
         if type(command) in self.expected:
             self._was_applied(command)
         return answer
 
     async def query(self, query: Query[R], consistency: str, timeout: float | None) -> R:
         reply = self._question(AsyncPending, query, consistency, timeout)
-        reply.begin(self._begin)
-        answer: R = decode_answer(query, await reply.result())
+        answer: R = decode_answer(query, await reply.run(self._begin))
         return answer
 
     async def open_watch(self, request: WatchRequest) -> Subscription:
@@ -113,8 +111,7 @@ class AsyncCaller(CallerCore):
 
     async def call(self, method: str, arguments: Mapping[str, Any], timeout: float | None) -> Any:
         reply = self._administration(AsyncPending, method, arguments, timeout)
-        reply.begin(self._begin)
-        return unpacked(await reply.result())
+        return unpacked(await reply.run(self._begin))
 
     async def look(self, read: Callable[[Host | None], R], timeout: float | None) -> R:
         """Call ``read(host)`` in the engine's event loop and return its result.

@@ -226,8 +226,7 @@ class Delegate:
         seconds = wait + (check_timeout(timeout) or caller.timeout)
         try:
             reply = caller._submission(AsyncPending, command, seconds, None)
-            reply.begin(caller._begin)
-            data: bytes = await reply.result()
+            data: bytes = await reply.run(caller._begin)
         # These errors concern the gateway's own session, not the caller's detached session.
         except (errors.SessionLost, errors.WaitTimeout) as error:
             raise errors.Unavailable(
@@ -248,8 +247,7 @@ class Delegate:
         caller = self._caller
         try:
             reply = caller._question(AsyncPending, query, consistency, check_timeout(timeout))
-            reply.begin(caller._begin)
-            data: bytes = await reply.result()
+            data: bytes = await reply.run(caller._begin)
         except errors.SessionLost as error:  # the gateway's own session, not the caller's
             raise errors.Unavailable("this member lost contact with the cluster", outcome="not-applied") from error
         return data

@@ -257,6 +257,60 @@ def test_ctrl_c_in_a_blocking_wait_leaves_nothing_held(here: Caller, host: Memor
     wait_until("the wait is withdrawn", lambda: not host.replica.queue, within=1.0)
 
 
+def interrupt_after_the_post(monkeypatch: pytest.MonkeyPatch, method: str, has_arrived: Callable[[], bool]) -> None:
+    """Raise Ctrl-C while the caller wakes the engine. A busy machine can pause the caller there for a long time."""
+    post = getattr(Engine, method)
+
+    def interrupted(self: Engine, *arguments: Any) -> None:
+        monkeypatch.undo()
+        post(self, *arguments)
+        self.post(lambda _: None, None)  # a post from an event loop defers its wakeup
+        wait_until("the engine has acted on the post", has_arrived)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Engine, method, interrupted)
+
+
+def test_ctrl_c_before_a_blocking_call_begins_to_wait_withdraws_it(
+    here: Caller, host: MemoryHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    here.submit(Take("lock"), None)
+    interrupt_after_the_post(monkeypatch, "post", lambda: bool(host.replica.queue))
+    with pytest.raises(KeyboardInterrupt):
+        here.submit(Take("lock"), None)
+    wait_until("the wait is withdrawn", lambda: not host.replica.queue)
+
+
+def test_ctrl_c_before_an_async_call_begins_to_wait_withdraws_it(
+    host: MemoryHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story() -> None:
+        caller = host.async_caller()
+        await caller.start(5)
+        try:
+            await caller.submit(Take("lock"), None)
+            interrupt_after_the_post(monkeypatch, "post_from_loop", lambda: bool(host.replica.queue))
+            with pytest.raises(KeyboardInterrupt):
+                await caller.submit(Take("lock"), None)
+            wait_until("the wait is withdrawn", lambda: not host.replica.queue)
+        finally:
+            await caller.close()
+
+    asyncio.run(story())
+
+
+def test_ctrl_c_before_a_start_begins_to_wait_closes_the_object(
+    host: MemoryHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caller = host.caller()
+    interrupt_after_the_post(monkeypatch, "post", lambda: caller.is_open)
+    with pytest.raises(KeyboardInterrupt):
+        caller.start(5)
+    was_closed = caller.has_ended
+    caller.close()
+    assert was_closed
+
+
 def test_closing_ends_the_session_and_frees_what_it_held(here: Caller, host: MemoryHost) -> None:
     other = host.caller()
     other.start(5)

@@ -40,8 +40,8 @@ class Caller(CallerCore):
 
     def start(self, timeout: float | None) -> None:
         self._prepare_start()
-        reply = self._tell(Pending, self._begin_start)
         try:
+            reply = self._tell(Pending, self._begin_start)
             if not reply.comes_within(timeout):
                 raise self._no_leader(timeout)
             if reply.error is not None:
@@ -81,16 +81,14 @@ class Caller(CallerCore):
 
     def submit(self, command: Command[R], timeout: float | None, reminder: Reminder | None = None) -> R:
         reply = self._submission(Pending, command, timeout, reminder)
-        reply.begin(self._begin)
-        answer: R = decode_answer(command, reply.result())
+        answer: R = decode_answer(command, reply.run(self._begin))
         if type(command) in self.expected:
             self._was_applied(command)
         return answer
 
     def query(self, query: Query[R], consistency: str, timeout: float | None) -> R:
         reply = self._question(Pending, query, consistency, timeout)
-        reply.begin(self._begin)
-        answer: R = decode_answer(query, reply.result())
+        answer: R = decode_answer(query, reply.run(self._begin))
         return answer
 
     def open_watch(self, request: WatchRequest) -> Subscription:
@@ -114,8 +112,7 @@ class Caller(CallerCore):
 
     def call(self, method: str, arguments: Mapping[str, Any], timeout: float | None) -> Any:
         reply = self._administration(Pending, method, arguments, timeout)
-        reply.begin(self._begin)
-        return unpacked(reply.result())
+        return unpacked(reply.run(self._begin))
 
     def look(self, read: Callable[[Host | None], R], timeout: float | None) -> R:
         """Call ``read(host)`` in the engine's event loop and return its result.
