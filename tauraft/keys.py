@@ -43,7 +43,8 @@ _FORM: Final = "a key must be 32 raw bytes, 64 hexadecimal digits, or a line tha
 class Rank(Enum):
     """The privileges that a key grants, from highest to lowest: member, operator, client and guest.
 
-    Each rank may do everything that the lower ranks may.
+    A member may do everything that an operator may, and an operator everything that a client may. A guest has a join
+    token, and may only ask to join the cluster.
     """
 
     MEMBER = 1

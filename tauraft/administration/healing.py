@@ -144,7 +144,8 @@ class Healing:
         raise Unavailable(
             f"no member of the other cluster completed the request ({why}). Check that both clusters have a leader, and "
             "run this again. If the cluster to discard cannot elect a leader, stop its nodes and run "
-            "`tauraft set-aside` on each instead"
+            "`tauraft set-aside` on each instead. Fencing tokens and ids may then repeat, unless you also stop the "
+            "kept cluster and run `tauraft recover` on it"
         )
 
     async def _dissolve_into(self, keep: bytes, contacts: Contacts, *, keep_ids: bool) -> list[str]:

@@ -21,9 +21,9 @@ MAX_ATTEMPTS: Final = 3  # each attempt blocks all writes for up to an election 
 async def transfer_leadership(replica: Replica, to: str | None, avoid: Collection[Member] = ()) -> LeaderInfo:
     """Transfer leadership to the voter named ``to``, or else to the most suitable voter. Return the new leader.
 
-    The voters in ``avoid`` are chosen only if there is no other. Raises ``Refused`` if the transfer failed and this
-    replica is still the leader. Raises ``Unavailable`` if this replica has stepped down, but cannot confirm that the
-    chosen member took over.
+    Other voters are preferred to the voters in ``avoid``. Raises ``Refused`` if the transfer failed and this replica is
+    still the leader. Raises ``Unavailable`` if this replica has stepped down, but cannot confirm that the chosen member
+    took over.
     """
     must_lead(replica)
     raft = replica.raft

@@ -65,8 +65,8 @@ class Requests:
     def wait_for_command(self) -> int:
         """Hold back later ``in_order`` requests until ``command_answered`` is called with the returned number.
 
-        The session calls this when it submits a command whose answer nobody waits for. A later query then still sees
-        the effect of that command.
+        The session calls this when nobody waits for the answer to a command, or for the confirmation that a command was
+        cancelled. A later query then still sees the effect of that command or cancellation.
 
         A request waits only for earlier commands, so a steady stream of new commands cannot starve it.
         """

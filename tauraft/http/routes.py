@@ -161,9 +161,9 @@ def route(
 
     Raises ``TypeError`` if the declaration is not valid.
 
-    If the route raises ``Refused``, the response has the status 409, or 404 for the code ``not-found``.
-    ``InvalidArgument`` gives the status 400. To stream the changes of a large range of rows, use
-    ``Call.watch_changes``.
+    If the route raises ``Refused``, the response normally has the status 409. Some codes have their own status, such as
+    404 for ``not-found`` and 403 for ``not-authorized``. ``InvalidArgument`` gives the status 400. To stream the
+    changes of a large range of rows, use ``Call.watch_changes``.
 
     Values have these forms in JSON:
 

@@ -76,7 +76,7 @@ class FrameSink(Protocol):
         """Handle the end or timeout of a peer's stream to this node. This is only a hint that its process has died."""
 
     def peer_at_work(self, peer_id: str) -> None:
-        """Note that a peer is alive, because part of a large frame was just received from it or sent to it.
+        """Note that a peer is alive, because the peer has just sent or accepted part of a large frame.
 
         Heartbeats wait behind a large frame, and on a slow connection that can take longer than an election timeout.
         """
