@@ -16,8 +16,8 @@ Advancing the commit index does not by itself cause a disk write. The commit ind
 entries or vote (SAFETY 25), and a restarted replica learns the current value from its leader.
 
 Membership changes are the exception: before a change is applied, a commit index that includes it is written to disk.
-Without this write, a restarted replica would fall back to the old membership. It might then need the votes of members
-that have been removed and are gone.
+Without this write, a restarted replica would fall back to the old membership until another member told it of the
+commit. The only members that know of the commit might be those that the change removed.
 
 All calls come from the thread of the driver (``tauraft/replica``). An incoming message can raise only
 ``CommittedEntryConflict`` or ``AcknowledgedEntriesLost``. Both mean that one of Raft's guarantees has already been
@@ -734,8 +734,8 @@ class Raft:
         # A granted pre-vote carries the requested term, so that the candidate does not drop it as stale.
         term = request.term if is_granted else self.term
         # A rejection carries the commit index, because the candidate may not know that a membership change is
-        # committed. If that change removed this member as a voter, the candidate would otherwise keep waiting for a
-        # vote that it no longer needs.
+        # committed. Suppose that the change removed this member as a voter, and this member has the longer log. The
+        # candidate would otherwise keep waiting for a vote that it never gets and no longer needs.
         commit = 0 if is_granted else self.log.commit
         commit_term = self.log.term(commit) if commit else 0
         self.send_after_persist(

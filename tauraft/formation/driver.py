@@ -712,7 +712,7 @@ class Formation:
                     and Voter(message.peer_id, message.incarnation) in founders
                 ):
                     # The sender is a founding member, but does not know that yet. Accept it without asking a leader,
-                    # because no leader may be elected until this founder has started.
+                    # because the cluster might have no leader until this founder has started.
                     return messages.JoinAccepted(self._genesis, self._founders(self._genesis))
                 if self._membership is None:
                     contacts = self._dissolved[-1].contacts if self._dissolved else ()

@@ -132,9 +132,9 @@ class SessionRunner(Runner):
 
         ``fsm`` names the plugin that produced the answer.
 
-        A command that waited, for a lock for example, may have to be undone if the caller cancels before it gets the
-        answer. For such a command, ``undo`` is the encoded command, and ``ticket_revision`` is the revision at which
-        its wait began.
+        A grant, such as a lock, may have to be undone if the caller cancels before it gets the answer. This holds
+        whether or not the command had to wait. For a grant, ``undo`` is the encoded command, and ``ticket_revision`` is
+        the revision at which the command first ran.
         """
         revision = ticket_revision if undo is not None and self.level >= levels.KEEPS_TICKETS else self.revision
         answer = StoredAnswer(kind, data, hash_, revision, undo)

@@ -118,8 +118,8 @@ class Attempt(Command[None], fsm=SYSTEM):
     The other fields are set once the caller's command has acquired something, such as a lock:
 
     - ``granted`` is the encoded command to undo.
-    - ``revision`` is the revision at which the caller's command began to wait.
-    - ``request`` is the key under which the caller's request id is stored.
+    - ``revision`` is the revision at which the caller's command first ran, which is the revision of its ticket.
+    - ``request`` is the key under which the caller's request id is stored, or empty if there is no id.
     """
 
     session: int

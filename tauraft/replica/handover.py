@@ -136,9 +136,9 @@ class Handover:
         self._review_at_ns = self._warn_at_ns = 0
 
     def was_slow_leader(self, now_ns: int) -> bool:
-        """Return whether this replica recently decided to transfer its leadership because of its slow disk.
+        """Return whether this replica recently led with a slow disk, even if it could not transfer its leadership.
 
-        "Slow" means much slower than the other voters' disks, and "recently" means within ``QUARANTINE_NS``.
+        "Slow" means much slower than another voter's disk, and "recently" means within ``QUARANTINE_NS``.
         """
         return self._led_slowly_ns is not None and now_ns - self._led_slowly_ns < QUARANTINE_NS
 

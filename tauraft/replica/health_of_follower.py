@@ -145,7 +145,7 @@ class FollowerHealth:
         The estimate is the first of these that is available:
 
         - The last index that the follower has acknowledged in this term.
-        - The last index in the follower's report on its own health.
+        - The last index that the follower stated in its latest heartbeat reply.
         - The leader's last index at the time when it began to wait for this follower.
         """
         return self.stored.position or (self._newest_at_first if self._says is None else self._says.last_index)

@@ -21,7 +21,7 @@ MAX_MARKS: Final = 256
 class HealthLimits:
     """The time limits for assessing a member's health.
 
-    Each limit is a multiple of one second, or of the election timeout if that is longer.
+    If the election timeout is longer than one second, all limits grow in proportion to it.
     """
 
     def __init__(self, timing: Timing) -> None:

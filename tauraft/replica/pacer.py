@@ -113,7 +113,7 @@ class Pacer:
         elif has_heard_leader:
             # Schedule the next tick for 1.5 times the last interval between heartbeats, so that the next heartbeat
             # normally comes first. If the replica has just ticked by its own clock, do not tick again for this
-            # heartbeat.
+            # heartbeat. Otherwise the replica would keep ticking just before every heartbeat.
             interval = min(max(now_ns - self._heard_ns, period), IDLE_PACE * period)
             self._heard_ns = now_ns
             self.next_tick_ns, self._pace = now_ns + interval * 3 // 2, interval * 3 // (2 * period)

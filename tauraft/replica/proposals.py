@@ -25,8 +25,9 @@ command is called *heavy*. The commands of a session with a large backlog count 
 three times as long as the replicas spent on the entry. The replicas are therefore free for other commands most of the
 time. System commands, such as keepalives, never wait for a pause.
 
-Normally, only one heavy entry is in flight at a time. On a slow network, where the round trip alone is longer than the
-pause, the next heavy entry is sent before the previous one is applied.
+Normally, only one heavy entry is in flight at a time. On a slow network, where the round trip alone is longer than an
+entry's work and its pause together, the next heavy entry is sent before the previous one is applied. Time in transit
+uses no CPU.
 """
 
 from __future__ import annotations

@@ -10,15 +10,19 @@ entry replaces any earlier entry with the same index, and all entries after that
 
 **Failed writes.** A torn write or a full disk can leave invalid bytes at the end of a segment. They are never
 overwritten. Instead, the next write starts a new segment, whose first frame records the end and the checksum of the old
-segment's valid data. Once that write has been attempted, nothing more is written to the old segment.
+segment's valid data. Any bytes after that end are ignored. Once the new segment's first frame may be on disk, nothing
+more is written to the old segment.
 
-**Recovery.** After a crash, the last frames may be readable but not yet durable, so ``open`` writes and syncs them
-again. If the last frame was written completely but is now damaged, the log may have lost an acknowledged entry. The
-store reports this as a *suspect tail*, and ``replica.disk_trust`` decides whether the replica may still vote.
+**Recovery.** After a crash, the last write may be readable but not yet durable, so ``open`` always writes and syncs it
+again. Older frames need no rewrite, because a later frame records that they were synced. If the last frame was written
+completely but is now damaged, the log may have lost an acknowledged entry. The store reports this as a *suspect tail*,
+and ``replica.disk_trust`` decides whether the replica may still vote.
 
-**Resources.** The next segment file is filled with zeros in advance, a little after each append (``prepare``). The
-store uses 8 bytes of memory per entry, and caches recent entries up to ``cache_bytes``. The caller decides which thread
-uses the store.
+**Preallocation.** Once the current segment is half full, the next segment file is filled with zeros, one part for each
+append. The replica calls ``prepare`` to do this work while it is idle. Otherwise the next append does the work first.
+
+**Resources.** The store uses 8 bytes of memory for the position of each entry, and caches recent entries up to
+``cache_bytes``. The caller decides which thread uses the store.
 """
 
 from __future__ import annotations
