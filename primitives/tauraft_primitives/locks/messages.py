@@ -18,6 +18,7 @@ from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query, TableName, Ticket
 from tauraft.fsm.checks import Checked, Name, Seconds, check_name, check_seconds, check_text
 from tauraft.fsm.holds import Grant as Grant, Priority, QueuePosition as QueuePosition, WouldWait as WouldWait
+from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
@@ -104,7 +105,12 @@ class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
             )
         if len(self.names) > MAX_NAMES:
             raise TooLarge(
-                f"got {len(self.names)} lock names, but the limit is {MAX_NAMES}; nothing was sent", option="names"
+                worded(
+                    "got {count} lock names, but the limit is {limit}; nothing was sent",
+                    count=len(self.names),
+                    limit=MAX_NAMES,
+                ),
+                option="names",
             )
 
 

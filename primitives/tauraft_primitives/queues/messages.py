@@ -28,6 +28,7 @@ from tauraft.fsm.checks import (
     check_value,
     utf8_size,
 )
+from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_PARTS
 from tauraft.records import dataclass
 from tauraft.types import Revision
@@ -58,7 +59,12 @@ def _check_headers(headers: Mapping[str, str], _: str) -> None:
         size += utf8_size(name, "headers") + utf8_size(value, "headers")
     if size > MAX_HEADERS_BYTES:
         raise TooLarge(
-            f"the headers have {size} bytes, but the limit is {MAX_HEADERS_BYTES}; nothing was sent", option="headers"
+            worded(
+                "the headers have {size} bytes, but the limit is {limit}; nothing was sent",
+                size=size,
+                limit=MAX_HEADERS_BYTES,
+            ),
+            option="headers",
         )
 
 
