@@ -14,8 +14,8 @@ A handle talks to the cluster through a cluster or client object, called ``holde
 creates a local deadline with ``holder.tenure()``. The deadline makes this process treat the hold as lost before the
 cluster grants the resource to anybody else (SAFETY 2).
 
-No release command is sent for a lost hold. The state machine frees the resource by itself, and can thus tell a loss
-from a normal release. Locks, for example, apply ``lock_delay`` only after a loss.
+No release command is sent for a hold whose ttl or session has expired. The state machine frees the resource by itself,
+and can thus tell a loss from a normal release. Locks, for example, apply ``lock_delay`` only after a loss.
 
 A handle that is built from these helpers behaves as follows:
 
@@ -24,8 +24,8 @@ A handle that is built from these helpers behaves as follows:
 - If the session is lost during a wait, the request is repeated in the next session.
 - If the hold is lost before its block begins, the block raises ``LockLost``, and its body does not run.
 - If the session is lost during a block, ``hold.lost`` is set before anybody else is granted the hold, and the block
-  raises ``LockLost``. If the body runs in an event loop, it is also cancelled.
-- If the cluster object is closed, running blocks get up to 5 seconds to finish before the session ends.
+  raises ``LockLost``. If the body runs in an event loop, it is also cancelled, unless ``on_loss`` is ``"signal"``.
+- If the cluster object is closed, running blocks get 5 seconds by default to finish before the session ends.
 
 The bundled locks and semaphores show how to add these features:
 

@@ -18,8 +18,9 @@ Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or 
 a cycle of requests that wait for each other's locks:
 
 - If all locks in the cycle are held, the most recent request is refused, with an error that names the locks.
-- If a lock in the cycle is only reserved, nobody is refused. Suppose that A has reserved lock x and waits for lock y,
-  while B holds y and waits for x. A cannot proceed anyway, so B gets x.
+- If a lock in the cycle is only reserved, the reservation can be overridden. Suppose that A has reserved lock x and
+  waits for lock y, while B holds y and waits for x. A cannot proceed anyway, so B gets x, and nobody is refused. If B
+  also waits for a lock that is not free, the most recent request is refused instead.
 - If a lock has a ttl that is not being renewed, it will become free by itself, so waiting for it is no deadlock.
 """
 

@@ -45,8 +45,8 @@ MIN_EVERY_US: Final = SECOND_US
 LAST_MOMENT_US: Final = 253_370_764_800 * SECOND_US  # the year 9999
 FIRST_MOMENT: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LAST_MOMENT: Final = FIRST_MOMENT + timedelta(microseconds=LAST_MOMENT_US + SECOND_US)
-# The shortest allowed timeout. A runner treats its run as expired a little before the cluster does: 0.1 s earlier, or 3
-# % earlier for a long timeout.
+# The shortest allowed timeout. A runner treats its run as expired a little before the cluster does: 0.1 s earlier, or
+# 3 % earlier for a long timeout.
 MIN_TIMEOUT_S: Final = 0.2
 LAST: Final = -1  # as a day, the last day of the month; for a weekday, its last occurrence in the month
 LAST_WEEKDAY: Final = -2
@@ -66,7 +66,8 @@ class TickRow:
 
     A run is LOST if a later run replaced it, or if ten of its attempts were interrupted by the death of a process. With
     ``at_most_once``, one such attempt is enough. If a process dies before it starts the function, another process gets
-    the run, and no attempt is counted.
+    the run, and no attempt is counted. A run that has begun also ends as LOST if its job is deleted before a further
+    attempt.
 
     The ``reason`` of a SKIPPED run is ``misfire``, ``overlap``, ``paused`` or ``deleted``. ``error`` describes the
     exception of the last attempt.

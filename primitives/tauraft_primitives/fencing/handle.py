@@ -1,6 +1,7 @@
 """Fenced commands, each of which is sent in one transaction with a check that a fencing token is still valid.
 
-Any handle accepts an ``AsyncFenced`` in place of the cluster object: ``AsyncKV(AsyncFenced(cluster, hold.token))``.
+A handle that only submits commands and queries accepts an ``AsyncFenced`` in place of the cluster object:
+``AsyncKV(AsyncFenced(cluster, hold.token))``.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """

@@ -101,8 +101,8 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         which case the lock is not held, and ``Deadlock`` if waiting would create a cycle.
 
         Acquiring a non-reentrant lock that you already hold raises ``Deadlock``, or ``WaitTimeout`` if you passed a
-        timeout. Deadlock detection ignores locks that were acquired with ``renew=False``, because they expire by
-        themselves.
+        timeout. Deadlock detection ignores locks that were acquired with a ``ttl`` and ``renew=False``, because they
+        expire by themselves.
 
         - ``timeout``: How many seconds to wait. None uses the timeout of this handle, which by default is to wait
           forever.

@@ -411,7 +411,7 @@ class AsyncQueue:
           signal, and the item is removed when the claim ends. If the worker finishes before then, it can still
           acknowledge the item.
         - ``if_revision``: The ``revision`` from ``put`` or ``get``. If the id now belongs to an item with a different
-          revision, nothing is cancelled.
+          revision, nothing is cancelled, and the item counts as unknown.
         """
         if not isinstance(interrupt, bool):
             raise TypeError(f"interrupt must be bool, not {type(interrupt).__name__}")
@@ -433,7 +433,7 @@ class AsyncQueue:
         - ``id``: The item's id.
         - ``delay``: Seconds before the item can be claimed. This replaces any earlier delay.
         - ``if_revision``: The ``revision`` from ``put`` or ``get``. If the id now belongs to an item with a different
-          revision, nothing is rescheduled.
+          revision, nothing is rescheduled, and the item counts as unknown.
         """
         command = Redrive(self.name, 1, id=check_name(id, "id"), if_revision=if_revision, delay=as_seconds(delay))
         return await self._change(command, "rescheduling an item")

@@ -372,7 +372,7 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
     - ``after_id``: The cursor to use with ``everything``.
     - ``up_to``: Spare the items that were added after this revision. None means the current revision.
 
-    With ``id``, the command cancels only that item.
+    With ``id``, the command cancels only that item, which must be ready, delayed or dead-lettered.
 
     - ``interrupt``: Cancel the item even if it is claimed.
     - ``if_revision``: Cancel the item only if it was added at this revision.
@@ -393,8 +393,7 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
 class Stats(Checked, Command[QueueStats], fsm=QUEUES):
     """Return a queue's statistics.
 
-    This only reads, but it is a command and not a query. Computing the age of items needs the cluster's current time,
-    which only a command receives.
+    This only reads, but it is a command and not a query. The age of items is measured at its log entry's timestamp.
     """
 
     queue: Name

@@ -465,7 +465,9 @@ class Primitives(With):
         gap: tauraft.types.Gap = "run_after",
         repeat: tauraft.types.Repeat = "first",
     ) -> Callable[[F], F]:
-        """Return a decorator that runs a function on a schedule. Each scheduled run (*tick*) goes to one process.
+        """Return a decorator that runs a function on a schedule.
+
+        Each scheduled run (*tick*) goes to one process, unless you pass ``run_on="all"``.
 
             @cluster.cron("*/5 * * * *", name="cleanup")
             def cleanup(tick): ...
