@@ -217,8 +217,8 @@ class DelegationRunner(SessionRunner):
         if record.data is None:
             raise Refused(
                 "answer-not-kept",
-                "this is a retry of a request that has already run, and the original answer was too large for the "
-                "cluster to keep; the request was not run again, so read the current state to see its effect",
+                "this is a retry of a request that has already run, and the cluster had no space left to keep the "
+                "original answer; the request was not run again, so read the current state to see its effect",
                 outcome="unknown",
             )
         self.requests.make_final(record)

@@ -2,7 +2,7 @@
 
     <path>.making   is being filled. After a crash, the next attempt removes it.
     <path>.ready    is complete and durable, and is about to become <path>. After a crash, ``finish`` renames it.
-    <path>.old-N    is the previous directory. Nothing reads or removes it.
+    <path>.old-N    is the previous directory. Nothing changes or removes it.
 
 Call ``finish`` before each use of <path>.
 """
