@@ -18,7 +18,10 @@ _Labels: TypeAlias = tuple[tuple[str, str], ...]
 
 
 class Numbers:
-    """The recent values of the metrics that plugins name in ``tauraft_plotted_metrics``. Pages get it as ``view.numbers``."""
+    """Stores the recent values of the metrics that plugins list in the hook ``tauraft_plotted_metrics``.
+
+    A console page gets this object as ``view.numbers``.
+    """
 
     def __init__(self) -> None:
         self._metrics: dict[str, dict[_Labels, deque[tuple[float, float]]]] = {"tauraft_revision": {}}
@@ -39,9 +42,10 @@ class Numbers:
                 del metric[labels]
 
     def of(self, name: str, by: str = "", **labels: str) -> Mapping[str, list[tuple[datetime, float]]]:
-        """Return the lines for a ``Plot``: one for each series of the metric ``name`` that matches ``labels``.
+        """Return the recent values of the metric ``name``, as curves to draw in a ``Plot``.
 
-        Each line is named after the value of its label ``by``.
+        There is one curve for each time series whose metric labels match ``labels``. ``by`` selects the metric label
+        that names the curves: with ``by="queue"``, each curve has the name of its queue.
         """
         found = {}
         for pairs, points in self._metrics.get(name, {}).items():
@@ -51,7 +55,10 @@ class Numbers:
         return found
 
     def rate(self, name: str, label: str) -> Mapping[str, list[tuple[datetime, float]]]:
-        """Return one line for a ``Plot``, named ``label``, with the growth per second of the counter ``name``."""
+        """Return the increase per second of the counter ``name``, as a single curve to draw in a ``Plot``.
+
+        ``label`` is the name under which the plot shows the curve.
+        """
         for points in self.of(name).values():
             return {
                 label: [

@@ -31,7 +31,7 @@ def batches(rows: Iterable[tuple[str, bytes, bytes]]) -> Iterator[tuple[str, Seq
 
 
 class RowLoader:
-    """Collects the rows of ``tables``. Call ``add`` for each batch, and then ``finish``."""
+    """Decodes and collects rows for ``tables``. Call ``add`` for each batch of encoded rows, and then ``finish``."""
 
     def __init__(self, tables: Iterable[Table[Any, Any]]) -> None:
         self._tables = {table.name: table for table in tables}
@@ -40,7 +40,10 @@ class RowLoader:
         self._digests, self._sizes = dict.fromkeys(self._tables, 0), dict.fromkeys(self._tables, 0)
 
     def add(self, name: str, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
-        """Decode a batch. Raises ``CodecError``, or any exception of a plugin's code, if a row cannot be decoded."""
+        """Decode ``keys`` and ``rows``, and add them to the rows collected so far for the table ``name``.
+
+        If a row cannot be decoded, this raises ``CodecError`` or whatever exception the plugin's own code raised.
+        """
         table = self._tables[name]
         if name not in self._decoders:
             self._decoders[name] = (
@@ -66,7 +69,10 @@ class RowLoader:
 
 
 def load_rows(tables: Iterable[Table[Any, Any]], rows: Iterable[tuple[str, bytes, bytes]]) -> LoadedRows:
-    """Decode (table, key, row) tuples. Raises the errors of ``RowLoader.add``, and ``KeyError`` for an unknown table."""
+    """Decode ``rows``, which are (table name, encoded key, encoded row) tuples, and return them grouped by table.
+
+    Raises ``KeyError`` for a name that is not among ``tables``. Decoding errors are the same as in ``RowLoader.add``.
+    """
     loader = RowLoader(tables)
     for batch in batches(rows):
         loader.add(*batch)

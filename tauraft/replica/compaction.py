@@ -1,8 +1,8 @@
 """Decides when a replica takes a snapshot, and compacts the log afterwards.
 
 At startup, a replica loads its newest snapshot and replays the log after it. A snapshot is therefore due when that
-replay would take long. The estimate counts commands, changed rows and bytes, because one entry may hold hundreds of
-commands, and one command may change thousands of rows.
+replay would take long. The replay time is estimated from the number of commands, changed rows and bytes. Counting log
+entries is not enough: one entry may hold hundreds of commands, and one command may change thousands of rows.
 
 ``snapshots`` writes the snapshot, and ``retention`` decides how much of the log to keep for followers. A replica that
 cannot take snapshots itself asks its leader for the newest one (``ask_leader``, ``offer_newest``).
@@ -70,8 +70,8 @@ class _Applied:
     def commands_since(self, machine: Machine) -> int:
         """Estimate the cost of replaying the entries that ``machine`` has applied since this object was created.
 
-        A typical command costs 1. A command that is large or changes many rows costs more. Each log entry adds 1 to the
-        cost of its commands, because even an empty entry takes time to apply.
+        A typical command costs 1. A command that is large or changes many rows costs more. A log entry holds any number
+        of commands, and itself costs 1 more, because even an empty entry takes time to apply.
         """
         entries = machine.applied_index - self.index
         commands = max(
@@ -110,7 +110,7 @@ class Compaction:
         self._tried = trio.Event()  # set after each snapshot attempt, and then replaced by a new event
         self._taking = trio.Lock()
         self._newest = _Applied.by(machine)
-        # Entries that an earlier process wrote after the snapshot were not counted, and there may be many.
+        # The size of the entries that were written before this process started is unknown, and may be large.
         self._may_be_long = log.last_index() > log.snapshot.index
 
     async def run(self) -> None:
@@ -195,17 +195,17 @@ class Compaction:
 
     @property
     def is_log_long(self) -> bool:
-        """Return whether the log after the newest snapshot is long enough that another snapshot is due.
+        """Return whether the log has grown enough since the newest snapshot that another snapshot is due.
 
-        A replica that has stopped applying entries uses this check, because it cannot count their commands. The check
-        counts entries and bytes instead, which limits the log's size on disk.
+        This check limits the log's size on a replica that lacks a plugin. Such a replica stores new entries without
+        applying them, so the check uses only the number and size of the stored entries.
         """
         entries = self._log.last_index() - self._log.snapshot.index
         size = entries + self._retention.bytes_since_snapshot // COMMAND_BYTES
         return self._may_be_long or size >= self.snapshot_commands
 
     def cut(self, meta: SnapshotMeta, keep_entries: int) -> None:
-        """Adopt the durable snapshot ``meta`` as the one to send to followers, and compact the log up to it.
+        """Delete the log entries that the durable snapshot ``meta`` covers, and use that snapshot for followers.
 
         The last ``keep_entries`` entries before the snapshot are kept, as are entries that followers still need.
         """

@@ -1,8 +1,9 @@
 """Runs on the leader: assesses each member's health, shares the result, and decides which learners may be promoted.
 
-The leader sends its summary of all members' health (a ``View``) to the followers whenever the summary changes. It
-resends the summary to a follower only until that follower confirms it. It also answers each follower's ``Report`` with
-the summary. An idle cluster has no changes and no reports, so it exchanges no health messages.
+The leader sends its summary of all members' health (a ``View``) to the followers whenever the summary changes. The
+leader resends the summary until each follower has confirmed receipt. A follower that reports its own health (a
+``Report``) also gets the summary in reply. An idle cluster has no changes and no reports, so it exchanges no health
+messages.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class ClusterHealth:
         self._is_view_confirmed = False  # whether every member that supports health reports has confirmed the view
 
     def assess(self, own: ObservedHealth, now_ns: int) -> None:
-        """Reassess each follower's health, and send the result to the followers that do not have it yet.
+        """Reassess each follower's health, and send the resulting summary to the followers that lack it.
 
         ``own`` is the leader's own health.
         """
@@ -109,7 +110,8 @@ class ClusterHealth:
             if self._has_view(follower) or not (follower.sends_reports or follower.current_report):
                 is_due = False
             elif follower.condition.state in (HealthState.UNREACHABLE, HealthState.DISK_FULL):
-                # Send the view once, in case the member can still hear the leader. Its return causes a new view anyway.
+                # Send the view once, in case the member can still hear the leader. If the member recovers, the view
+                # changes and is sent again.
                 is_due = sent_ns is None
             else:
                 self._is_view_confirmed = False
@@ -126,7 +128,7 @@ class ClusterHealth:
         boot, answers_ns = (0, 0) if follower.report is None else (follower.report.boot, follower.report.sent_ns)
         view = View(self.term, self._version, boot, answers_ns, not self._has_view(follower), self.members(now_ns))
         frame, seen = view.encode(self._replica.cluster_id), view.members[member]
-        # On the usual stream, the view would wait behind the very backlog that it reports.
+        # On the usual stream, the view would be queued behind the log entries that a lagging member has yet to receive.
         is_congested = not seen.counts_for_quorum and seen.is_progressing and seen.lag_bytes > BACKLOG_BYTES
         is_bulk = is_congested and follower.condition is not RECEIVES_SNAPSHOT and len(frame) <= MAX_BULK_FRAME_BYTES
         self._channel.send(member.peer_id, frame, bulk=is_bulk)
@@ -139,7 +141,10 @@ class ClusterHealth:
         self._summary = []
 
     def reported(self, member: Member, report: Report, now_ns: int) -> None:
-        """Record a member's report. The next call of ``assess`` answers it."""
+        """Record the health report that a follower has sent.
+
+        In reply, the next call of ``assess`` sends that follower the leader's summary of all members' health.
+        """
         follower = self.followers.get(member)
         if follower is not None:
             follower.reported(report, now_ns)

@@ -1,4 +1,4 @@
-"""Decides when to relay the requests of this host's clients, and to which member (docs/internals/relaying.md).
+"""Decides when to relay client requests to another member, and chooses that member (docs/internals/relaying.md).
 
 To test a member, this module makes a linearizable read on it, which must complete in time. This detects every cause of
 failure, from a broken link to a long catch-up. Requests are relayed while the local member fails the test and another
@@ -30,7 +30,8 @@ _log = get_logger("tauraft.node")
 
 READ_WITHIN: Final = 1.0  # A member that takes longer to confirm a read fails the test.
 POLL_EVERY: Final = 0.2
-# How long only the local member is tested before other members are tried: when it has no leader, and after its start.
+# How long to wait for the local member before testing other members. The first value applies while the local member
+# knows no leader, and the second just after it has started.
 WAIT_WITHOUT_LEADER: Final = 0.2
 WAIT_AT_START: Final = 1.5
 # How long to wait for the local member to recover after another member has passed the test. After an election, both
@@ -59,10 +60,10 @@ class RouteUser(Protocol):
         """Reconnect the clients, because ``RelayRoute.through`` has changed and another member now serves them."""
 
     def route_checked(self, *, has_closed_dead_sessions: bool) -> None:
-        """Called after each successful health probe of the relay target."""
+        """Handle a successful health probe of the member to which requests are being relayed."""
 
     def no_route(self) -> None:
-        """Called when a search for a relay target has found no working member."""
+        """Handle a failed search: no other member was found that can serve the clients' requests."""
 
     def outage_ended(self) -> None:
         """Handle the end of relaying: the local member works again, or there is no other member to relay to."""
@@ -106,7 +107,7 @@ class _OwnTest:
 
 
 class RelayRoute:
-    """Chooses the relay target, the member that serves this host's clients while the local member cannot.
+    """Chooses the *relay target*: another member, which serves client requests while the local member cannot.
 
     ``has_ended`` reports whether the local process with a given presence id has exited.
     """
@@ -124,7 +125,7 @@ class RelayRoute:
 
     @property
     def through(self) -> str:
-        """The peer id of the member that serves this host's clients, or "" if this member does."""
+        """The peer id of the member to which client requests are being relayed, or "" if they are served locally."""
         return self._replica.relayed_through
 
     def others(self) -> list[str]:
@@ -257,7 +258,7 @@ class RelayRoute:
     async def _check(self, member: str, user: RouteUser) -> bool:
         """Return whether the relay target ``member`` can still serve.
 
-        If it can, also ask it to close the sessions of this host's dead processes.
+        If so, also ask the relay target to close the sessions of local processes that have exited.
         """
         has_passed = has_closed = False
         with suppress(*CONNECTION_ERRORS), trio.move_on_after(READ_WITHIN * self._election_s) as timeout:

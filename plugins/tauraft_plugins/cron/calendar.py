@@ -160,7 +160,10 @@ class _Search:
         )
 
     def _first_on(self, day: date, after_us: int) -> tuple[int | None, bool]:
-        """Return a local day's first due time after ``after_us``, and whether the UTC offset is constant that day."""
+        """Find the first due time after ``after_us`` on the local date ``day``.
+
+        Return that time (or None), and a flag that is True if the zone's UTC offset stays the same all day.
+        """
         begin = datetime.combine(day, MIDNIGHT)
         begin_us = self._begin_of_steady(begin, datetime.combine(day + ONE_DAY, MIDNIGHT))
         if begin_us is not None:
@@ -169,7 +172,10 @@ class _Search:
         return min((at for at in found if at is not None), default=None), False
 
     def _begin_of_steady(self, begin: datetime, end: datetime) -> int | None:
-        """Convert the local time ``begin`` to UTC microseconds, or return None if the offset changes before ``end``."""
+        """Convert the local time ``begin`` to UTC microseconds.
+
+        Return None if the zone's UTC offset changes between ``begin`` and ``end``, as it does for daylight saving.
+        """
         offset = self._offset(begin, 0)
         is_steady = all(self._offset(at, fold) == offset for at, fold in ((begin, 1), (end, 0), (end, 1)))
         return _utc_us(begin, offset) if is_steady else None
@@ -233,11 +239,12 @@ class _Search:
     def _moments(self, at: datetime) -> tuple[tuple[int, bool], ...]:
         """Return the UTC times at which a job scheduled for the local time ``at`` runs.
 
-        The result is normally one ``(time, True)`` pair. Daylight saving causes two exceptions:
+        Each item is a pair ``(utc_us, is_real)``, where ``is_real`` says whether the local clock ever shows ``at``.
+        There is normally one pair. Daylight saving causes two exceptions:
 
-        - If the clocks go back and ``at`` occurs twice, there are two pairs if ``_runs_twice`` is set.
-        - If the clocks jump forward over ``at``, the result is empty. With ``_runs_after_gap``, it is instead the pair
-          ``(time of the jump, False)``.
+        - When the clocks go back, ``at`` may occur twice. With ``_runs_twice``, both occurrences are returned.
+        - When the clocks jump forward over ``at``, the result is empty. With ``_runs_after_gap``, the job runs at the
+          time of the jump instead, and ``is_real`` is False.
         """
         before, behind = self._offset(at, 0), self._offset(at, 1)
         first = _utc_us(at, before)

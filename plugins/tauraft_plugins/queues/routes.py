@@ -1,4 +1,7 @@
-"""The queues' routes in the JSON API. A claim is identified by its token alone, so its routes do not name the queue."""
+"""Defines the JSON API's routes for queues.
+
+A claim is identified by its token alone, so the paths under `/claims` contain no queue name.
+"""
 
 from __future__ import annotations
 
@@ -70,8 +73,8 @@ async def put_item(
 ) -> Enqueued:
     """Add an item to a queue.
 
-    If the queue already has an item with this `id`, nothing is added, and `duplicate` is true. The options are those of
-    Python's `queue.put`, with times in seconds.
+    If the queue already has an item with this `id`, nothing is added, and `duplicate` is true. The other options work
+    as in `cluster.queue(name).put()` in tauraft's Python API. `delay`, `dedupe_for` and `ttl` are in seconds.
     """
     return await call.submit(Enqueue(queue, body, id, delay, priority, group, dedupe_for, ttl, headers or {}))
 
@@ -94,7 +97,7 @@ async def claim_items(
 
 @route("GET", "/queues/{queue}")
 async def get_queue(call: Call, queue: str) -> Queue:
-    """Count a queue's items in each state. `oldest_age` is in seconds."""
+    """Count a queue's ready, delayed, claimed and dead-lettered items. `oldest_age` is in seconds."""
     stats = await call.submit(Stats(queue))
     return Queue(stats.ready, stats.delayed, stats.claimed, stats.dead, stats.oldest_age)
 
