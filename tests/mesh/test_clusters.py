@@ -306,7 +306,7 @@ async def test_a_data_directory_of_another_identity_is_refused_and_not_changed(t
 
 async def test_a_standby_takes_over_only_if_it_has_the_host(tmp_path: Path) -> None:
     async with stock_host("a") as host, founder(host, tmp_path, data_dir=tmp_path) as holder:
-        with pytest.raises(DataDirectoryError, match="not given host= or libp2p="):
+        with pytest.raises(DataDirectoryError, match="lacks: host= or libp2p="):
             await tauraft.AsyncCluster(NAMESPACE, data_dir=tmp_path).start()
         async with (
             founder(host, tmp_path, data_dir=tmp_path, timeout=TIMEOUT_S) as standby,

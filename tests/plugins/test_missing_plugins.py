@@ -116,8 +116,8 @@ def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
             "'window' is not a valid Renamed.*Undo the edit to that class, make the change in a new version 2",
         ),
         (lambda: seats(Take, StrictSeat), True, 3, "ValueError: too short.*Undo the edit to that class"),
-        (lambda: seats(TakeFor, Seat), False, 3, "Take has the new field 'guest' without a default. Restore"),
-        (lambda: seats(Take, RenamedSeat, Renamed.WINDOW), True, 3, "WINDOW .* was 'window' and is now .* Restore"),
+        (lambda: seats(TakeFor, Seat), False, 3, "Take has the new field 'guest' without a default. Undo the edit"),
+        (lambda: seats(Take, RenamedSeat, Renamed.WINDOW), True, 3, "WINDOW .* was 'window' and is now .* Undo the edit"),
     ],
     ids=[
         "a field renamed",
