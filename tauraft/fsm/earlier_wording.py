@@ -282,23 +282,4 @@ EARLIER: Final = {
         "this session's client has not acknowledged the answers of {commands} commands, or {mib} MiB of answers; "
         "nothing changed: ask for less at once"
     ),
-    "the rules of a time zone must not exceed 64 KiB; nothing was sent": (
-        "the rules of a time zone have at most 64 KiB; nothing was sent"
-    ),
-    "zone_version must have at most 32 characters; nothing was sent": (
-        "zone_version has at most 32 characters; nothing was sent"
-    ),
-    "the batch has {writes} writes and {size} bytes, but the limits are {max_writes} writes and {max_bytes} bytes; "
-    "nothing was sent": (
-        "a batch of {writes} writes and {size} bytes: the limits are {max_writes} and {max_bytes}; nothing was sent"
-    ),
-    "{option} has {count} items, but the limit is {limit}; nothing was sent": (
-        "{option} has {count} parts: the limit is {limit}; nothing was sent"
-    ),
-    "got {count} lock names, but the limit is {limit}; nothing was sent": (
-        "{count} names: the limit is {limit}; nothing was sent"
-    ),
-    "the headers have {size} bytes, but the limit is {limit}; nothing was sent": (
-        "headers of {size} bytes: the limit is {limit}; nothing was sent"
-    ),
 }

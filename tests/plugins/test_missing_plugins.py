@@ -117,7 +117,12 @@ def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
         ),
         (lambda: seats(Take, StrictSeat), True, 3, "ValueError: too short.*Undo the edit to that class"),
         (lambda: seats(TakeFor, Seat), False, 3, "Take has the new field 'guest' without a default. Undo the edit"),
-        (lambda: seats(Take, RenamedSeat, Renamed.WINDOW), True, 3, "WINDOW .* was 'window' and is now .* Undo the edit"),
+        (
+            lambda: seats(Take, RenamedSeat, Renamed.WINDOW),
+            True,
+            3,
+            "WINDOW .* was 'window' and is now .* Undo the edit",
+        ),
     ],
     ids=[
         "a field renamed",

@@ -22,7 +22,6 @@ from typing import Annotated, ClassVar, Final, Literal, TypeAlias
 from tauraft.errors import InvalidArgument, InvalidSpec, TooLarge
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import Checked, Name, Seconds, check_count, check_name, check_seconds, check_text, one_of
-from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
@@ -190,15 +189,13 @@ class Schedule:
                 "the scheduled time must be in the years 1970 to 9999; nothing was sent", option="spec", field="spec"
             )
         if len(self.zone) > MAX_ZONE_BYTES:
-            raise TooLarge(
-                worded("the rules of a time zone must not exceed 64 KiB; nothing was sent"), option="timezone"
-            )
+            raise TooLarge("the rules of a time zone have at most 64 KiB; nothing was sent", option="timezone")
         if self.zone and self.zone[:4] != b"TZif":
             raise InvalidSpec(
                 "the time zone's rules must be in TZif format; nothing was sent", option="timezone", field="timezone"
             )
         if len(self.zone_version) > 32:
-            raise TooLarge(worded("zone_version must have at most 32 characters; nothing was sent"), option="timezone")
+            raise TooLarge("zone_version has at most 32 characters; nothing was sent", option="timezone")
 
 
 @dataclass(frozen=True, slots=True)

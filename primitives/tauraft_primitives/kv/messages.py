@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Type
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import Checked, Duration, Name, Value, check_name, check_seconds, check_value
-from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_BATCH_BYTES
 from tauraft.records import dataclass
 from tauraft.types import Page, Revision
@@ -222,14 +221,8 @@ class WriteBatch(Command[int], fsm=KV):
                 size += len(write.value)
         if len(self.writes) > MAX_BATCH_WRITES or size > MAX_BATCH_BYTES:
             raise TooLarge(
-                worded(
-                    "the batch has {writes} writes and {size} bytes, but the limits are {max_writes} writes and "
-                    "{max_bytes} bytes; nothing was sent",
-                    writes=len(self.writes),
-                    size=size,
-                    max_writes=MAX_BATCH_WRITES,
-                    max_bytes=MAX_BATCH_BYTES,
-                ),
+                f"a batch of {len(self.writes)} writes and {size} bytes: the limits are {MAX_BATCH_WRITES} and "
+                f"{MAX_BATCH_BYTES}; nothing was sent",
                 option="batch",
             )
 
@@ -261,13 +254,7 @@ class Transact(Command[Transacted], fsm=KV):
         for option, given in (("when", self.when), ("then", self.then), ("otherwise", self.otherwise)):
             if len(given) > MAX_PARTS:
                 raise TooLarge(
-                    worded(
-                        "{option} has {count} items, but the limit is {limit}; nothing was sent",
-                        option=option,
-                        count=len(given),
-                        limit=MAX_PARTS,
-                    ),
-                    option=option,
+                    f"{option} has {len(given)} parts: the limit is {MAX_PARTS}; nothing was sent", option=option
                 )
 
 

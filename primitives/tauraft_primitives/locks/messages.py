@@ -18,7 +18,6 @@ from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query, TableName, Ticket
 from tauraft.fsm.checks import Checked, Name, Seconds, check_name, check_seconds, check_text
 from tauraft.fsm.holds import Grant as Grant, Priority, QueuePosition as QueuePosition, WouldWait as WouldWait
-from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
@@ -104,14 +103,7 @@ class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
                 "pass at least one lock name, and do not repeat a name; nothing was sent", option="names"
             )
         if len(self.names) > MAX_NAMES:
-            raise TooLarge(
-                worded(
-                    "got {count} lock names, but the limit is {limit}; nothing was sent",
-                    count=len(self.names),
-                    limit=MAX_NAMES,
-                ),
-                option="names",
-            )
+            raise TooLarge(f"{len(self.names)} names: the limit is {MAX_NAMES}; nothing was sent", option="names")
 
 
 @dataclass(frozen=True, slots=True)

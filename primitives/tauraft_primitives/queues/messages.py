@@ -28,7 +28,6 @@ from tauraft.fsm.checks import (
     check_value,
     utf8_size,
 )
-from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_PARTS
 from tauraft.records import dataclass
 from tauraft.types import Revision
@@ -58,14 +57,7 @@ def _check_headers(headers: Mapping[str, str], _: str) -> None:
             raise TypeError(f"headers must map str to str, got {type(name).__name__} to {type(value).__name__}")
         size += utf8_size(name, "headers") + utf8_size(value, "headers")
     if size > MAX_HEADERS_BYTES:
-        raise TooLarge(
-            worded(
-                "the headers have {size} bytes, but the limit is {limit}; nothing was sent",
-                size=size,
-                limit=MAX_HEADERS_BYTES,
-            ),
-            option="headers",
-        )
+        raise TooLarge(f"headers of {size} bytes: the limit is {MAX_HEADERS_BYTES}; nothing was sent", option="headers")
 
 
 Reason: TypeAlias = Annotated[str, partial(check_name, most=MAX_REASON_BYTES)]
