@@ -297,7 +297,7 @@ def _said(found: dict[str, Any], last: datetime, advice: str) -> str:
 @click.command("set-aside")
 @pass_target
 def set_aside(target: Target) -> None:
-    """Move this node's data for a namespace out of the way, so that it next joins as a new member. Nothing is deleted."""
+    """Rename a namespace's data folder, so that this node next joins as a new member. The old data is kept."""
     from tauraft.node import new_cluster
 
     namespace = target.required_namespace()

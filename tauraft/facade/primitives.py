@@ -303,9 +303,9 @@ class AsyncPrimitives(AsyncWith):
         return self._caller.place()
 
     def raft_standing(self) -> RaftStanding:
-        """Return whether the connected replica is the Raft leader, and a signal that is set when that may have changed.
+        """Return whether the connected replica is the Raft leader, together with an event to wait on for a change.
 
-        This is for the authors of handles.
+        Only the authors of plugins need this method.
         """
         return self._caller.raft_standing()
 

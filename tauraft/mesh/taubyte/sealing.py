@@ -37,7 +37,10 @@ _FIELD: Final = "data"
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Opened:
-    """The decrypted body of a request, with the rank of its sender's key. ``cipher`` is None if no key is in use."""
+    """A request's body in plain text, and its sender's privileges (``rank``).
+
+    ``cipher`` is the cipher that decrypted the body, or None if the body was not encrypted.
+    """
 
     body: Body
     rank: Rank

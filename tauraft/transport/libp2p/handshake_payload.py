@@ -104,4 +104,4 @@ def _read_varint(message: bytes, position: int) -> tuple[int, int]:
         number |= (byte & 0x7F) << 7 * count
         if byte < 0x80:
             return number, position + count + 1
-    raise BadHandshake("the peer's handshake has a number that is cut off or too long")
+    raise BadHandshake("the peer's handshake is malformed: a protobuf varint is cut off or too long")
