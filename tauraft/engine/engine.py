@@ -14,7 +14,7 @@ A caller that runs commands in a loop posts its next command about 0.2 ms after 
 Before less urgent work, the engine therefore releases the GIL and waits briefly for that command (``linger``).
 
 If several processes share one CPU, the engine also yields the CPU before less urgent work (``give_way``). Another
-process can then answer a waiting caller first. docs/internals/loop.md lists the measured gains of both optimizations.
+process can then answer a waiting caller first.
 
 The engine is a daemon thread, so a forgotten ``close`` does not keep the process alive. An ``atexit`` handler closes
 whatever is still open.

@@ -132,6 +132,8 @@ class Handover:
         self._replica = replica
         self._policy: SlowLeaderPolicy | None = None
         self._term = 0
+        # A restart forgets this time. That is safe, because a member is chosen as a successor only after it has
+        # reported fast log writes.
         self._led_slowly_ns: int | None = None
         self._review_at_ns = self._warn_at_ns = 0
 

@@ -48,6 +48,8 @@ class FollowerHealth:
 
     def heartbeat_sent(self, now_ns: int) -> bool:
         """Record a heartbeat, and return whether an earlier one is still unanswered."""
+        # Silence is measured from the first unanswered heartbeat, and not from the last reply, so that it does not
+        # depend on how often the leader sends heartbeats.
         if not self._unanswered:
             self._unanswered_since_ns = now_ns
         self._unanswered += 1

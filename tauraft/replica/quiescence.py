@@ -25,9 +25,11 @@ from tauraft.replica.pacer import IDLE_PACE, Pacer
 from tauraft.replica.proposer import Proposer
 from tauraft.transport.transport import Channel
 
-# A quiescent leader performs an ordinary tick at least this often, for the maintenance that depends on time alone.
+# A quiescent leader performs an ordinary tick at least this often, for the maintenance that depends on time alone, such
+# as comparing the replicas' checksums and checking the wall clock.
 REFRESH_NS: Final = 30 * SECOND_NS
 # A quiescent replica checks this often for the rare work that does not wake it, such as announcing a new address.
+# Checking at every heartbeat would make heartbeats expensive.
 RECHECK_NS: Final = 2 * SECOND_NS
 AFTER_REFUSAL_NS: Final = 2 * SECOND_NS  # a member that refused a coalesced heartbeat gets ordinary ones for this long
 

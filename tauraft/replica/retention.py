@@ -11,7 +11,8 @@ is damaged.
 The retained log is limited to twice the snapshot's size, or to ``KEPT_LOG_BYTES`` if that is more. This is enough for
 any member whose connection can keep up with the cluster's writes: during the transfer of the snapshot, the log grows by
 less than the snapshot's size. A member that exceeds the limit has too slow a connection, or was stopped for a long
-time. It is sent the next snapshot instead.
+time. It is sent the next snapshot instead. A fixed number of entries or seconds would be too small a limit for a large
+snapshot on a slow network.
 
 This module only computes the index up to which the log may be compacted. ``compaction`` does the compacting.
 """
