@@ -360,7 +360,8 @@ class Formation:
         """Return whether the bootstrap timeout has passed without an answer from any node with the same shared key.
 
         A single address that leads to a node with a different key is no reason to give up. As long as other peers exist
-        or may still appear, that address is only treated as unresponsive.
+        or may still appear, that address is only treated as unresponsive. Otherwise any stranger could keep this node
+        from starting.
         """
         return (
             self._searches

@@ -66,6 +66,9 @@ def identity_of(host: Any) -> bytes | None:
 def member_identity(host: Any, directory: DataDirectory | None) -> bytes:
     """Return the identity of a node that runs on ``host`` and stores its data in ``directory``.
 
+    The identity is the libp2p host's private key. The node saves it in the data directory, because commands such as
+    ``tauraft recover`` need it while the application is stopped.
+
     Raises ``InvalidOption`` if the libp2p host's key is not an Ed25519 key, and ``DataDirectoryError`` if the directory
     belongs to another identity. The other members know the directory's log and votes by its peer id, so that id must
     not change.

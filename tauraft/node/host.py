@@ -137,7 +137,8 @@ class NodeHost:
         self.is_settled = trio.Event()  # set once this process is either the holder or a standby
         self.is_closing = False  # if set, open no more namespaces for standbys, because one of them will take over
         # The cluster must run the plugins that the user listed in ``plugins=``. A plugin that is only installed need
-        # not be active, because a rolling upgrade may be under way.
+        # not be active, because a rolling upgrade may be under way. A standby sends this list to the process that runs
+        # the node, and fails with ``PluginMissing`` if that process lacks one of the plugins.
         self.required_plugins = _names_of(options.plugins)
         self._directory: DataDirectory | None = None
         self.keys = options.encryption_key  # the member keys in use, or a join token

@@ -176,7 +176,7 @@ class Relay:
     def _is_served_locally(self, message: ToReplica) -> bool:
         """Return whether a message needs no relaying: it asks about this member, or the local state can answer it."""
         match message:
-            case Hello():
+            case Hello():  # the answer names the client's own node, which ``cron`` and ``whoami`` need to know
                 return True
             case Call(method="sql"):
                 return bool(message.arguments.get("stale"))
@@ -239,7 +239,9 @@ class Relay:
         Every client must wait until the sessions left by this host's exited processes have been closed (SAFETY 44).
 
         A client in this process must also wait while the local replica is catching up after startup. Programs expect
-        that replica to be up to date when ``start()`` returns.
+        that replica to be up to date when ``start()`` returns. ``start()`` must also report a missing plugin, which the
+        replica discovers only by applying the log. If the replica cannot catch up, for example because it has no
+        leader, the session is opened through the other member.
         """
         replica = self._replica
         can_catch_up = replica.leader is not None and replica.suspension is None and replica.missing_plugin is None
