@@ -372,7 +372,13 @@ class Session:
     def close(self, done: Callable[[], object]) -> None:
         """Acknowledge the answers that callers have taken, then end the session, which releases all of its holds.
 
-        Callers that are still waiting get ``AlreadyClosed``. ``done`` is called when the cluster has confirmed the end.
+        Callers that are still waiting get ``AlreadyClosed``, with an unknown outcome if their command was sent. The
+        commands of callers that were cancelled or timed out are withdrawn before the session ends.
+
+        An answer that has arrived is acknowledged only if its caller takes it within ``TAKE_WITHIN_NS``. Otherwise the
+        cluster may undo the command.
+
+        ``done`` is called when the cluster has confirmed the end.
         """
         if self.state in (State.CLOSED, State.LOST):
             done()
@@ -537,7 +543,14 @@ class Session:
             self._send_unsent()
 
     def _order_after(self, withdrawn: Submission) -> None:
-        """Hold back later commands and queries until the cluster confirms that ``withdrawn`` is cancelled."""
+        """Hold back later commands and queries until the cluster confirms that ``withdrawn`` is cancelled.
+
+        The leader queues cancellations and commands separately, and either message can be lost, so it may reorder them.
+        Keeping the order in the client costs one round trip, and works whichever tauraft version the members run.
+
+        This is not needed after an ordinary timeout, because the caller then waits up to ``GRACE_NS`` for the
+        confirmation before it continues.
+        """
         if withdrawn.sequence not in self._withdrawals:
             self._withdrawals[withdrawn.sequence] = self._requests.wait_for_command()
 
@@ -763,7 +776,7 @@ class Session:
         """Tell the cluster which answers have reached their callers.
 
         If the session is closing, send ``Close`` once the cluster has confirmed the last acknowledgement. If ``Close``
-        were sent sooner, it could enter the log before the acknowledgement.
+        were sent sooner, it could enter the log before the acknowledgement, because the leader queues them separately.
         """
         if self.state not in (State.OPEN, State.CLOSING) or self._acknowledgement is not None or self._is_close_due:
             return

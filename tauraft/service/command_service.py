@@ -713,6 +713,8 @@ class CommandService:
             message.session, message.acked_below, message.kept
         ):
             # This acknowledgement covers no grant, so it needs no log entry. The client's next command repeats it.
+            # The client acknowledges every answer, because it cannot tell which are grants. Replicas that run tauraft
+            # 0.3.0 or earlier log all acknowledgements.
             index = self._replica.applied_index
             end.deliver(Answer(message.session, message.sequence, index, AnswerKind.VALUE, ACKNOWLEDGEMENT_ANSWER))
             return
