@@ -6,7 +6,8 @@ acquires nothing needs no session.
 
 A caller may retry a request through any gateway, so one command may arrive several times. Each arrival is an *attempt*.
 Attempts with the same request id run the command only once. If the command is still waiting, for a lock for example,
-the attempts wait together for its answer (``SharedWait``).
+the attempts wait together for its answer (``SharedWait``). The answers for retries are stored by request id
+(``request_ledger``), and not in the detached session.
 
 docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
 """
@@ -227,7 +228,8 @@ class DelegationRunner(SessionRunner):
     def _run_sessionless(self, message: Message[Any], request: Request | None) -> _Answer:
         """Run the command of a caller that has no session.
 
-        Handlers expect a session id, so the command's revision number is used as a temporary id.
+        The command's revision number serves as a temporary session id. If ``context.session`` were None, the handler
+        would assume that a timer had sent the command.
         """
         usual = self._context
         self._context = self._sessionless.replacing(usual)
@@ -242,7 +244,12 @@ class DelegationRunner(SessionRunner):
         return kind, data
 
     def _run_without_holding(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
-        """Run a command, and raise ``Refused`` if it waits or acquires anything that needs a session."""
+        """Run a command, and raise ``Refused`` if it waits or acquires anything that needs a session.
+
+        To find out whether the command has acquired something, the plugins' ``@session_ended`` handlers are run and
+        rolled back. If one of them changes anything, the caller holds something. Only the plugins that have read
+        ``context.session`` are asked, so a plain ``put`` needs no check.
+        """
         assert session_id is not None
         result = self._run_command(message, session_id, sequence)
         readers = [self._fsms[name] for name in self._sessionless.readers]

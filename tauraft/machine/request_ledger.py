@@ -77,7 +77,11 @@ class Record(NamedTuple):
 
 
 class RequestLedger:
-    """Stores the answers to recent requests by their ids, in the order in which they expire."""
+    """Stores the answers to recent requests by their ids, in the order in which they expire.
+
+    According to ``tracemalloc``, one request id with the answer to a put takes 360 bytes, so a ledger full of puts
+    takes 45 MiB. With the largest answers, it takes about 110 MiB.
+    """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.records: OrderedDict[bytes, Record] = OrderedDict()
@@ -163,7 +167,10 @@ def in_batches(records: Iterable[Record], max_rows: int) -> Iterator[list[tuple[
 
 
 def _scaled(limit: int, quota_bytes: int) -> int:
-    """Scale a limit down if the quota is small, because a small quota suggests that some member has little memory."""
+    """Scale a limit down if the quota is small, because a small quota suggests that some member has little memory.
+
+    The limit cannot depend on this member's own free memory, because all replicas must refuse the same requests.
+    """
     return max(limit // 8, min(limit, limit * quota_bytes // FULL_LEDGER_QUOTA_BYTES))
 
 

@@ -153,7 +153,10 @@ def actions_of(message: Delegated) -> tuple[str, ...]:
 
 
 def watcher_suffix(peer_id: str, rank: Rank) -> str:
-    """Return the suffix that a gateway appends to ``Watch.table`` to name the caller who asked for the watch."""
+    """Return the suffix that a gateway appends to ``Watch.table`` to name the caller who asked for the watch.
+
+    The watch must be authorized as that caller, but the ``Watch`` message has no field for an identity.
+    """
     return f"{_SEPARATOR}{rank.word}{_SEPARATOR}{peer_id}"
 
 
