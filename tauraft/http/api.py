@@ -101,6 +101,7 @@ class Api:
         if self._why_off:
             raise Refused("api-off", self._why_off)
         # Match routes against the percent-encoded path, so that a name may contain a slash, written as %2F.
+        # Starlette's router decodes first, so it would take the lock "a%2Facquire" for the action "acquire" on "a".
         path, method, query = scope["raw_path"].decode(), scope["method"], scope["query_string"]
         if path == f"{ROOT}/openapi.json" and method == "GET":
             self._description = self._description or encode(describe(self.endpoints))

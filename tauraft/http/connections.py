@@ -26,6 +26,10 @@ IS_LONG: Final = "tauraft.is_long"  # the request waits or streams, and is cance
 HAS_ARRIVED: Final = "tauraft.has_arrived"
 
 
+# Requests are parsed with h11. httptools would save about 0.1 ms per request, but it is another compiled dependency,
+# and uvicorn does not limit the size of headers when it uses httptools.
+#
+# A response's headers and body are sent separately. Combining them into one system call is not measurably faster.
 class Connection(H11Protocol):
     """An HTTP connection that evicts another one if there are more than ``most``."""
 
