@@ -15,8 +15,8 @@ a party abandons its wait, when the action fails, and on ``Abort``.
 - ``shrink`` reduces the number of parties that a round needs.
 - ``ignore`` lets another party take the lost party's place.
 
-Losing a party while it runs the action always breaks the barrier, because nobody knows how far the action got
-(docs/internals/commands.md).
+Losing a party while it runs the action always breaks the barrier, because nobody knows how far the action got, and it
+must never run twice.
 
 ``on_loss`` also applies to a party that is lost between two rounds, while it is not waiting. To notice such a loss, the
 table ``members`` lists the sessions that took part in the last round. A barrier is deleted once nobody is waiting and

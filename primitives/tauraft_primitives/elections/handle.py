@@ -12,8 +12,7 @@ only after the block has exited, so that the next leader does not overlap with i
 ``resign`` or ``transfer``, the block is cancelled first, and the command is sent once it has exited.
 
 ``AsyncRaftLeadership`` makes an application's leader follow the Raft leader. A process campaigns only while its own
-node is the Raft leader. Several processes can share that node, so an ordinary election picks one of them
-(docs/internals/commands.md).
+node is the Raft leader. Several processes can share that node, so an ordinary election picks one of them.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
