@@ -301,7 +301,11 @@ class Context(Protocol):
 
     @property
     def proposer(self) -> str:
-        """The peer id of the leader that appended the log entry."""
+        """The peer id of the leader that appended the log entry.
+
+        This is the same on every replica. The current leader would not be, because replicas apply an entry at different
+        times, and the leader may change in between.
+        """
 
     @property
     def level(self) -> int:

@@ -303,6 +303,9 @@ class Machine(DelegationRunner):
         if session.rest is not None:
             # A resting session has an extended deadline, but this command may acquire something, such as a lock. Go
             # back to the normal deadline, so that the lock is released in time if the client dies (SAFETY 48).
+            # A full TTL must remain: a replica may have just answered a keepalive without logging it, and the client
+            # then relies on its session for another TTL. For the same reason, every later command resets the deadline
+            # too, until one of the session's keepalives is logged again.
             self._expire_in(session, session.ttl_ns)
         session.acknowledge(acked_below, kept)
         if sequence in session.acknowledged:

@@ -1,4 +1,25 @@
-"""A replica: the code that runs the Raft core and manages its log, snapshots and membership."""
+"""A replica: the code that runs the Raft core and manages its log, snapshots and membership.
+
+Start with the class ``Replica`` in ``replica.py``. It handles each event in a fixed order: it receives messages,
+advances Raft's timers, proposes an entry, writes the log, sends messages, applies entries, and answers callers. It
+delegates to these modules:
+
+- Scheduling the handling of events: ``turn_loop``, ``pacer``.
+- Saving work in idle namespaces: ``quiescence``, ``coalescer``.
+- Turning commands into log entries: ``admission``, ``authority``, ``proposals``, ``proposer``.
+- Applying entries and serving reads: ``applying``, ``long_apply``, ``reads``.
+- Messages between members: ``wire``.
+- The log and snapshots: ``stored_log``, ``compaction``, ``retention``, ``snapshots``, ``snapshot_rows``,
+  ``snapshot_transfer``.
+- The leader's work: ``leadership``, ``heartbeats``, ``clock``, ``withheld``, ``handover``.
+- Detecting untrustworthy peers and disks: ``member_filter``, ``disk_trust``, ``lost_tail``, ``refusals``, ``rivals``.
+- The members' health: ``health``, ``health_monitor``, ``health_of_cluster``, ``health_of_follower``, ``health_frames``,
+  ``lag``.
+- Diagnostics: ``leaderless``, ``progress``, ``durations``, ``disk_speed``.
+- Periodic maintenance: ``upkeep``, ``replacement``, ``quota_keeper``.
+- Opening and configuring a replica: ``opening``, ``replica_config``.
+- The interface that ``tauraft.service`` uses: ``served``.
+"""
 
 from tauraft.replica.authority import Authority, refusal, refused_to, refused_to_delegate, watch_refusal
 from tauraft.replica.clock import Clock

@@ -580,6 +580,8 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
                     self.stuck[job] = None
                     return
                 continue
+            # All replicas must choose the same process. For ``run_on="leader"`` they therefore use the leader that
+            # created this log entry, and not the current leader (SAFETY 22).
             session = self._choose(job, row.policy.run_on, context.proposer)
             if session is None:
                 self.stuck[job] = None
