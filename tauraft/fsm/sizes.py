@@ -3,6 +3,10 @@
 The size estimates the row's memory, but depends only on its encoded bytes. It is therefore the same on every member and
 in every Python version, whether or not the row is decoded or its plugin is installed. These sizes decide which commands
 are refused, so changing a constant here needs a new cluster level.
+
+tauraft's own tables count too, and take about 80 KiB in a cluster of three members. The total size is not stored on
+disk. A replica computes it while loading a snapshot, and updates it while hashing changed rows, because it has their
+encoded bytes at those moments anyway. A rollback or a plugin upgrade thus needs no extra code to keep the total right.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ The stored schema covers what the digest leaves out. It collects everything that
 the release installed in a process contradicts the stored schema, that process stops before it applies or serves
 anything.
 
+The leader writes a plugin's first schema to the log (``Describe``) before it accepts commands. A cluster that an older
+tauraft version created has no stored schemas. When it reaches level 3, it stores those of its leader's plugins.
+
 A stored schema is a msgpack map from "table NAME", "key of table NAME" and "command TAG" to the descriptions that
 ``tauraft.fsm.compatibility`` defines.
 """

@@ -3,6 +3,9 @@
 The runner checks the quota after the command's handler has run, and rolls the command back if it is refused. The
 decision depends only on the replicated rows, so it is the same on every replica. Changing the rules, or the text of a
 refusal, therefore needs a new cluster level.
+
+The flag ``uses_reserve`` is declared on a command's handler, because handlers may change with each version of a plugin.
+For a third-party plugin, the flag is part of the digest by which members check that they run the same plugin.
 """
 
 from __future__ import annotations

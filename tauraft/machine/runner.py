@@ -545,7 +545,8 @@ class Raised:
         """Return the exception, and drop this object's reference to it to break a reference cycle.
 
         The exception's traceback refers to stack frames that hold this object. Until the next garbage collection, that
-        cycle would keep the log entry and the handler's local variables in memory, and those may be large.
+        cycle would keep the log entry and the handler's local variables in memory, and those may be large. The
+        collector is triggered by the number of allocations and not by their size, so many large rows could pile up.
         """
         error = self.error
         del self.error

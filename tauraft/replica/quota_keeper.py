@@ -148,7 +148,9 @@ class QuotaKeeper:
         """Return the quota that fits the member with the least memory, or 0 if no member's memory is known.
 
         A learner whose memory is already too small for the current state is ignored. Refusing all writes would not help
-        that learner, and the cluster works without it.
+        that learner, and the cluster works without it. ``tauraft status`` warns about such a learner.
+
+        Only current members count, so the quota adapts to the new members after ``tauraft restore`` or ``recover``.
         """
         quota, learners = self._machine.system.quota, self._raft.membership.learners
         needed_bytes = 0 if quota is None or not learners else min(quota.size_bytes, self._machine.tables.size_bytes())

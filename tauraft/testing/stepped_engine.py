@@ -84,6 +84,7 @@ class SteppedEngine(Engine):
 
     def __init__(self, *, passes_in_calls: bool, entropy: Callable[[int], bytes]) -> None:
         self.time = SteppedClock()
+        # Without a memory limit, the nodes get no automatic quota, so tests behave the same on every machine.
         super().__init__(self.time, loop_clock=self.time, entropy=entropy, memory_limit=lambda: None)
         self.completions = _Completions(self)
         self._passes_in_calls = passes_in_calls

@@ -318,6 +318,8 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
 
     @applies(Declare, uses_reserve=True)
     def declare(self, command: Declare, context: Context) -> None:
+        # The latest value wins, so that a rolling upgrade can change the setting while the old processes keep working.
+        # A semaphore, in contrast, rejects a conflicting number of permits, because its safety depends on that number.
         row = self.queues.get(command.queue, NOTHING)
         self._set_queue(command.queue, replace(row, max_attempts=command.max_attempts))
 

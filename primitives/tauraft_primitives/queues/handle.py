@@ -462,7 +462,8 @@ class AsyncQueue:
     async def redrive(self, n: int | None = None) -> int:
         """Requeue the ``n`` oldest dead-lettered items, or all if ``n`` is None, and return how many were requeued.
 
-        They go to the end of the queue, and their attempt counts are reset.
+        They go to the end of the queue, and their attempt counts are reset. The items are requeued in small batches, so
+        the call as a whole is not atomic.
         """
         if n is not None:
             check_count(n, "n", MAX_PRIORITY)
@@ -479,7 +480,8 @@ class AsyncQueue:
     async def purge(self, *, dead: bool = False) -> int:
         """Delete all ready and delayed items, and return how many were deleted.
 
-        With ``dead=True``, delete the dead-lettered items instead. Claimed items are never deleted.
+        With ``dead=True``, delete the dead-lettered items instead. Claimed items are never deleted. The items are
+        deleted in small batches, so the call as a whole is not atomic.
         """
         if not isinstance(dead, bool):
             raise TypeError(f"dead must be bool, not {type(dead).__name__}")
