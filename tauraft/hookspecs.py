@@ -12,7 +12,8 @@ it does not need. A plugin with an unknown ``tauraft_`` hook or an unknown argum
 
 Each hook says where it is called. *In the engine* means in the engine's event loop, where nothing may block or do I/O.
 *On the hook thread* means on a thread of the node that calls hooks one at a time. A plugin may block there, and an
-exception is logged and counted without stopping the node.
+exception does not stop the node. The exception is counted in the metric ``tauraft_hook_failures_total``, and logged to
+``tauraft.plugins`` at most once a minute for each hook.
 
 The names of things that a plugin adds contain a dot, such as ``acme.dns``. Names without a dot belong to tauraft.
 """
@@ -166,7 +167,9 @@ class NodeInfo:
 def tauraft_fsms() -> list[type[FSM]]:  # type: ignore[empty-body]
     """Return the plugin's state machines, one class for each version that it can run.
 
-    Called once when a node starts, in the engine.
+    tauraft does not search the plugin's module for state machines, so list every class here.
+
+    Called once when a node starts, in the engine. If this hook fails, the node does not start.
     """
 
 
@@ -174,7 +177,8 @@ def tauraft_fsms() -> list[type[FSM]]:  # type: ignore[empty-body]
 def tauraft_discoverers(config: DiscoveryConfig) -> list[Discoverer]:  # type: ignore[empty-body]
     """Return the plugin's discoverers, which find peers.
 
-    Each has a ``name`` such as ``acme.dns``, and is used if the ``discovery=`` option lists that name.
+    Each has a ``name`` such as ``acme.dns``, and is used if the ``discovery=`` option lists that name. A wrong
+    address from a discoverer does no harm, because every peer must prove its identity.
 
     Called when a namespace starts, in the engine, where the discoverers also run. The start fails with
     ``InvalidOption`` if no plugin provides a name in ``discovery=``.
@@ -265,7 +269,8 @@ def tauraft_console_pages() -> list[ConsolePage]:  # type: ignore[empty-body]
     """Return the plugin's pages for the console; see ``tauraft.console``.
 
     Called when the console of this process starts. The pages' functions run in the thread that serves it. If this hook
-    fails, the error is logged and only this plugin's pages are missing.
+    fails, the error is logged and only this plugin's pages are missing. A page whose name is already taken is left out,
+    and the node logs an error.
     """
 
 
@@ -293,8 +298,9 @@ def tauraft_http_routes() -> list[Route]:  # type: ignore[empty-body]
 def tauraft_cli(group: CommandGroup) -> None:
     """Add commands to the command line with ``group.add_lazy_command`` or ``group.add_command``; see ``tauraft.cli``.
 
-    Called when the command line looks for a command or lists its commands, for installed plugins only. A name that is
-    already taken is refused. If this hook fails, only this plugin's commands are missing.
+    Called when the command line looks for a command or lists its commands, for installed plugins only. If a command's
+    name is already taken, the command is left out and `tauraft --help` reports the conflict. If this hook fails, only
+    this plugin's commands are missing.
     """
 
 

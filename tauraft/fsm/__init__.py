@@ -86,6 +86,10 @@ class Message(Generic[R_co]):
 
     A field of type ``Any`` can contain only None, bool, int, float, str, bytes, and lists and dicts of these. A field's
     ``default_factory`` must be a class that always returns the same value, such as ``tuple``, ``dict`` or a dataclass.
+    Do not name a field ``tag``, because tauraft reserves that attribute.
+
+    To validate a message's fields, also inherit from ``tauraft.fsm.checks.Checked``. A field of that module's type
+    ``Seconds`` or ``Duration`` then accepts a float or a ``timedelta``, and stores seconds.
     """
 
     __slots__ = ()
@@ -431,10 +435,14 @@ class FSM:
     The docstring of ``tauraft.fsm`` has an example.
 
     A new version may subclass the previous one: ``class Counter2(Counter, version=2)``. It inherits all tables and
-    handlers, and may redeclare any of them. To remove a table, list it in ``drops=``. To remove a handler, set its name
-    to None. Do not edit the old class afterwards, because that would change both versions.
+    handlers, and may redeclare any of them. Do not edit the old class afterwards, because that would change both
+    versions.
 
-    Keep all state in tables. A handler that sets any other attribute causes a warning in the log.
+    To replace a handler in a new version, override its method or declare another handler for the same message. To
+    remove a handler, set its name to None. To remove a table, list it in ``drops=``.
+
+    Keep all state in tables. A handler that sets any other attribute causes a warning in the log. Do not name a method
+    ``version``, because tauraft overwrites that attribute.
     """
 
     fsm_name: ClassVar[str] = ""
@@ -528,6 +536,12 @@ class FSM:
         activates this version. Tables that keep their name already contain their old rows. ``context.read(Old)``, where
         ``Old`` is the class of the old version, gives access to all old tables, including those in ``drops``. If this
         method raises, the old version stays active.
+
+        A new version does not inherit this method. If an older version defines ``upgrade``, the new version must define
+        its own, which may be empty.
+
+        After a successful upgrade, watches of the plugin's tables restart from the current state. Querying those tables
+        at an earlier revision raises ``Compacted``.
         """
 
     def measurements(self, context: QueryContext) -> Iterable[Sample]:

@@ -81,6 +81,8 @@ class IssuesTokens:
     The mixin changes what log entries do, so it is part of the digest with which members compare their plugins. To add
     it to a plugin that a cluster already runs, make a new version of the state machine. The mixin takes effect from
     cluster level 3 on.
+
+    If the cluster suspends your plugin because of a bug, writes that are fenced with your tokens fail.
     """
 
     def __init_subclass__(cls, **options: Any) -> None:

@@ -72,7 +72,7 @@ def register_type(
     """Allow ``cls`` in messages, answers and rows, by converting it to and from a type that tauraft supports.
 
     Call this in the module that defines your messages, before any class uses ``cls``. Instances must be immutable to be
-    stored in a table; a class that is not hashable is taken to be mutable.
+    stored in a table; a class that is not hashable is taken to be mutable. A registered class cannot be a table's key.
 
     ``name`` is the type's permanent name in the cluster, such as ``"acme.Address"``. ``stored_as`` is the annotation of
     the stored form, which also determines the SQL type. ``encode`` converts an instance to that form and ``decode``

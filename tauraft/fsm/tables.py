@@ -91,6 +91,18 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     For a table with a single row, use the key type ``None``.
 
     To empty a table, call ``clear()``. Assigning to the state machine's attribute for the table raises an error.
+
+    SQL shows each field of a dataclass row as a column. The elements of a tuple key become the columns ``key_0``,
+    ``key_1`` and so on. Some types need care in SQL:
+
+    - An enum or a ``Literal`` has the SQL type of its values.
+    - A union is JSON of the form ``{"type": "Card", "value": {...}}``.
+    - A mapping is a list of pairs, unless its keys are of type str, int, date, time or UUID.
+    - A ``Decimal`` is rounded to 18 places, and is NULL if it has more than 20 digits before the point. Cast decimal
+      columns to a smaller scale before you multiply two of them.
+
+    To define SQL views of your own, set the state machine's class attribute ``sql_views``. It maps each view's name to
+    a ``SELECT`` statement on your tables.
     """
 
     __slots__ = (
