@@ -213,7 +213,10 @@ class BrokenBarrier(_Coded):
 
 
 class QuotaExceeded(_Coded):
-    """The command would make the cluster's state larger than its quota, ``quota_bytes``. Reads and deletes still work."""
+    """The command would make the cluster's state larger than its quota, ``quota_bytes``.
+
+    Reads and deletes still work. Delete data, or raise the quota.
+    """
 
     quota_bytes: int = 0
     wire_attributes: ClassVar[tuple[str, ...]] = ("quota_bytes",)
@@ -302,7 +305,7 @@ class Shutdown(TauraftError):
 
 
 class AlreadyClosed(Shutdown):
-    """The object was used after ``close()``."""
+    """The object was used after ``close()``. Start it again, or create a new one."""
 
 
 class ForkedProcess(Shutdown):

@@ -18,6 +18,8 @@ The plugin registers it in the hook ``tauraft_cli``. Use ``pass_target`` for a c
 once, ``paginated`` for a long list, and ``watch_table`` for a stream of changes. To fail, raise a ``TauraftError``: it
 is printed as text or as JSON, and sets the exit code.
 
+A command need not set up logging. tauraft's warnings, such as why a call is still waiting, are printed on stderr.
+
 The names in ``__all__`` are public. The modules inside this package are not.
 """
 
