@@ -278,7 +278,8 @@ def tauraft_console_pages() -> list[ConsolePage]:  # type: ignore[empty-body]
 def tauraft_plotted_metrics() -> list[str]:  # type: ignore[empty-body]
     """Return the names of the metrics that this plugin plots in the console.
 
-    The console keeps the last hour of values for each of these metrics. Pages read the values from ``view.numbers``.
+    The console samples each of these metrics every 10 s and keeps the last hour, for up to 500 combinations of label
+    values. Pages read the values from ``view.numbers``.
 
     Called when the console of this process starts. If this hook fails, the error is logged and only this plugin's plots
     are empty.

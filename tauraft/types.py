@@ -121,8 +121,10 @@ class Status:
     rises once all members run a tauraft version that supports a higher level.
 
     ``failures_tolerated`` is how many more voters can fail without stopping writes, or None if the node runs version
-    0.3.0 or earlier. ``stop_reserved_s`` is how much longer this node counts as stopped because of
-    ``can_stop(reserve=True)``, or 0 if it has no reservation.
+    0.3.0 or earlier. A voter that lacks a plugin does not add to this number, because it can block an election.
+
+    ``stop_reserved_s`` is how much longer this node counts as stopped because of ``can_stop(reserve=True)``, or 0 if it
+    has no reservation.
     """
 
     namespace: str
