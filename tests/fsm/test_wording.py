@@ -8,13 +8,16 @@ from string import Formatter
 
 import pytest
 
-from tauraft.errors import CompareFailed, TauraftError
+from tauraft.errors import CompareFailed, TauraftError, TooLarge
 from tauraft.fsm import FSM, Command, Context, Ticket, applies
 from tauraft.fsm.earlier_wording import EARLIER
 from tauraft.fsm.legacy import BELOW_LEVEL_3
 from tauraft.protocol.system import Activate
 from tauraft_plugins.kv.fsm import KeyValue
-from tauraft_primitives.kv.messages import PutIf
+from tauraft_primitives.cron.messages import Schedule
+from tauraft_primitives.kv.messages import PutIf, Transact, Write, WriteBatch
+from tauraft_primitives.locks.messages import AcquireAll
+from tauraft_primitives.queues.messages import Enqueue
 from tests.primitives.harness import Harness
 
 ROOT = Path(__file__).parents[2]
@@ -38,6 +41,27 @@ def test_every_reworded_text_has_its_earlier_one_with_the_same_fields():
     for call in calls:
         template = call.args[0].value
         assert fields_of(template) == fields_of(EARLIER[template]) == {keyword.arg for keyword in call.keywords}
+
+
+@pytest.mark.parametrize(
+    ("build", "text"),
+    [
+        (lambda: Schedule("x", every_us=10**6, zone=bytes(2**17)), "the rules of a time zone have at most 64 KiB"),
+        (lambda: Schedule("x", every_us=10**6, zone_version="v" * 33), "zone_version has at most 32 characters"),
+        (
+            lambda: WriteBatch((Write("k", b"v"),) * 1001),
+            "a batch of 1001 writes and 1001 bytes: the limits are 1000 and 4194304",
+        ),
+        (lambda: Transact((), (b"",) * 1001, ()), "then has 1001 parts: the limit is 1000"),
+        (lambda: AcquireAll(tuple(map(str, range(257)))), "257 names: the limit is 256"),
+        (lambda: Enqueue("q", b"", headers={"h": "v" * 16384}), "headers of 16385 bytes: the limit is 16384"),
+    ],
+)
+def test_the_size_errors_of_messages_keep_the_text_of_release_0_3_0(build, text):
+    """Such an error is stored if a handler builds the message, and the message modules cannot ask for the level."""
+    with pytest.raises(TooLarge) as raised:
+        build()
+    assert str(raised.value) == f"{text}; nothing was sent"
 
 
 @pytest.mark.parametrize(
