@@ -66,14 +66,15 @@ class AsyncCaller(CallerCore):
     async def close(self, timeout: float | None = None) -> None:
         if self._is_closed_already():
             return
-        reply = self._tell(AsyncPending, self._begin_close)
         try:
+            reply = self._tell(AsyncPending, self._begin_close)
             await reply.comes_within(None if timeout is None else max(timeout, CLOSE_GRACE_S))
             if reply.error is not None:
                 raise reply.error
         except BaseException:
-            if not reply.is_done:
-                await reply.comes_within(CLOSE_GRACE_S, is_shielded=True)
+            # Ctrl-C may have interrupted the request itself. Sending it again is safe, because closing is idempotent.
+            if not self.has_ended:
+                await self._tell(AsyncPending, self._begin_close).comes_within(CLOSE_GRACE_S, is_shielded=True)
             raise
         finally:
             self._release()

@@ -311,6 +311,28 @@ def test_ctrl_c_before_a_start_begins_to_wait_closes_the_object(
     assert was_closed
 
 
+@pytest.mark.parametrize("was_posted", [False, True])
+def test_ctrl_c_as_a_close_begins_still_frees_the_locks_and_the_engine(
+    was_posted: bool, here: Caller, host: MemoryHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    closing = host.caller()
+    closing.start(5)
+    closing.submit(Take("lock"), None)
+    post = Engine.post
+
+    def interrupted(self: Engine, *arguments: Any) -> None:
+        monkeypatch.undo()
+        if was_posted:
+            post(self, *arguments)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Engine, "post", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        closing.close()
+    assert closing not in here.engine.users
+    here.submit(Take("lock"), 2)
+
+
 def test_closing_ends_the_session_and_frees_what_it_held(here: Caller, host: MemoryHost) -> None:
     other = host.caller()
     other.start(5)

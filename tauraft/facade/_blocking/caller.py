@@ -67,14 +67,15 @@ class Caller(CallerCore):
     def close(self, timeout: float | None = None) -> None:
         if self._is_closed_already():
             return
-        reply = self._tell(Pending, self._begin_close)
         try:
+            reply = self._tell(Pending, self._begin_close)
             reply.comes_within(None if timeout is None else max(timeout, CLOSE_GRACE_S))
             if reply.error is not None:
                 raise reply.error
         except BaseException:
-            if not reply.is_done:
-                reply.comes_within(CLOSE_GRACE_S, is_shielded=True)
+            # Ctrl-C may have interrupted the request itself. Sending it again is safe, because closing is idempotent.
+            if not self.has_ended:
+                self._tell(Pending, self._begin_close).comes_within(CLOSE_GRACE_S, is_shielded=True)
             raise
         finally:
             self._release()
