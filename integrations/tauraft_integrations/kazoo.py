@@ -107,7 +107,7 @@ class KazooClient(ZooKeeperClient):
         No others are supported. Use ``tauraft status`` or ``tauraft doctor`` instead.
         """
         if not self.connected:
-            raise exceptions.ConnectionLoss("not connected")
+            raise exceptions.ConnectionLoss("the client is not connected to the cluster")
         answers = {b"ruok": "imok", b"envi": "Environment:\nzookeeper.version=3.8.0-tauraft\n"}
         if cmd not in answers:
             raise exceptions.UnimplementedError(

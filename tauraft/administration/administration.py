@@ -345,7 +345,9 @@ class Administration:
         if name not in active:
             raise Refused("no-such-plugin", f"no plugin {name!r} is active on this cluster; nothing was done")
         if machine.level < levels.RETIRES_PLUGINS:
-            raise Refused("older-members", f"nothing was done: {report.held_back(self._replica)}")
+            raise Refused(
+                "older-members", f"cannot retire {name} yet, so nothing was done: {report.held_back(self._replica)}"
+            )
         if name.startswith("tauraft."):
             raise Refused("bundled", f"{name} comes with tauraft and cannot be retired; nothing was done")
         readers = [reader for reader, fsm in active.items() if any(read.fsm_name == name for read in type(fsm).reads)]

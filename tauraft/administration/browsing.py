@@ -51,7 +51,7 @@ def browse(
     part begins with ``prefix``. Text and bytes are truncated to the length ``longest``. Raises ``InvalidArgument``.
     """
     if not 1 <= limit <= MAX_BROWSED_ROWS:
-        raise InvalidArgument(f"limit is {limit}: it must be from 1 to {MAX_BROWSED_ROWS}", option="limit")
+        raise InvalidArgument(f"limit must be from 1 to {MAX_BROWSED_ROWS}, got {limit}", option="limit")
     try:
         under = [from_wire(part) for part in under]
     except (ArithmeticError, AttributeError, KeyError, TypeError, ValueError) as error:

@@ -25,7 +25,7 @@ def must_lead(replica: Replica) -> None:
 async def wait_or_raise(replica: Replica, is_done: Callable[[], bool], timeout_s: float, what: str) -> None:
     """Wait until ``is_done()`` is true, or raise ``Unavailable`` with the text ``what`` after the timeout."""
     if not await wait_until(replica, is_done, timeout_s):
-        raise Unavailable(f"{what}: it may still take effect")
+        raise Unavailable(f"timed out after {timeout_s:g} s: {what}. The change may still take effect")
 
 
 async def wait_until(replica: Replica, is_done: Callable[[], bool], timeout_s: float) -> bool:

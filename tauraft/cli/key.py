@@ -53,7 +53,7 @@ def derive(source: str, file: str, rank: str) -> None:
     try:
         made = [one.derive(Rank[rank.upper()]) for one in read_keys(source)]
     except ValueError as error:
-        raise click.UsageError(f"{source}: {error}") from None
+        raise click.UsageError(f"cannot derive a {rank} key from {source}: {error}") from None
     _write(file, b"\n".join(one.encode() for one in made))
 
 
@@ -225,7 +225,7 @@ def read_keys(file: str) -> tuple[Key, ...]:
     except OSError as error:
         raise click.UsageError(f"cannot read the key file {file}: {error.strerror}") from error
     except ValueError as error:
-        raise click.UsageError(f"{file}: {error}") from None
+        raise click.UsageError(f"{file} is not a valid key file: {error}") from None
 
 
 def _write(file: str, text: bytes) -> None:

@@ -17,7 +17,7 @@ from tauraft.cli import print_error
     "--imports",
     "imports",
     multiple=True,
-    metavar="MODULE=TWIN",
+    metavar="ASYNC_MODULE=SYNC_MODULE",
     help="Replace imports of MODULE with its sync version TWIN; may be repeated. tauraft's own modules need no entry.",
 )
 def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str, ...]) -> int:
@@ -34,7 +34,9 @@ def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str
     for pair in imports:
         module, equals, own = pair.partition("=")
         if not equals or not module or not own:
-            raise click.UsageError(f"--imports {pair}: write MODULE=TWIN, like acme.handle=acme._blocking")
+            raise click.UsageError(
+                f"--imports expects ASYNC_MODULE=SYNC_MODULE, like acme.handle=acme._blocking, got {pair!r}"
+            )
         pairs.append((module, own))
     try:
         text = blocking(source.read_text(encoding="utf-8"), source.name, command="tauraft twin", twins=pairs)

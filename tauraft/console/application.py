@@ -242,7 +242,7 @@ class Console:
         """Stream a server-sent event to the browser whenever the page may have changed."""
         has_signed_in = await self._visitor(request) is not None
         if self._readers[has_signed_in] >= MOST_READERS:
-            raise HTTPException(503, "Too many pages are open.")
+            raise HTTPException(503, "Too many console pages are open on this node. Close some, and reload this page.")
         return StreamingResponse(self._news(has_signed_in), 200, HEADERS, "text/event-stream")
 
     async def _news(self, has_signed_in: bool) -> AsyncIterator[str]:

@@ -496,7 +496,7 @@ class AsyncCluster(AsyncAdministration):
     def _started(self) -> ClusterHost:
         host = self._host
         if host is None:
-            raise errors.Shutdown("not started yet: use `with`, or call start()")
+            raise errors.Shutdown("this object is not started yet: use `with`, or call start()")
         return host
 
     async def metrics(self) -> tuple[Sample, ...]:

@@ -188,7 +188,7 @@ def acquire_hold(
                 is_granted = False
     except WouldWait:
         raise errors.WaitTimeout(
-            f"{what}: not available within the timeout; nothing is held by this call, and it has stopped waiting"
+            f"{what}: not available within the timeout, so it was not acquired"
         ) from None
     except BaseException as error:
         if is_granted or not _is_certain(error):

@@ -120,7 +120,7 @@ def form_of(schema: Schema) -> Form:
 
 
 def invalid(where: str, problem: str) -> InvalidArgument:
-    return InvalidArgument(f"{where or 'the body'} {problem}; nothing was sent", option=where)
+    return InvalidArgument(f"{where or 'the body'} {problem}; the request was not run", option=where)
 
 
 def _expected(what: str, found: Json, where: str) -> InvalidArgument:

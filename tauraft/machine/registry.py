@@ -197,9 +197,9 @@ class Registry:
         others = [str(brought) for fsm, brought, _ in self.supported() if fsm == name]
         if others:
             raise PluginMissing(
-                f"this cluster runs {name} version {version}, and this process has only version {', '.join(others)}; "
-                f"pass the class of version {version} too, in plugins= or with `--plugin`, and start again. Keep "
-                f"version {version} until the cluster has switched to another version",
+                f"this cluster runs {name} version {version}, and this process has only version {', '.join(others)}. "
+                f"Add the state machine class of version {version} to plugins= or `--plugin`, and start again. The "
+                "class is needed for as long as the cluster runs that version",
                 package=package,
             )
         # A plugin that a script passes in ``plugins=`` belongs to no package.

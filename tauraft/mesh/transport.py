@@ -82,7 +82,7 @@ class MeshTransport(Libp2pTransport):
                 await trio.sleep_forever()
             finally:
                 self._host.handlers.remove(protocol)
-        raise AssertionError("unreachable")
+        raise AssertionError("this line is unreachable, because serving ends only by cancellation")
 
     # The Transport protocol.
 

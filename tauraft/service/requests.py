@@ -195,7 +195,9 @@ class Requests:
                     end.deliver(Response(ask.request, index, encode_answer(query, None)))
                     return
                 if len(query.queries) != 1:
-                    raise errors.InvalidCommand(f"AskFor takes one query, got {len(query.queries)}")
+                    raise errors.InvalidCommand(
+                        f"an AskFor message must contain exactly one query, got {len(query.queries)}"
+                    )
                 rank, query = query.rank, replica.decode(query.queries[0])
             if not isinstance(query, Query):
                 raise errors.InvalidCommand(

@@ -568,7 +568,7 @@ class SegmentLog:
                 data = self._read_bytes(segment, start, ENTRY_OVERHEAD + length)
             entry = _decode_entry(data, offset - start)
             if entry is None or entry.index != index:
-                raise LogCorrupt(self._path(segment), offset, f"entry {index} is damaged")
+                raise LogCorrupt(self._path(segment), offset, f"log entry {index} is damaged")
             taken += len(entry.data)
             if taken > max_bytes and entries:
                 break

@@ -322,7 +322,7 @@ def check_log_store(place: Place) -> None:
         try:
             check(place)
         except AssertionError as error:
-            raise AssertionError(f"{check.__name__}: {error}") from error
+            raise AssertionError(f"the log store failed the check {check.__name__}: {error}") from error
 
 
 def check_power_cuts(

@@ -158,7 +158,7 @@ async def frames_over_the_limit_are_refused(harness: TransportHarness) -> None:
                 pair.channel_a.send(pair.b.peer_id, bytes(size + 1), bulk=bulk)
             except ValueError:
                 continue
-            raise AssertionError(f"a frame of {size + 1} bytes was accepted")
+            raise AssertionError(f"send() accepted a frame of {size + 1} bytes, but must raise ValueError above {size}")
 
 
 async def bulk_frames_arrive_in_their_own_order(harness: TransportHarness) -> None:
@@ -367,7 +367,7 @@ async def an_ended_stream_gives_what_came_before_its_end(harness: TransportHarne
 async def a_handler_that_fails_ends_its_stream_alone(harness: TransportHarness) -> None:
     async def fail(stream: MessageStream) -> None:
         await stream.receive()
-        raise RuntimeError("a bug in a handler")
+        raise RuntimeError("this handler fails on purpose, to check that the transport closes only its stream")
 
     async with AsyncExitStack() as stack:
         a = await stack.enter_async_context(harness.start("a"))
@@ -520,4 +520,4 @@ def check_transport(make_harness: Callable[[], TransportHarness]) -> None:
             trio.run(check, make_harness())
         # A transport's task group wraps an error from its body in an exception group.
         except (AssertionError, BaseExceptionGroup) as error:
-            raise AssertionError(f"{check.__name__}: {error}") from error
+            raise AssertionError(f"the transport failed the check {check.__name__}: {error}") from error

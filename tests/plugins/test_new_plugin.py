@@ -115,5 +115,5 @@ def test_a_twin_is_not_written_over_its_source(tmp_path: Path) -> None:
     source = tmp_path / "handle.py"
     source.write_text(HANDLE, encoding="utf-8")
     assert "would overwrite" in str(tauraft("twin", source, source).exception)
-    assert "MODULE=TWIN" in str(tauraft("twin", source, "--imports", "acme.base").exception)
+    assert "ASYNC_MODULE=SYNC_MODULE" in str(tauraft("twin", source, "--imports", "acme.base").exception)
     assert source.read_text(encoding="utf-8") == HANDLE

@@ -290,7 +290,9 @@ class TauraftBackend(BaseTaskBackend):
                 self._write(claim, record)
             try:
                 if not may_start:
-                    raise WorkerDied(f"{', '.join(record.worker_ids)} started this task, but never reported a result")
+                    raise WorkerDied(
+                        f"the workers that started this task never reported a result: {', '.join(record.worker_ids)}"
+                    )
                 finished = record.succeeded(self._call(claim, record))
                 # Only check the size, so that a result that is too large raises ``TooLarge`` here and fails the task.
                 Put(self._name(claim.id), finished.encode())

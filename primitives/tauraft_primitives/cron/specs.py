@@ -117,7 +117,7 @@ def _interval(text: str) -> int:
             "every", f"invalid interval {text!r}: expected a form like '@every 30s', '@every 1h30m' or '@every 1d'"
         ) from None
     if interval < SECOND_US:
-        raise _invalid("every", f"{text!r}: the shortest interval is 1 s")
+        raise _invalid("every", f"the shortest interval is 1 s, got {text!r}")
     return interval
 
 
@@ -132,7 +132,7 @@ def _calendar(line: str) -> Calendar:
             raise _invalid(
                 "spec", f"{line!r} has {len(line.split())} fields; a cron line has 5, or 6 with seconds first"
             ) from None
-        raise _invalid(field, f"{line!r}: {_what_is_wrong(line.split(), field)}") from None
+        raise _invalid(field, f"invalid cron expression {line!r}: {_what_is_wrong(line.split(), field)}") from None
     except (ValueError, TypeError, AssertionError) as error:
         raise _invalid("spec", f"{line!r} is not a valid cron expression") from error
     special = {CronSim.LAST: LAST, CronSim.LAST_WEEKDAY: LAST_WEEKDAY}

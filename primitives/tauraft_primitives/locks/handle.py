@@ -225,7 +225,7 @@ class AsyncLockAll(AsyncHoldBlock[Mapping[str, AsyncHold]]):
     ) -> None:
         super().__init__()
         if isinstance(names, str):
-            raise TypeError("names must be a sequence of str, not one str")
+            raise TypeError("names must be a list of lock names, such as ['a', 'b'], not one str")
         self.names = tuple(names)
         self._command = AcquireAll(self.names, as_seconds(ttl), renews=ttl is not None)
         self._holder = holder

@@ -497,7 +497,7 @@ class Cluster(Administration):
     def _started(self) -> ClusterHost:
         host = self._host
         if host is None:
-            raise errors.Shutdown("not started yet: use `with`, or call start()")
+            raise errors.Shutdown("this object is not started yet: use `with`, or call start()")
         return host
 
     def metrics(self) -> tuple[Sample, ...]:

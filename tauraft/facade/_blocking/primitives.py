@@ -861,7 +861,7 @@ class Primitives(With):
             except errors.Unavailable as error:
                 leader = None
                 if give_up is not None and self.now() >= give_up:
-                    raise errors.NoLeader(f"no leader within {seconds:g} s; nothing was changed") from error
+                    raise errors.NoLeader(f"no leader was found within {seconds:g} s; nothing was changed") from error
             if leader is not None:
                 return leader
             if give_up is not None and self.now() >= give_up:
@@ -894,7 +894,7 @@ def _check_moment(time: datetime | None, revision: int | None) -> datetime | int
         if type(revision) is not int:
             raise TypeError(f"revision must be int, not {type(revision).__name__}")
         if revision < 0:
-            raise errors.InvalidArgument(f"revision is {revision}; revisions start at 0", option="revision")
+            raise errors.InvalidArgument(f"revision must be at least 0, got {revision}", option="revision")
         return revision
     if not isinstance(time, datetime):
         raise TypeError(f"as_of takes a datetime, not {type(time).__name__}; pass a revision as revision=")

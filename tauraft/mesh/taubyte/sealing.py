@@ -77,7 +77,7 @@ class Sealing:
         data = body.get(_FIELD)
         if not keys:
             if data is not None:
-                raise WrongKey("the body is sealed, but this cluster has no key; send it unencrypted")
+                raise WrongKey("the request body is encrypted, but this cluster has no key; send it unencrypted")
             return Opened(body, Rank.MEMBER, None)
         if not isinstance(data, bytes) or len(data) < NONCE_BYTES + _TAG_BYTES:
             raise WrongKey(
@@ -108,7 +108,8 @@ class Sealing:
     def _use_nonce(self, nonce: bytes) -> None:
         if nonce in self._nonces:
             raise Refused(
-                "replayed", "this nonce was used before, so nothing changed; seal every request with a new random nonce"
+                "replayed",
+                "this nonce was used before, so nothing changed; encrypt every request with a new random nonce",
             )
         if len(self._oldest_first) >= self._remembered_nonces:
             self._nonces.remove(self._oldest_first.popleft())

@@ -143,7 +143,9 @@ async def _turn(semaphore: trio.Semaphore) -> AsyncIterator[None]:
     with trio.move_on_after(WAIT_S) as waiting:
         await semaphore.acquire()
     if waiting.cancelled_caught:
-        raise errors.Overloaded(f"the request waited {WAIT_S:g} s behind others; nothing changed, try again later")
+        raise errors.Overloaded(
+            f"the request waited {WAIT_S:g} s for other requests to finish; nothing changed, try again later"
+        )
     try:
         yield
     finally:
