@@ -18,7 +18,7 @@ from tauraft.cli import print_error
     "imports",
     multiple=True,
     metavar="ASYNC_MODULE=SYNC_MODULE",
-    help="Replace imports of MODULE with its sync version TWIN; may be repeated. tauraft's own modules need no entry.",
+    help="Replace imports of ASYNC_MODULE with SYNC_MODULE; may be repeated. tauraft's own modules need no entry.",
 )
 def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str, ...]) -> int:
     """Generate the sync version (the twin) of the async module SOURCE.

@@ -187,9 +187,7 @@ def acquire_hold(
                 holder.submit(give_back)
                 is_granted = False
     except WouldWait:
-        raise errors.WaitTimeout(
-            f"{what}: not available within the timeout, so it was not acquired"
-        ) from None
+        raise errors.WaitTimeout(f"{what}: not available within the timeout, so nothing is held by this call") from None
     except BaseException as error:
         if is_granted or not _is_certain(error):
             holder.submit_soon(give_back)

@@ -259,9 +259,9 @@ def test_a_wait_that_ran_out_says_for_what(cluster: Primitives, other: Primitive
     other.lock("report").acquire()
     other.semaphore("pool", 1).acquire()
     for patience in (0, 0.01):
-        with pytest.raises(errors.WaitTimeout, match=r"lock 'report': .*not acquired"):
+        with pytest.raises(errors.WaitTimeout, match=r"lock 'report': .*nothing is held"):
             cluster.lock("report").acquire(timeout=patience)
-        with pytest.raises(errors.WaitTimeout, match=r"a permit of 'pool': .*not acquired"):
+        with pytest.raises(errors.WaitTimeout, match=r"a permit of 'pool': .*nothing is held"):
             cluster.semaphore("pool", 1).acquire(timeout=patience)
 
 

@@ -120,7 +120,7 @@ SUITES: Final[Mapping[str, Suite]] = MappingProxyType(
             (*PYTEST, "--pyargs", "tooz.tests.test_coordination", "tooz.tests.test_partitioner"),
             ("testtools", "fixtures", "etcd3gw", "redis", "pymemcache", "sysv_ipc"),
             left_out={
-                "test_watch_join_group_booted_out": "only the session that joined ends a membership (docs/internals/commands.md)"
+                "test_watch_join_group_booted_out": "a coordinator cannot remove another from a group (docs/integrations/tooz.md)"
             },
         ),
     }

@@ -444,7 +444,9 @@ def _check_range(found: object) -> tuple[str, str]:
     if not isinstance(found, tuple) or len(found) != 2 or not all(isinstance(end, str) for end in found):
         raise TypeError(f"range must be a tuple of two str keys, (low, high), got {found!r:.100}")
     if found[0] >= found[1]:
-        raise errors.InvalidArgument(f"range must be (low, high) with low < high, got {found!r:.100}; nothing was sent", option="range")
+        raise errors.InvalidArgument(
+            f"range must be (low, high) with low < high, got {found!r:.100}; nothing was sent", option="range"
+        )
     return found
 
 

@@ -193,7 +193,7 @@ class Primitives(With):
         self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
     def _leave(self) -> None:
-        """Do nothing by default. Closing calls this hook once the jobs have finished, before it ends the session."""
+        """Let a subclass act during ``close()``, after running work has finished and before the session ends."""
 
     def __enter__(self) -> Self:
         if not self._heeds_signals:
@@ -235,8 +235,9 @@ class Primitives(With):
     def query(
         self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
     ) -> R:
-        """Run a read-only query. With ``consistency="stale"``, the connected replica answers from its own, possibly
-        old, state.
+        """Run a read-only query and return its answer.
+
+        With ``consistency="stale"``, the connected node answers from its own state, which may be out of date.
         """
         return self._caller.query(query, consistency, check_timeout(timeout))
 
@@ -288,18 +289,18 @@ class Primitives(With):
     def whoami(self) -> Owner:
         """Return this process's identity, as other clients see it in a lock's holder or waiters.
 
-        Its ``peer_id`` is that of the connected replica. This method is for the authors of handles.
+        Its ``peer_id`` is that of the connected replica. Only the authors of plugins need this method.
         """
         return self._caller.whoami()
 
     def now(self) -> float:
-        """Return CLOCK_BOOTTIME in seconds. This is for the authors of handles."""
+        """Return the time in seconds on the monotonic clock (CLOCK_BOOTTIME) by which this process counts TTLs."""
         return self._caller.now()
 
     def place(self) -> tuple[str, bool]:
         """Return the pair (peer id of the local node, whether this process runs that node).
 
-        The local node is the one whose data directory this process uses. This is for the authors of handles.
+        The local node is the one whose data directory this process uses. Only the authors of plugins need this method.
         """
         return self._caller.place()
 
@@ -330,12 +331,12 @@ class Primitives(With):
         return self._caller.tenure(ttl=ttl_s, started=started, renewal=renewal, recall=recall)
 
     def begin_work(self) -> Work:
-        """Make a graceful close wait until ``ended()`` is called on the result. This is for the authors of handles."""
+        """Mark the start of work that ``close()`` should wait for. Call ``ended()`` on the result when it is done."""
         self._caller.must_be_own()
         return self._caller.work.begin()
 
     def submit_soon(self, command: Command[Any]) -> None:
-        """Submit ``command`` without waiting for its answer. This is for the authors of handles."""
+        """Submit ``command`` without waiting for its answer. Only the authors of plugins need this method."""
         self._caller.submit_soon(command)
 
     @overload
@@ -600,6 +601,8 @@ class Primitives(With):
 
         ``on_loss`` says what happens when a party's session is lost: ``break`` raises ``BrokenBarrier`` for the others,
         ``shrink`` goes on with one party fewer, and ``ignore`` waits for another party to take its place.
+
+        A barrier that has shrunk needs all ``parties`` again once it is empty and no party is waiting to enter.
         """
         return tauraft.DoubleBarrier(self, name, parties, on_loss=on_loss)
 
@@ -655,7 +658,10 @@ class Primitives(With):
         return tauraft.Group(self, name)
 
     def partitioner(self, group: str, partitions: int) -> tauraft.Partitioner:
-        """Return a worker that divides ``partitions`` partitions between itself and the other workers of ``group``."""
+        """Return a handle with which this process takes a share of a fixed number of partitions (shards).
+
+        The ``partitions`` are divided evenly among all workers that use the same ``group`` name.
+        """
         return tauraft.Partitioner(self, group, partitions)
 
     def once(self, name: str, *, ttl: float | timedelta | None = None) -> tauraft.Once:
@@ -691,7 +697,7 @@ class Primitives(With):
     def barrier(self, timeout: float | timedelta = 10) -> int:
         """Wait until the connected replica has applied all earlier writes, and return the current revision.
 
-        This commits an empty command.
+        It works by committing an empty command, so it costs as much as a write.
         """
         timeout = as_seconds(timeout)
         if isinstance(timeout, bool) or not isinstance(timeout, int | float):
@@ -737,8 +743,8 @@ class Primitives(With):
         memory or disk space. The node logs a warning and keeps running. Queries for a moment before the latest gap
         raise ``Compacted``, but the older rows remain in the ``history`` view.
 
-        After a plugin is upgraded or retired, the earlier state of its tables can no longer be queried. This limit
-        extends to all tables if the cluster level is below 3, or if the history is kept in memory.
+        After a plugin is upgraded or retired, the earlier state of its tables can no longer be queried. The other
+        plugins lose their earlier state too if the history is kept in memory, or if the cluster level is below 3.
         """
         return Past(self, _check_moment(time, revision))
 

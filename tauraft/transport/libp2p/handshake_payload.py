@@ -37,7 +37,7 @@ class OtherKeyType(BadHandshake):
 
 
 def make_payload(identity: Ed25519PrivateKey, static_key: bytes, muxers: Sequence[str]) -> bytes:
-    """Build a Noise handshake payload that lists ``muxers`` and signs the key ``static_key`` with ``identity``."""
+    """Build this node's handshake payload: its stream multiplexers, and ``static_key`` signed with ``identity``."""
     return (
         _field(_IDENTITY_KEY, ED25519_PREFIX + identity.public_key().public_bytes_raw())
         + _field(_IDENTITY_SIG, identity.sign(_SIGNED_PREFIX + static_key))
@@ -46,7 +46,7 @@ def make_payload(identity: Ed25519PrivateKey, static_key: bytes, muxers: Sequenc
 
 
 def verify_payload(payload: bytes, static_key: bytes) -> tuple[str, tuple[str, ...]]:
-    """Verify that a handshake payload signs the peer's Noise key ``static_key``. Return its peer id and muxers."""
+    """Check that the peer has signed its Noise key ``static_key``. Return its peer id and stream multiplexers."""
     fields = list(_fields(payload))
     latest = dict(fields)  # in protobuf, the last occurrence of a field wins
     key, signature = latest.get(_IDENTITY_KEY), latest.get(_IDENTITY_SIG)
