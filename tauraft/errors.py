@@ -213,9 +213,25 @@ class BrokenBarrier(_Coded):
 
 
 class QuotaExceeded(_Coded):
-    """The command would make the cluster's state larger than its quota, ``quota_bytes``.
+    """The command would make the cluster's state larger than its quota, ``quota_bytes``. Reads and deletes still work.
 
-    Reads and deletes still work. Delete data, or raise the quota.
+    A command is refused if it adds more than it frees. This applies to new keys, znodes, queue items and counters, and
+    to larger values. It also applies to redriving or rescheduling queue items, and to triggering a cron job by hand. A
+    counter at 0 is not stored, so changing it counts as creating it.
+
+    Locks, semaphores, leases, elections, groups, partitions, cron jobs, waits at barriers and console sign-ins keep
+    working, because they may use a reserve of space above the quota. Workers can still claim, acknowledge, reject,
+    snooze and cancel queue items, and any caller can cancel a wait.
+
+    Three primitives work only in part at the quota:
+
+    - A rate limit that is in use still hands out its available tokens. Waiting for tokens is refused, and so is using a
+      new or idle limit.
+    - ``once`` returns stored results, and work that has begun can store its result. Beginning the work is refused, and
+      so is waiting for another caller's result.
+    - Opening a gate, or counting a latch down for the first time, works only if a caller is waiting.
+
+    A client that runs tauraft 0.3.0 or earlier raises ``Refused`` with the code ``quota-exceeded`` instead.
     """
 
     quota_bytes: int = 0
