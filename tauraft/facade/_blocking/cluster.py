@@ -359,26 +359,31 @@ class Cluster(Administration):
     Options of this process's node:
 
     - ``data_dir`` is where the data is stored. Processes that share the directory are one member.
-    - ``storage="memory"`` stores nothing, and runs a single node.
+    - ``storage="memory"`` stores nothing, and runs a single node. Other processes can reach such a node only through a
+      libp2p host.
     - ``snapshot_dir`` is where snapshots are stored, if not in ``data_dir``.
-    - ``history_bytes`` and ``sql_memory_bytes`` limit the disk space and the memory that SQL uses.
+    - ``history_bytes`` and ``sql_memory_bytes`` limit the disk space and the memory that SQL uses. The default memory
+      limit is 1 GiB, or half of the machine's or cgroup's memory if that is less.
     - ``plugins`` lists modules or state machines to run in addition to the installed ones.
-    - ``on_close="leave"`` removes the member from the cluster when it closes, unless the remaining voters would have no
-      working quorum.
+    - ``on_close="leave"`` removes the member from the cluster when it closes. The member stays if it is the last one,
+      or if the remaining voters would have no working quorum.
 
     Options for discovery and security:
 
     - ``listen`` lists the addresses to listen on, and ``peers`` the addresses of other nodes. Unreachable peers do no
       harm.
     - ``discovery`` lists methods to find peers: ``local``, ``lan``, ``dns:NAME:PORT``, ``rendezvous:HOST:PORT``.
-    - ``encryption_key`` or ``key_file`` is the shared key. A new node can join with a single-use ``join_token``
-      instead.
-    - ``allow`` lists the peer ids that may connect.
+    - ``encryption_key`` is the shared key: a line that `tauraft key` wrote, 32 bytes, or a list of keys. ``key_file``
+      reads the keys from a file instead.
+    - ``join_token`` is a single-use token with which a new node fetches the key. Such a node never forms a cluster.
+    - ``allow`` lists the peer ids that may connect. Clients that have a key, and callers of the JSON API, need not be
+      listed.
     - ``insecure=True`` runs without a key.
 
     Options for libp2p, which need ``tauraft[libp2p]``:
 
-    - ``host`` is a running py-libp2p host. The node uses its connections and its peer id, and opens no port.
+    - ``host`` is a running py-libp2p host. The node uses its connections and its peer id, and opens no port. With
+      ``host``, ``discovery`` is empty by default.
     - ``host_discovery`` is that host's ``KadDHT`` or ``RendezvousDiscovery``, through which members find each other.
     - ``libp2p`` lists addresses on which the node runs a py-libp2p host of its own, in place of ``listen``.
 
@@ -394,7 +399,7 @@ class Cluster(Administration):
     - ``bootstrap_timeout`` is how long a new node looks for others before it forms a cluster alone.
     - ``bootstrap_threshold`` keeps a late node from founding the cluster. Late means starting after the others by more
       than this fraction of ``bootstrap_timeout``.
-    - ``force_bootstrap=True`` forms a cluster alone, immediately.
+    - ``force_bootstrap=True`` forms a cluster alone, immediately. It cannot be combined with ``expect``.
     - ``lease_reads`` accepts only False, and exists only for backward compatibility.
     """
 
@@ -511,7 +516,8 @@ class Cluster(Administration):
     def start(self, timeout: float | timedelta | None = None, *, waits_for_plugins: bool = False) -> Self:
         """Start the node, and return once it can serve.
 
-        Raises ``NoLeader`` after ``timeout``, and ``PluginMissing`` if this process lacks one of the cluster's plugins.
+        By default there is no time limit. Raises ``NoLeader`` after ``timeout`` if you pass one, and ``PluginMissing``
+        if this process lacks one of the cluster's plugins.
 
         With ``waits_for_plugins``, a missing plugin is not an error: the node stays up and votes, but does not apply
         commands. ``start`` does not wait for the plugin. It returns once this process's requests can be relayed to
