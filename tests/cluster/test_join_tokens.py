@@ -62,7 +62,7 @@ REFUSED = {
 }
 
 
-def test_a_join_token_lets_in_whom_it_is_for_and_nobody_else(nodes: Nodes) -> None:
+def test_a_join_token_admits_only_the_nodes_that_it_was_issued_for(nodes: Nodes) -> None:
     (first,) = nodes.start("a", encryption_key=MEMBERS.encode())
     nodes.make("b", join_token=token(first), peers=first.addresses).start(timeout=30)
     for name, (said, why) in REFUSED.items():

@@ -96,7 +96,7 @@ def test_without_a_key_the_nodes_and_clients_of_one_user_are_among_themselves(
     assert len(second.members()) == 2
 
 
-def test_clients_work_with_a_clients_key_and_administer_with_an_operators(nodes: Nodes) -> None:
+def test_a_client_key_allows_normal_use_and_an_operator_key_allows_administration(nodes: Nodes) -> None:
     leader, follower, _ = nodes.voters("a", "b", "c", encryption_key=KEY)
     hold = leader.lock("l").acquire()
     forged = {"forwarded": True, "asked_by": [leader.peer_id, Rank.MEMBER.value]}  # as members say it of others

@@ -205,7 +205,7 @@ def test_a_leaders_own_disk_counts_only_once_it_has_written() -> None:
     assert one.raft.commit == index
 
 
-def test_a_leader_whose_disk_is_slow_commits_by_the_others_but_does_not_apply() -> None:
+def test_a_leader_with_a_slow_disk_commits_through_its_followers_but_does_not_apply() -> None:
     network, one = leader_of("abc")
     one.is_writing_at_once = False
     index, _ = one.raft.propose(b"some data")

@@ -119,7 +119,7 @@ def test_a_client_takes_its_addresses_from_the_environment(monkeypatch: pytest.M
         ("/ip4/0.0.0.0/tcp/0", {"insecure": True}, True),
     ],
 )
-def test_who_listens_to_the_network_without_credentials_is_refused(
+def test_listening_on_the_network_without_credentials_is_refused(
     listen: str, credentials: dict[str, Any], is_taken: bool
 ) -> None:
     if is_taken:

@@ -270,7 +270,7 @@ def test_closing_tells_what_runs_and_waits_for_it(memory: MemoryCluster) -> None
     assert ended.is_set()
 
 
-def test_a_run_whose_start_is_not_certain_does_not_run_and_is_given_back(host: MachineHost) -> None:
+def test_a_run_whose_start_is_unconfirmed_is_not_executed_and_is_handed_back(host: MachineHost) -> None:
     """SAFETY 22."""
     ran: list[int] = []
     with blocking(host) as cluster:

@@ -99,7 +99,9 @@ def test_lock_all_waits_for_all_and_gives_up_with_none(cluster: Primitives, othe
     assert set(waits.value()) == {"a", "b"}
 
 
-def test_who_loses_a_lock_to_an_operator_is_told_before_the_next_has_it(cluster: Primitives, other: Primitives) -> None:
+def test_the_holder_of_a_broken_lock_is_notified_before_the_next_waiter_gets_it(
+    cluster: Primitives, other: Primitives
+) -> None:
     hold, untouched = cluster.lock("x").acquire(), cluster.lock("y").acquire()
     waits = InThread(lambda: (other.lock("x").acquire(), hold.lost.is_set()))
     wait_until("it waits", lambda: bool(other.lock("x").info().waiters))

@@ -44,7 +44,7 @@ def test_the_voters_are_the_largest_odd_number_within_the_limit(up: int, limit: 
 
 
 @pytest.mark.parametrize("seed", range(400))
-def test_no_interleaving_of_loss_duplication_and_crashes_chooses_two(seed: int) -> None:
+def test_one_genesis_is_chosen_despite_lost_messages_duplicates_and_crashes(seed: int) -> None:
     random = Random(seed)
     names = "abcde"[: random.choice([2, 3, 4, 5])]
     disk = {name: encode_acceptor(Acceptor().record) for name in names}

@@ -181,7 +181,7 @@ def lines(desk: Harness) -> tuple[str, ...]:
 # ---- revision, sessions, exactly once ----
 
 
-def test_every_executed_command_has_a_revision_of_its_own_and_entries_have_none(desk: Harness) -> None:
+def test_revisions_count_executed_commands_and_not_log_entries(desk: Harness) -> None:
     alice = desk.open()
     before = desk.machine.revision
     items = [Item(alice.id, n, 0, 0, encode_message(Note(str(n))), None) for n in (1, 2, 3)]
@@ -206,7 +206,7 @@ def test_the_parts_of_a_transaction_and_a_timer_have_revisions_too(desk: Harness
     assert alice.run(Note("c")).value == before + 5
 
 
-def test_a_copy_of_an_answered_command_is_given_the_same_answer_and_does_not_run(desk: Harness) -> None:
+def test_a_duplicate_command_gets_the_stored_answer_and_does_not_run_again(desk: Harness) -> None:
     alice = desk.open()
     first = alice.run(Note("once"))
     copy = again(desk, alice, first)
@@ -486,7 +486,9 @@ def test_a_plugins_failure_is_an_answer_and_undone(desk: Harness, how: str, answ
 
 
 @pytest.mark.parametrize("by_timer", [False, True])
-def test_only_want_of_memory_stops_a_replica(desk: Harness, by_timer: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_memory_error_in_a_handler_stops_a_replica(
+    desk: Harness, by_timer: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     alice = desk.open()
     if by_timer:
         monkeypatch.setitem(_TIMED, "raise", Fail("memory"))
@@ -601,7 +603,7 @@ def test_now_never_goes_back_whatever_an_entry_says(desk: Harness) -> None:
 # ---- reads, and what decides results ----
 
 
-def test_applied_advances_when_the_whole_entry_is_applied_and_not_before(desk: Harness) -> None:
+def test_the_applied_index_advances_only_after_the_whole_entry(desk: Harness) -> None:
     alice = desk.open()
     machine = desk.machine
     before, seen = machine.applied_index, []

@@ -1067,7 +1067,7 @@ def jump_wall(replica: Harness, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("misfire", ["latest", "earliest", "skip", "all"])
-def test_a_clock_ten_years_ahead_and_back_makes_no_storm_and_no_standstill(misfire: str) -> None:
+def test_a_clock_jump_of_ten_years_and_back_neither_floods_nor_stalls_the_schedule(misfire: str) -> None:
     replica = Harness(Cron)
     declare(replica, "@every 1d", misfire=misfire)
     jump(replica, 86_400 - START.timestamp() % 86_400)

@@ -14,7 +14,7 @@ RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/ent
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_each_entry_makes_the_same_of_the_state_as_it_did_there(release: str) -> None:
+def test_each_entry_produces_the_same_state_as_in_the_released_version(release: str) -> None:
     """If this fails, members of that release would get another state from the entry: ask the level for the new behaviour."""
     entries, digests = read(str(Path(__file__).parent / release / "entries.gz"))
     machine = new_machine()

@@ -24,7 +24,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("what", REFUSED)
-def test_what_no_replica_could_apply_is_refused_before_it_is_in_the_log(what: str) -> None:
+def test_a_command_that_no_replica_could_apply_never_enters_the_log(what: str) -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.tick(2)

@@ -117,7 +117,7 @@ SLOW: Sequence[Callable[[World, SimulatedNode], None]] = (slow_link, slow_readin
 
 @pytest.mark.middle
 @pytest.mark.parametrize("slow", SLOW)
-def test_who_is_slow_needs_one_snapshot(slow: Callable[[World, SimulatedNode], None]) -> None:
+def test_a_slow_follower_catches_up_with_one_snapshot(slow: Callable[[World, SimulatedNode], None]) -> None:
     assert catches_up(slow, replicas=3, away=1) == 1
 
 

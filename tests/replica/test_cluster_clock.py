@@ -37,7 +37,7 @@ def leading(clock: HandClock) -> ClusterClock:
     return cluster_clock
 
 
-def test_a_new_leader_goes_on_from_the_greatest_stamp_it_knows() -> None:
+def test_a_new_leader_continues_from_the_latest_timestamp_it_knows() -> None:
     clock = HandClock()
     cluster_clock = ClusterClock(clock, ELECTION_NS)
     cluster_clock.saw(50 * SECOND_NS)
@@ -66,7 +66,7 @@ def test_time_in_which_the_process_was_stopped_is_not_made_up_in_one_leap() -> N
     assert cluster_clock.stamp()[0] == ELECTION_NS + SECOND_NS // 10
 
 
-def test_a_leader_whose_clock_runs_fast_is_held_to_the_voters_median() -> None:
+def test_a_fast_leader_clock_is_limited_to_the_median_of_the_voters() -> None:
     clock = HandClock()
     cluster_clock = leading(clock)
     for round_number in range(1, 101):

@@ -277,7 +277,7 @@ def tampered(node: SimulatedNode) -> None:
 
 
 @pytest.mark.parametrize("leads", [False, True])
-def test_a_replica_that_differs_in_the_systems_part_halts_and_stays_halted(leads: bool) -> None:
+def test_a_replica_whose_system_state_diverges_halts_permanently(leads: bool) -> None:
     async def story(world: World) -> None:
         await move_leadership(world, world.nodes[0 if leads else 1])
         async with world.client() as client:

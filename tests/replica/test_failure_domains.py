@@ -17,7 +17,7 @@ from tests.replica.cluster import Cluster
         ("xxx", "3 of 3 voters store their data on one disk; if that disk fails, data is lost"),
     ],
 )
-def test_a_majority_on_one_disk_is_said_on_every_replica(disks: str, said: str | None) -> None:
+def test_every_replica_warns_if_a_majority_shares_one_disk(disks: str, said: str | None) -> None:
     cluster = Cluster("abc").start()
     for letter, disk in zip("abc", disks, strict=True):
         cluster[letter].upkeep.whereabouts = Whereabouts((), letter, f"machine of {disk}", disk)

@@ -31,7 +31,7 @@ def forged_command(to: Member) -> bytes:
 
 @pytest.mark.parametrize("forge", [forged_heartbeat, forged_command])
 @pytest.mark.parametrize("at", [A, B])
-def test_what_somebody_says_who_is_no_member_has_no_effect(at: Member, forge: object) -> None:
+def test_messages_from_a_non_member_have_no_effect(at: Member, forge: object) -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.tick(3)

@@ -143,7 +143,7 @@ def below(frames: int, run: Callable[[], T]) -> T:
 
 
 @pytest.mark.parametrize("how", EVERYTHING)
-def test_whatever_a_handler_raises_is_undone_and_answered(how: str) -> None:
+def test_any_exception_in_a_handler_rolls_the_command_back_and_is_answered(how: str) -> None:
     replica = Harness(Clumsy)
     alice = replica.open()
     with pytest.raises(CommandFailed, match="Raise failed with"):

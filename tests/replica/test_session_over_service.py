@@ -130,7 +130,7 @@ async def attached(here: World) -> None:
         await trio.sleep(0.01)
 
 
-def test_whichever_message_is_lost_with_its_link_each_command_takes_effect_once() -> None:
+def test_each_command_takes_effect_once_whichever_message_is_lost() -> None:
     passed = 0
 
     async def story(break_at: int | None) -> None:
@@ -410,7 +410,7 @@ def test_a_wait_that_runs_out_is_withdrawn_and_nothing_is_held() -> None:
     run(story)
 
 
-def test_a_grant_that_races_with_the_withdrawal_is_given_back_in_both_orders() -> None:
+def test_a_grant_that_races_with_a_cancellation_is_released_in_either_order() -> None:
     async def story(grant_first: bool) -> None:
         async with world() as here:
             await attached(here)
@@ -690,7 +690,7 @@ def test_keepalives_of_one_turn_share_a_command() -> None:
 
 
 @pytest.mark.parametrize("peer_id", ["", "somebody-else"])
-def test_a_link_that_uses_a_session_it_has_not_attached_is_closed(peer_id: str) -> None:
+def test_a_connection_that_uses_a_session_without_attaching_it_is_closed(peer_id: str) -> None:
     """It needs the secret, and to be the peer that opened it."""
 
     async def story() -> None:

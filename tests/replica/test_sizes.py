@@ -205,7 +205,7 @@ def test_what_a_leader_has_queued_is_forwarded_in_frames_that_can_be_sent_when_i
     assert len(forwarded) == 14 and max(map(len, forwarded)) < MAX_FRAME_BYTES
 
 
-def test_the_leader_runs_what_the_bytes_of_a_command_say() -> None:
+def test_the_leader_runs_the_encoded_command_and_not_the_callers_object() -> None:
     """Not what its proposer, in the same process, holds for it: that may be another dict tomorrow."""
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")

@@ -122,7 +122,7 @@ def test_a_disk_that_fills_up_while_a_snapshot_is_taken_costs_that_one_at_most()
             return
 
 
-def test_where_the_newest_snapshot_is_damaged_the_one_before_and_the_log_have_it_all() -> None:
+def test_a_damaged_snapshot_is_replaced_by_the_previous_snapshot_and_the_log() -> None:
     cluster = Cluster("a").start()
     node = cluster.nodes["a"]
     for life in range(3):

@@ -114,5 +114,5 @@ async def story(world: World) -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 60))])
-def test_workers_in_a_crash_loop_never_meet_themselves_and_nothing_of_the_dead_is_left(seed: int) -> None:
+def test_restarted_workers_never_wait_for_their_own_old_locks_and_leave_nothing_behind(seed: int) -> None:
     run_world(seed, story)

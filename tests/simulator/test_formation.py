@@ -16,7 +16,7 @@ from tests.simulator.forming import NAMESPACE, Forming, expected, play, windows
 @pytest.mark.middle
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 20])
 @pytest.mark.parametrize("seed", range(4))
-def test_founders_with_windows_of_their_own_end_in_one_cluster(seed: int, count: int) -> None:
+def test_nodes_with_different_discovery_windows_form_one_cluster(seed: int, count: int) -> None:
     async def story(forming: Forming) -> None:
         gap_s = forming.random.choice((0.0, 0.0, 0.2, 1.0))
         for name in forming.names:
@@ -28,7 +28,7 @@ def test_founders_with_windows_of_their_own_end_in_one_cluster(seed: int, count:
 
 def test_two_founders_that_hold_each_other_to_be_late_do_not_wait_for_ever() -> None:
     """Their windows differ; the others have given their word to one of them, and the other wanted it."""
-    test_founders_with_windows_of_their_own_end_in_one_cluster(137, 9)
+    test_nodes_with_different_discovery_windows_form_one_cluster(137, 9)
 
 
 @pytest.mark.middle

@@ -101,7 +101,7 @@ async def do_something(client: SimulatedClient, random: Random, model: dict[str,
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_whatever_is_let_in_is_applied_answered_kept_and_told(seed: int) -> None:
+def test_any_admitted_command_can_be_applied_answered_stored_and_watched(seed: int) -> None:
     async def story(world: World) -> None:
         random, model = Random(seed), dict[str, bytes]()
         world.plugins, world.snapshot_commands = (Store,), 8

@@ -66,7 +66,7 @@ def test_a_member_that_was_away_follows_the_others(seed: int) -> None:
 
 @pytest.mark.middle
 @pytest.mark.parametrize("seed", range(40))
-def test_no_acknowledged_write_is_lost_however_they_meet(seed: int) -> None:
+def test_no_acknowledged_write_is_lost_when_two_clusters_meet(seed: int) -> None:
     play(seed, 2 + seed % 4, met)
 
 

@@ -169,7 +169,7 @@ async def upgraded_without(world: World, laggard: SimulatedNode) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_replica_without_the_version_stops_before_it_persists_on_and_never_leads(seed: int) -> None:
+def test_a_replica_without_the_plugin_version_stops_applying_but_stores_entries_and_never_leads(seed: int) -> None:
     async def story(world: World) -> None:
         laggard = world.nodes[seed]
         await upgraded_without(world, laggard)

@@ -201,7 +201,7 @@ def test_a_killed_holder_frees_the_lock(tmp_path: Path) -> None:
         directory.close()
 
 
-def test_a_forked_child_neither_has_the_lock_nor_keeps_it(tmp_path: Path) -> None:
+def test_a_forked_child_does_not_inherit_the_directory_lock(tmp_path: Path) -> None:
     directory = prepare(tmp_path)
     assert directory.try_lock()
     gone_read, gone_write = os.pipe()

@@ -105,7 +105,7 @@ def assert_holds(disk: MemoryFileSystem, acknowledged: Model, attempted: Model, 
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_a_power_cut_loses_no_more_than_the_write_under_way(name: str) -> None:
+def test_a_power_cut_loses_at_most_the_write_in_progress(name: str) -> None:
     sizes, change = CHANGES[name]
     files, acknowledged = a_log(sizes)
     attempted = acknowledged.copy()

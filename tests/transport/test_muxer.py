@@ -110,7 +110,7 @@ def test_what_comes_right_behind_the_last_word_of_the_agreement_is_read(monkeypa
     trio.run(story)
 
 
-def test_each_connection_has_keys_of_its_own_which_need_both_secrets() -> None:
+def test_each_connection_has_its_own_keys_derived_from_both_secrets() -> None:
     """The one that was said inside the Noise session, and the shared one."""
 
     class Session:

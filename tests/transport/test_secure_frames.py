@@ -81,7 +81,7 @@ def test_who_opened_the_stream_is_told_who_lacks_a_key(has_key: bool) -> None:
         StreamContext("/raft/v1/x", "/x", "bob", "alice"),
     ],
 )
-def test_keys_are_bound_to_who_speaks_about_what(context: StreamContext) -> None:
+def test_the_key_handshake_fails_if_the_peers_disagree_about_its_context(context: StreamContext) -> None:
     with pytest.raises(WrongKey):
         agree([OLD], [OLD], context)
 

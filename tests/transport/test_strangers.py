@@ -320,7 +320,7 @@ def test_who_has_no_key_gets_no_stream_from_a_node_that_has_one() -> None:
     trio.run(story)
 
 
-def test_connections_that_say_nothing_keep_nobody_out_and_are_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_connections_are_closed_and_do_not_block_other_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guarded_tcp, "UNAUTHENTICATED_S", 0.5)
 
     async def story() -> None:
