@@ -5,12 +5,12 @@ would be a third of its startup time. But two classes with the same number of fi
 the field names. This module therefore compiles each method once per field count, and gives every class a copy of the
 code with its own names. ``__eq__`` and ``__hash__`` are created on first use.
 
-It is only for internal classes. Public ones use the standard decorator, because tools such as ``pprint`` and
-``typing.get_type_hints`` rely on details of the methods that it generates.
+It suits classes that applications never inspect, such as messages and rows. For a class that users see, prefer the
+standard decorator, because tools such as ``pprint`` and ``typing.get_type_hints`` rely on details of its methods.
 
 The fast path covers the classes with ``frozen=True, slots=True``, no ``field(...)`` defaults,
 and no custom versions of the generated methods. Other classes are passed to the standard library.
-``dataclasses.fields``, ``replace``, ``pickle`` and ``match`` work either way. Plugins do not need this module.
+``dataclasses.fields``, ``replace``, ``pickle`` and ``match`` work either way. Plugins may use this module, but need not.
 """
 
 from __future__ import annotations

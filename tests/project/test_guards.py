@@ -7,6 +7,7 @@ only look whether each edit still has its place.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -53,6 +54,13 @@ def test_each_edit_has_one_place_and_a_test() -> None:
     tests = [guard.test.split("[")[0].split("::") for guard in GUARDS.values()]
     assert [test for file, test in tests if not occurs_once(f"def {test}(", file)] == []
     assert [guard.edit for guard in GUARDS.values() if not occurs_once(guard.edit[1], guard.edit[0])] == []
+
+
+def test_each_safety_rule_has_a_guard() -> None:
+    page = (ROOT / "docs/internals/safety.md").read_text(encoding="utf-8")
+    rules = re.findall(r"^### SAFETY (\d+):", page, flags=re.MULTILINE)
+    assert rules
+    assert [rule for rule in rules if f"SAFETY-{rule}-1" not in GUARDS] == []
 
 
 @pytest.mark.slow
