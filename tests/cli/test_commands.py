@@ -1,4 +1,4 @@
-"""The command line against one real node: what it prints, and what it exits with."""
+"""Tests the output and the exit codes of the command line against one real node."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
 
 
 def test_an_empty_prefix_deletes_nothing(capsys: pytest.CaptureFixture[str]) -> None:
-    """``--prefix "$UNSET"`` emptied the cluster."""
+    """Without this check, ``--prefix "$UNSET"`` would delete every key in the cluster."""
     with pytest.raises(SystemExit, match="2"):
         main(["-n", "/raft/nobody", "kv", "delete", "--prefix", ""])
     assert "nothing was deleted; to delete every key, use --all" in capsys.readouterr().err
@@ -83,7 +83,7 @@ def test_a_wrong_command_is_told_where_to_find_the_right_ones(capsys: pytest.Cap
 
 
 def test_what_has_names_is_an_object_in_json(shell: Shell) -> None:
-    """They were texts, as Python prints a dict."""
+    """Mappings and structs must be JSON objects, and not strings that contain the ``repr`` of a dict."""
     plugins = shell.json("status")["plugins"]
     assert isinstance(plugins, dict)
     assert plugins["tauraft.kv"] == 1
@@ -120,7 +120,7 @@ def test_a_node_that_waits_says_for_what_and_ends_when_it_is_told_to(tmp_path: P
 
 
 def test_a_node_that_stops_by_itself_ends_its_process_and_says_why(tmp_path: Path) -> None:
-    """Else no supervisor would start it again."""
+    """If the process stayed alive, its supervisor would never restart the node."""
     shell = Shell(tmp_path)
     node = QuickPython(
         shell.command("--json", "up", "--preset", "local"),
@@ -215,7 +215,8 @@ def test_the_first_signal_closes_and_the_second_ends_at_once() -> None:
     assert (done.stdout, done.returncode) == ("closing\n", 128 + signal.SIGINT)
 
 
-# As if the system had given the signal to another thread: nothing interrupts the main thread's wait.
+# Delivers SIGTERM to a thread other than the main one, as the kernel may. The signal then does not interrupt the main
+# thread's wait.
 TO_ANOTHER_THREAD = (
     "import signal, sys, threading, time\n"
     "def signal_later():\n"
@@ -265,7 +266,7 @@ def test_with_json_every_error_is_an_object(shell: Shell, arguments: list[str], 
 
 
 def test_an_error_is_said_in_one_way() -> None:
-    """Elsewhere it would be plain text whatever was asked for."""
+    """Only ``output.py`` writes to stderr. An error printed elsewhere would be plain text even with ``--json``."""
     for path in (
         *Path(__file__).parents[2].glob("tauraft/cli/*.py"),
         *Path(__file__).parents[2].glob("plugins/*/*/cli.py"),
@@ -395,7 +396,7 @@ def test_a_queue_is_watched_and_gone_on_with_from_a_revision(shell: Shell) -> No
     finally:
         watch.kill()
         watch.communicate()
-    shell.json("queue", "purge", "seen")  # while nobody watches
+    shell.json("queue", "purge", "seen")  # no watch is running now
     again = QuickPython(
         shell.command("queue", "watch", "seen", "--since", str(put["revision"])),
         stdout=subprocess.PIPE, text=True, env=shell.environment,
@@ -540,7 +541,7 @@ def test_sql_asks_state_and_history(shell: Shell) -> None:
 
 
 def test_a_health_checks_question_is_answered_as_by_a_whole_client_without_starting_one(shell: Shell) -> None:
-    """To import and start one took most of the time of `tauraft status`."""
+    """Importing and starting a full client would take most of the run time of `tauraft status`."""
     told = one_call.ask_node(str(shell.data_dir), NAMESPACE, "status", "test")
     with Client(NAMESPACE, data_dir=str(shell.data_dir)) as client:
         found = client.status()
@@ -574,11 +575,12 @@ def test_the_status_of_a_node_that_has_not_joined_says_what_it_waits_for(tmp_pat
     assert (done.returncode, done.stdout) == (3, "")
 
 
-MOVING = ("commit_index", "applied_index", "revision", "used_bytes")  # a client's session writes
+# These fields change between two calls, because opening a client's session writes to the log.
+MOVING = ("commit_index", "applied_index", "revision", "used_bytes")
 
 
 def loaded_by(shell: Shell, *command: str) -> set[str]:
-    """The modules that a command imports."""
+    """Run a command, and return the modules that it imports."""
     words = [*shell.command(*command)]
     words[1:1] = ["-X", "importtime"]
     done = subprocess.run(

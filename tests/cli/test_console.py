@@ -1,4 +1,4 @@
-"""`tauraft console`: which address it prints."""
+"""Tests which address `tauraft console` prints."""
 
 from __future__ import annotations
 

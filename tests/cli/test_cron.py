@@ -1,4 +1,4 @@
-"""`tauraft cron ...` against one real node: what it prints, and what it exits with."""
+"""Tests the output and the exit codes of `tauraft cron` against one real node."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_jobs_are_put_seen_triggered_watched_paused_and_deleted(shell: Shell) ->
         assert watching.stdout is not None
         reader = threading.Thread(target=lambda: lines.append(watching.stdout.readline()))  # type: ignore[union-attr]
         reader.start()
-        while not lines:  # it sees what comes after it has begun
+        while not lines:  # the watch only sees the ticks that are triggered after it has started
             shell.run("cron", "trigger", "report")
         reader.join()
         told = json.loads(lines[0])

@@ -1,4 +1,4 @@
-"""`tauraft debug`: a file for a bug report that gives nothing away."""
+"""Tests that `tauraft debug` writes a file for bug reports that does not reveal the application's names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The demonstration runs on real processes, kills its leader, and its verdict is what it measured."""
+"""Tests that the demo runs real processes, kills the leader, and reports what it measured."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.docs.pages import ROOT
 @pytest.mark.middle
 @pytest.mark.timeout(100)
 def test_the_demo_ends_with_a_verdict_that_holds(tmp_path: Path) -> None:
-    """Covers: A leader crash; F kill -9 of the leader."""
+    """The demo kills the leader with SIGKILL. No acknowledged write may be lost, and tokens must keep increasing."""
     done = subprocess.run(
         [sys.executable, "-m", "tauraft", "demo", "--seconds", "6", "--json"],
         capture_output=True,
@@ -39,7 +39,7 @@ def test_the_demo_ends_with_a_verdict_that_holds(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [], "the demo left something behind"
 
     (shown,) = [one for one in shown_outputs(ROOT / "README.md") if one.command == "tauraft demo"]
-    printed = story(Verdict(**verdict))  # what the demo ends with when --json is not passed
+    printed = story(Verdict(**verdict))  # the demo's final output without --json
     assert matches(shown.text, printed, ANY_NUMBER), f"{shown.where}:\n{printed}"
 
 

@@ -1,4 +1,4 @@
-"""What `tauraft doctor` makes of the members' answers."""
+"""Tests how `tauraft doctor` handles urgent findings and plugin checks that hang."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from tauraft.types import Examination, Finding
 def test_what_is_urgent_is_looked_at_twice(
     answers: list[bool], is_urgent: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some seconds after a change of keys, a healthy member was called lost, with the advice to remove it."""
+    """Members need a few seconds to reconnect after the cluster key changes.
+
+    A single check in that time would report a healthy member as lost, and advise removing it.
+    """
     monkeypatch.setattr(doctor, "AGAIN_S", 0)
 
     class Client:

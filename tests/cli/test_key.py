@@ -1,4 +1,4 @@
-"""`tauraft key`: files with keys."""
+"""Tests `tauraft key`, which manages key files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands that list things print a part of them on a terminal, say that there are more, and go on from there."""
+"""Tests that listing commands print one page on a terminal, report that there is more, and can continue from there."""
 
 from __future__ import annotations
 

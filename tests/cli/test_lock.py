@@ -1,4 +1,4 @@
-"""`tauraft lock ...` and `explain lock` against one real node: signals, losses, deaths, and what is printed."""
+"""Tests `tauraft lock` and `explain lock` against one real node: signals, lost locks, killed processes and output."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ def is_alive(pid: int) -> bool:
 
 
 class UnderLock:
-    """`lock run` of a Python script, started; ``pids``: what the script printed first."""
+    """Starts a Python script under `tauraft lock run`.
+
+    ``pids`` holds the process ids on the script's first line of output.
+    """
 
     def __init__(self, shell: Shell, name: str, script: str, *options: str) -> None:
         self.process = QuickPython(
@@ -156,7 +159,7 @@ def test_a_child_that_outlives_its_parent_is_ended_too(shell: Shell, start: Call
 def test_the_lock_is_held_while_anything_that_the_command_started_works(
     shell: Shell, start: Callable[..., UnderLock], tmp_path: Path
 ) -> None:
-    """The first process had ended, and the next command worked beside what it had started."""
+    """If the lock were released when the command itself exits, the next holder would overlap with its children."""
     done = tmp_path / "done"
     worker = (
         "import os, pathlib, signal, sys, time\n"

@@ -1,4 +1,4 @@
-"""`tauraft election ...`, `barrier ...` and `group ...` against one real node: what is done and what is printed."""
+"""Tests the effects and the output of `tauraft election`, `barrier` and `group` against one real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that runs by itself returns to the system what it frees."""
+"""Tests that a standalone node returns freed memory to the operating system."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-# Large blocks with small ones between them, as when a log is read: freed, the large ones leave holes in the heap.
+# The script allocates large blocks with small ones between them, as reading a log does. Freeing the large blocks leaves
+# holes in the heap.
 SCRIPT = """
 import sys
 from pathlib import Path

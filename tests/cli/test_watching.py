@@ -1,4 +1,7 @@
-"""What `queue watch` and `group watch` say and where they go on, over the real apply engine in one process; and what no `watch` takes."""
+"""Tests the output of `queue watch` and `group watch`, and how they resume from a revision.
+
+These tests use the real apply engine in one process. The last tests cover the arguments that `watch` commands reject.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ def cluster(host: MachineHost) -> Iterator[Primitives]:
 def watched(
     cluster: Primitives, lines_of: ItemLines | MemberLines, since: int | None, until: int = 0
 ) -> list[list[Line]]:
-    """The lines of each revision that the queue or group "x" tells of after ``since``, to ``until``."""
+    """Watch the queue or group "x" from after ``since`` up to ``until``, and return the lines of each revision."""
     table, (low, high) = (ITEMS, items_of("x")) if isinstance(lines_of, ItemLines) else (MEMBERS, members_of("x"))
     found: list[list[Line]] = []
     with cluster.watch(table, low=low, high=high, since_revision=since, with_state=since is None) as watch:  # type: ignore[arg-type]
@@ -54,7 +57,7 @@ def flat(found: list[list[Line]]) -> list[dict[str, Any]]:
 
 
 def goes_on_from_each_revision(cluster: Primitives, lines_of: ItemLines | MemberLines, found: list[list[Line]]) -> bool:
-    """Begun again after any revision that was printed: the rest, whole, and nothing twice."""
+    """Return whether a watch that resumes after any printed revision prints exactly the remaining lines, each once."""
     revisions = [lines[0][0]["revision"] for lines in found]
     assert all(
         line["revision"] == revision for lines, revision in zip(found, revisions, strict=True) for line, _ in lines
@@ -73,7 +76,7 @@ def test_what_becomes_of_an_item_is_told_and_gone_on_with_after_any_revision(clu
     first = queue.put(b"one", id="1", priority=3, group="g").revision
     queue.claim(visibility=60).nack(reason="busy")
     job = queue.claim(visibility=60)
-    job.extend(90)  # no news
+    job.extend(90)  # the watch prints nothing for this
     job.bury("no such address")
     cluster.queue("x\0").put(b"of another queue", id="3")
     queue.redrive()
@@ -224,7 +227,7 @@ def test_a_groups_watch_begins_with_who_is_there_and_says_so_again_where_changes
     assert resync[1].endswith(" x (resync: what changed before is gone): a")
 
 
-# ---- what no watch takes ----
+# ---- invalid arguments ----
 
 WATCHES = [
     ("kv",),
