@@ -1,4 +1,4 @@
-"""What the tests of the pages share: where the pages are, and what stands in their fences."""
+"""Provides the documentation tests with the list of pages, and with parsers for fences, sections and tables."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ _FENCE = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Snippet:
-    """``mark`` and ``note``: from a comment right above the fence, as in ``<!-- typed: needs three hosts -->``."""
+    """A fenced code block of a page.
+
+    ``mark`` and ``note`` come from a comment directly above the fence, as in ``<!-- typed: needs three hosts -->``.
+    """
 
     page: Path
     line: int
@@ -57,7 +60,7 @@ def snippets(page: Path, *languages: str) -> list[Snippet]:
 
 
 def section(page: Path, title: str) -> str:
-    """The text below a heading, up to the next of its level or above."""
+    """Return the text below a heading, up to the next heading of the same or a higher level."""
     text = page.read_text(encoding="utf-8")
     found = re.search(rf"^(#+) {re.escape(title)}$", text, flags=re.MULTILINE)
     assert found is not None, f"{named(page)} has no section {title!r}"
@@ -67,16 +70,16 @@ def section(page: Path, title: str) -> str:
 
 
 def table(text: str) -> list[list[str]]:
-    """The cells of the first table of Markdown in it, without its head."""
+    """Return the cells of the Markdown table in ``text``, without the header row."""
     rows = [[cell.strip() for cell in row.strip("|").split("|")] for row in re.findall(r"^\|.*\|$", text, re.MULTILINE)]
     return rows[2:]
 
 
 def load_extension(name: str = "reference") -> ModuleType:
-    """A module of docs/_ext, which is no package."""
+    """Import a module from docs/_ext, which is not a package."""
     spec = importlib.util.spec_from_file_location(f"tauraft_docs_{name}", DOCS / "_ext" / f"{name}.py")
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # dataclasses look their module up
+    sys.modules[spec.name] = module  # dataclasses look up their module in sys.modules
     spec.loader.exec_module(module)
     return module

@@ -1,4 +1,7 @@
-"""The pages for those who change the code: the folders, functions, rules and tests that they name are there, and so are the pages that code names."""
+"""Tests that the folders, functions, rules and tests that the pages for contributors name exist.
+
+It also tests that every page that the code names exists.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ def sources() -> Iterator[tuple[str, str]]:
 
 @cache
 def defined(path: Path) -> frozenset[str]:
-    """Functions and classes of a file, and ``Class.method``."""
+    """Return the names of a file's top-level functions and classes, and of their methods as ``Class.method``."""
     found = set()
     for node in ast.parse(path.read_text(encoding="utf-8")).body:
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):

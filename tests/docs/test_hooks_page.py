@@ -1,4 +1,4 @@
-"""docs/hooks.md and ``tauraft.hookspecs`` say the same: every hook, its arguments, every number."""
+"""Tests that docs/hooks.md agrees with the code on every hook, its arguments, and every metric."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tauraft.testing import MemoryCluster
 
 DOCS = Path(__file__).parent.parent.parent / "docs"
 PAGE = (DOCS / "hooks.md").read_text(encoding="utf-8")
-# What one member that works well does not have.
+# The metrics that a healthy cluster of one member does not report.
 ELSEWHERE = {
     ("tauraft_peer_round_trip_seconds", "gauge"),
     ("tauraft_measurements_left_out", "gauge"),
-    ("tauraft_quota_capacity_bytes", "gauge"),  # the test kit knows no memory
+    ("tauraft_quota_capacity_bytes", "gauge"),  # the test kit does not report a memory size
     ("tauraft_slow_handler_calls_total", "counter"),
     ("tauraft_slow_handler_longest_seconds", "gauge"),
 }

@@ -1,4 +1,4 @@
-"""A node and a client load only packages that installing tauraft brings along."""
+"""Tests that a node and a client import only packages that are installed together with tauraft."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages a newcomer reads: their links lead somewhere, their commands exist, their Python compiles."""
+"""Tests that the links in the pages resolve, that their commands exist, and that their Python code compiles."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages that list things list all of them: options, errors, exit codes, and what is read off the code while the pages are built."""
+"""Tests that the reference is complete: options, errors, exit codes, and the lists that are generated from the code."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_help_says_what_each_public_thing_is_for() -> None:
         thing = getattr(tauraft, name)
         if name.startswith("_") or not inspect.isclass(thing) or not thing.__module__.startswith("tauraft"):
             continue
-        if not thing.__doc__ or thing.__doc__.startswith(f"{name}("):  # made by ``dataclass``
+        if not thing.__doc__ or thing.__doc__.startswith(f"{name}("):  # ``dataclass`` generated this docstring
             silent.append(name)
         members = {
             member: inspect.getattr_static(thing, member) for member in vars(thing) if not member.startswith("_")
@@ -59,7 +59,7 @@ def test_help_says_what_each_public_thing_is_for() -> None:
 
 
 def test_help_explains_each_option_where_the_editor_shows_it() -> None:
-    """``timeout`` of a plain call is explained by its cluster object."""
+    """The ``timeout`` option is exempt, because the docstring of the cluster class explains it for all calls."""
     silent = []
     for name in sorted(dir(tauraft)):
         thing = getattr(tauraft, name)
@@ -73,7 +73,7 @@ def test_help_explains_each_option_where_the_editor_shows_it() -> None:
         if name.removeprefix("Async") in ("Cluster", "Client", "Node"):
             functions[name] = (thing.__init__, inspect.getdoc(thing) or "")
         for where, (function, explained) in functions.items():
-            if where.endswith("Schedules.put"):  # "The options are those of ``cluster.cron``."
+            if where.endswith("Schedules.put"):  # its docstring refers to ``cluster.cron`` for the options
                 continue
             options = [
                 one.name for one in inspect.signature(function).parameters.values() if one.default is not one.empty
@@ -117,7 +117,7 @@ def test_every_error_is_described_with_what_it_is_below_and_its_outcome() -> Non
     ]
     assert described == expected
     assert all(hasattr(tauraft, name) for name, _, _ in described)
-    for kind in public[1:]:  # as the page says
+    for kind in public[1:]:  # the page states that each code is derived from the class name
         assert kind.code == re.sub(r"(?<!^)(?=[A-Z])", "-", kind.__name__).lower()
 
 

@@ -43,7 +43,7 @@ RUN = [ROOT / "README.md", *(page for page in PAGES if DOCS in page.parents and 
 @pytest.fixture
 def cluster() -> Iterator[tauraft.Cluster]:
     with tauraft.Cluster("/raft/pages", storage="memory", label="pages") as cluster:
-        cluster.sql("SELECT 1")  # history in memory begins with the first query
+        cluster.sql("SELECT 1")  # with storage in memory, history is recorded only from the first query on
         yield cluster
 
 
@@ -57,7 +57,7 @@ def test_the_code_of_a_page_runs(
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.syspath_prepend(ROOT / "examples" / "acme_tickets" / "src")
-    # A module like any other: what is declared in it is looked up by its name.
+    # Register the module in sys.modules, because the classes that a page declares are looked up by module name.
     module = ModuleType(f"page_{page.stem.replace('-', '_')}")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     vars(module).update(tauraft=tauraft, cluster=cluster, _told=told)
@@ -90,7 +90,7 @@ def run(snippet: Snippet, module: dict[str, Any]) -> str:
     """Run the snippet in the given namespace, and return what it printed."""
     lines = snippet.text.splitlines()
     tree = Expectations(lines, snippet.where).visit(ast.parse(snippet.text, snippet.where))
-    # Lines of a traceback are those of the page.
+    # Make the line numbers in a traceback match those of the page.
     ast.increment_lineno(tree, snippet.line)
     with redirect_stdout(io.StringIO()) as output:
         exec(compile(ast.fix_missing_locations(tree), str(snippet.page), "exec"), module)
@@ -98,7 +98,7 @@ def run(snippet: Snippet, module: dict[str, Any]) -> str:
 
 
 class Expectations(ast.NodeTransformer):
-    """``expression  # -> text`` becomes a comparison."""
+    """Rewrites each ``expression  # -> text`` into a comparison of the expression's ``repr`` with the text."""
 
     def __init__(self, lines: list[str], where: str) -> None:
         self._lines = lines
@@ -188,7 +188,7 @@ def test_every_variable_named_is_read_by_somebody(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
 def test_every_name_of_tauraft_exists(page: Path) -> None:
-    """``tauraft.Lock`` and the like, in text and code."""
+    """Checks each name such as ``tauraft.Lock``, both in prose and in code."""
     text = re.sub(
         r"^```(?:toml|console|text)\n.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE
     )

@@ -1,4 +1,4 @@
-"""The tutorial's three processes, as it says: started, looked at, one killed and started again."""
+"""Follows the tutorial: starts its three processes, inspects them, kills one and restarts it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Terminal:
                     self._more.notify_all()
 
     def next_token(self) -> int:
-        """Of a turn taken after now."""
+        """Wait until the process takes another turn, and return that turn's token."""
         with self._more:
             before = len(self._turns)
             assert self._more.wait_for(lambda: len(self._turns) > before, PATIENCE_S), "no turn was taken"

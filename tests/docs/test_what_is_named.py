@@ -1,4 +1,7 @@
-"""What messages, comments and pages name is there: commands with their options, methods of a cluster, files, and how much is remembered."""
+"""Tests that the commands, options, cluster methods and files that messages, comments and pages mention exist.
+
+It also tests that the pages give the right size for the change log.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,10 @@ SOURCES = [
 
 
 def texts(path: Path) -> Iterator[str]:
-    """What it says: each string whole, however many literals it is written in, and each comment."""
+    """Yield each string and each comment of a Python file, or the whole text of any other file.
+
+    Adjacent string literals are yielded as one string.
+    """
     source = path.read_text(encoding="utf-8")
     if path.suffix != ".py":
         yield source
@@ -38,7 +44,10 @@ def texts(path: Path) -> Iterator[str]:
 
 
 def why_wrong(line: str) -> str | None:
-    """Of ``kv put K V``, ``counter add|get``, ``lock run NAME -- COMMAND``: the word that tauraft does not know, if there is one."""
+    """Return the first subcommand or option in ``line`` that tauraft does not know, or None.
+
+    A line looks like ``kv put K V``, ``counter add|get`` or ``lock run NAME -- COMMAND``.
+    """
     commands: list[click.Command] = [root]
     known = {option for parameter in root.params for option in parameter.opts}
     for word in line.split():
@@ -58,7 +67,7 @@ def why_wrong(line: str) -> str | None:
 
 
 def named_in(pattern: str) -> Iterator[tuple[str, str]]:
-    """(where, what) for each place of a page or of the code that speaks of it."""
+    """Yield (file, match) for each match of ``pattern`` in the pages and in the strings and comments of the code."""
     for path in [*PAGES, *SOURCES]:
         for text in texts(path):
             for found in re.findall(pattern, " ".join(text.split())):
