@@ -1,4 +1,4 @@
-# For `promtool test rules`: what happens to two clusters, and which alerts that gives.
+# For `promtool test rules`: metric series of two clusters, and the alerts that they must trigger.
 
 rule_files: [../../examples/deploy/alerts.yaml]
 evaluation_interval: 1m

@@ -1,4 +1,4 @@
-"""The examples are scripts, found as whoever runs them beside each other finds them."""
+"""Puts the examples folder on the import path, as Python does when a user runs one of its scripts."""
 
 from __future__ import annotations
 

@@ -1,16 +1,19 @@
-"""A minute of each server that runs Python applications, with reloads and kills: `python -m tests.examples.minutes [NAME ...]`.
+"""Runs each application server for a minute, with reloads and kills: `python -m tests.examples.minutes [NAME ...]`.
 
-The real server runs an application of `tests/examples/shops`, which has a job each second, a counter under a lock, and a queue with an item for each
-request. Requests come all the time. At moments drawn from the seed the server is told to reload, its source is touched, or a worker is killed. Then
-this judges by what the application wrote down and by the cluster's own ledger:
+The real server runs an application from `tests/examples/shops`. The application has a cron job that runs every second,
+a counter under a lock, and a queue that gets one item for each request. Clients send requests continuously. At moments
+that the seed determines, the server is told to reload, its source is touched, or a worker is killed.
 
-- each tick of the job was run once; one whose process was killed, once more;
-- the counter never went back, and skipped nothing;
-- each item was worked on once, with the same exception;
-- each request was answered, or refused because of what happened at that moment, and none took long;
-- sessions, processes, files and threads are as many at the end as at the start, and nothing is left when the server has ended.
+Afterwards, the application's own records and the cluster's cron history must show the following:
 
-`judge_...` are functions of values; `Server` starts and asks the real one.
+- Each tick of the job ran once. It may have run again only if its process was killed.
+- The counter never decreased and never skipped a number.
+- Each item was processed once. It may have been processed again only if its process was killed.
+- Each request was answered, or failed shortly after a disturbance. No request took too long.
+- There are no more sessions, processes, open files and threads at the end than at the start.
+- Nothing is left after the server has exited.
+
+The `judge_...` functions are pure. `Server` starts the real server and sends requests to it.
 """
 
 from __future__ import annotations
@@ -42,21 +45,22 @@ import tauraft
 
 SHOPS = Path(__file__).parent / "shops"
 BIN = Path(sys.executable).parent
-START_S = 300.0  # of two workers, where other programs have the processors
-ANSWER_S = 10.0  # a request that takes longer hangs, unless it waits for a worker to start
+START_S = 300.0  # the time that two workers may take to start on a busy machine
+# A slower request counts as hanging, unless it has to wait for a worker to start.
+ANSWER_S = 10.0
 END_S = 30.0
 CLIENTS = 3
-THREADS = 4  # at most so many are in the pool of a worker, and fewer where it has just begun
+THREADS = 4  # the maximum size of a worker's thread pool; a new worker has fewer threads
 
 
 @dataclass(frozen=True)
 class Place:
-    """A server. ``command`` gets its port."""
+    """A server to test. ``command`` takes a port and returns the command line, and ``does`` lists the disturbances."""
 
     command: Callable[[int], Sequence[object]]
     does: tuple[str, ...]
     workers: int = 2
-    waits: bool = False  # nothing is done to it while it still recovers
+    waits: bool = False  # whether to let the server recover fully before the next disturbance
 
 
 PLACES = {
@@ -71,7 +75,8 @@ PLACES = {
             "--lazy-apps", "--die-on-term", "--wsgi-file", "wsgi_shop.py", "--touch-reload", "shop.py", "--disable-logging",
         ],
         ("hangup", "touch", "kill"),
-        waits=True,  # a worker that is told to end while it loads the application goes on for a minute
+        # A worker that is told to exit while it loads the application keeps running for a minute.
+        waits=True,
     ),
     "gunicorn": Place(
         lambda port: [
@@ -84,8 +89,8 @@ PLACES = {
         lambda port: [
             BIN / "celery", "-A", "celery_shop", "worker", "--concurrency", 2, "--max-tasks-per-child", 15, "--loglevel", "info",
         ],
-        # Killed from outside, a process may take the lock of Celery's queue with it, for which all others then wait. And Celery loses a task
-        # that it takes while it is told to end.
+        # A process that is killed from outside may die holding the lock of Celery's queue, which blocks all other
+        # processes. Celery also loses a task that it accepts while it is told to exit.
         ("crash",),
     ),
     "fastapi": Place(
@@ -105,13 +110,13 @@ class Answer:
     number: str
     began_s: float
     ended_s: float
-    token: int | None  # of the lock under which it was counted; None: refused
+    token: int | None  # the token of the lock under which the request was counted, or None if the request failed
     refusal: str = ""
 
 
 @dataclass(slots=True)
 class Storm:
-    """What was done to the server."""
+    """Records the disturbances that were applied to the server."""
 
     moments_s: list[float] = field(default_factory=list)
     done: Counter[str] = field(default_factory=Counter)
@@ -119,7 +124,10 @@ class Storm:
 
 
 def judge_answers(answers: Sequence[Answer], moments_s: Sequence[float], start_s: float) -> list[str]:
-    """``start_s``: how long a worker takes to start on this machine. One may have to wait for the next."""
+    """Return a fault for each request that was slow or that failed without a recent disturbance.
+
+    ``start_s`` is how long a worker takes to start on this machine. A request may have to wait for a new worker.
+    """
     faults, patience_s = [], ANSWER_S + 2 * start_s
     for one in answers:
         took_s = one.ended_s - max([one.began_s, *(at for at in moments_s if at < one.ended_s)])
@@ -133,13 +141,16 @@ def judge_answers(answers: Sequence[Answer], moments_s: Sequence[float], start_s
 
 
 def judge_orders(orders: Sequence[tuple[int, int]], answered: set[int]) -> list[str]:
-    """``orders``: (token, count), as they were written under the lock."""
+    """Return the faults of the counter.
+
+    ``orders`` holds (token, count) pairs in the order in which they were written.
+    """
     faults = []
     last_token = last = 0
     for token, count in orders:
         if token <= last_token:
             faults.append(f"the counter: token {token} came after {last_token}")
-        # Again the same number: the one before had not stored it yet when it was cut off.
+        # A count may repeat if the previous request was interrupted before it stored the count.
         if count != last + 1 and not (count == last and last_token not in answered):
             faults.append(f"the counter went from {last} to {count}")
         last_token, last = token, count
@@ -148,7 +159,7 @@ def judge_orders(orders: Sequence[tuple[int, int]], answered: set[int]) -> list[
 
 
 def judge_parcels(parcels: Sequence[tuple[str, int, int]], answered: set[str], killed: set[int]) -> list[str]:
-    """``parcels``: (item, token, process)."""
+    """Return a fault for each queue item that was lost or needlessly repeated. ``parcels`` holds (item, token, pid)."""
     shipped = defaultdict(list)
     for item, token, process in parcels:
         shipped[item].append((token, process))
@@ -162,7 +173,10 @@ def judge_parcels(parcels: Sequence[tuple[str, int, int]], answered: set[str], k
 def judge_runs(
     runs: Sequence[tuple[str, float, int, int]], ledger: Mapping[float, tuple[str, int]], killed: set[int]
 ) -> list[str]:
-    """``runs``: ("begun" or "ended", tick, token, process). ``ledger``: the state and the token of each tick."""
+    """Return the faults of the cron job.
+
+    ``runs`` holds ("begun" or "ended", tick, token, pid). ``ledger`` maps each tick to its state and its token.
+    """
     begun, ended = defaultdict(list), set()
     for what, at, token, process in runs:
         if what == "begun":
@@ -172,7 +186,7 @@ def judge_runs(
     faults = [f"tick {at} was run, and is not in the ledger" for at in sorted(begun.keys() - ledger.keys())]
     for at, (state, token) in ledger.items():
         times = sorted(begun[at])
-        # Whoever ran it was killed, and when there was somebody again, the next tick was due.
+        # A tick may be lost if its process was killed and the next tick was due before another worker was available.
         was_cut_off = state == "LOST" and killed and all(process in killed for _, process in times)
         if state not in ("OK", "SKIPPED") and not was_cut_off:
             faults.append(f"tick {at} is {state}")
@@ -200,7 +214,7 @@ class Server:
             "TAURAFT_STATE_DIR": str(directory / "state"),
             "TAURAFT_DATA_DIR": str(directory / "node"),
             "TAURAFT_PRESET": "local",
-            # uWSGI has a Python of its own, and must not get the standard library of this one.
+            # uWSGI embeds its own Python, which must not see this interpreter's standard library.
             "PYTHONPATH": os.pathsep.join(
                 path for path in paths if "site-packages" in path or not path.startswith(sys.base_prefix)
             ),
@@ -246,7 +260,10 @@ class Server:
         return Answer(number, began_s, time.monotonic(), token, refusal)
 
     def _ask_for_task(self, number: str) -> str:
-        """Asks again: a broker made of files loses a message that is read while it is written."""
+        """Send the task, and resend it after a timeout.
+
+        The file system broker loses a message that is read while it is being written.
+        """
         from celery.exceptions import TimeoutError as NotAnswered
 
         give_up = time.monotonic() + START_S
@@ -285,7 +302,7 @@ class Server:
             return []
 
     def workers(self) -> list[int]:
-        """Those that serve now."""
+        """Return the pids of the workers that are serving now."""
         alive = {one.pid for one in self.family()}
         return [int(pid) for pid, _ in self.lines("workers") if int(pid) in alive]
 
@@ -298,9 +315,9 @@ class Server:
             found += Counter(processes=1, threads=one.num_threads())
             opened = []
             for descriptor in Path(f"/proc/{one.pid}/fd").iterdir():
-                with suppress(FileNotFoundError):  # it was closed meanwhile
+                with suppress(FileNotFoundError):  # the descriptor has been closed in the meantime
                     opened.append(str(descriptor.readlink()))
-            # Files of the node are as many as its data needs.
+            # Do not count the node's own files, whose number depends on the amount of data.
             found["files"] += sum(not path.startswith(str(self.directory / "node")) for path in opened)
         with self.client() as client:
             (sessions,) = (sample.value for sample in client.metrics() if sample.name == "tauraft_sessions")
@@ -354,14 +371,15 @@ def wait_until(reason: str, is_so: Callable[[], bool], patience_s: float = START
 
 
 def play(name: str, directory: Path, *, seconds: float, seed: int) -> tuple[list[str], dict[str, object]]:
-    """What was wrong, and figures."""
+    """Run one server with disturbances, and return the faults that were found and some statistics."""
     place, dice, storm = PLACES[name], random.Random(f"{name}/{seed}"), Storm()
     server = Server(place, directory)
     answers: list[Answer] = []
     is_over = threading.Event()
 
     def has_all_workers() -> bool:
-        if server.process.poll() is not None:  # the death of its worker ended it: whoever supervises it starts it again
+        # The server exited because its worker died. Restart it, as a supervisor would.
+        if server.process.poll() is not None:
             server.start()
             storm.done["start"] += 1
             storm.moments_s.append(time.monotonic())
@@ -409,7 +427,8 @@ def play(name: str, directory: Path, *, seconds: float, seed: int) -> tuple[list
         give_up = time.monotonic() + END_S
         before["threads"] += THREADS * place.workers
         if name == "celery":
-            # A worker inherits the pipes to those that were forked before it: the first one none, its successor those of all others.
+            # A worker inherits the pipes to the workers that were forked before it. The first worker has none, but its
+            # replacement has one for each of the other workers.
             before["files"] += place.workers - 1
         while any(after[what] > before[what] for what in before) and time.monotonic() < give_up:
             time.sleep(1)
@@ -431,7 +450,8 @@ def play(name: str, directory: Path, *, seconds: float, seed: int) -> tuple[list
         if left.ready or left.delayed or left.claimed or left.dead:
             faults.append(f"the queue is not empty: {left}")
         runs = [(what, float(at), int(token), int(pid)) for what, at, token, pid, _ in server.lines("runs")]
-        ledger = {row.scheduled_at.timestamp(): (row.state, row.token or 0) for row in rows[1:]}  # the last one may run
+        # Leave out the newest tick, which may still be running.
+        ledger = {row.scheduled_at.timestamp(): (row.state, row.token or 0) for row in rows[1:]}
         faults += judge_runs(
             [run for run in runs if not rows or run[1] < rows[0].scheduled_at.timestamp()], ledger, storm.killed
         )

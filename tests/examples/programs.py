@@ -1,4 +1,4 @@
-"""Runs real programs in a directory of their own, as somebody would who has no settings of these tests."""
+"""Runs real programs in their own directory, without the environment variables that the test suite sets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ def environment(directory: Path, **variables: str) -> dict[str, str]:
 
 @contextmanager
 def running(directory: Path, *command: object, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
-    """A program with what it starts, which all end with the block. If that fails, what they said is printed."""
+    """Start a program, and kill its process group when the block exits.
+
+    If the block fails, print the program's output.
+    """
     log = directory / "log"
     with log.open("wb") as output:
         process = subprocess.Popen(

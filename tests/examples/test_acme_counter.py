@@ -1,4 +1,4 @@
-"""The third-party package of the examples: installed, found by clusters that run, and upgraded while they do."""
+"""Tests that the example plugin acme-counter is found by a cluster once installed, and survives a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NAMESPACE = "/raft/acme"
 
 @pytest.fixture
 def acme(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Version 2's package, importable here as a client of it has it."""
+    """Import version 2 of the package into this process, as a client would."""
     monkeypatch.syspath_prepend(PACKAGE / "v2" / "src")
     yield importlib.import_module("acme_counter")
     for name in [name for name in sys.modules if name.partition(".")[0] == "acme_counter"]:
@@ -35,7 +35,7 @@ def acme(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 class Node:
-    """`tauraft up` in an environment, which decides what plugins there are."""
+    """Runs `tauraft up` in a virtual environment, whose installed packages determine the node's plugins."""
 
     def __init__(self, directory: Path, environment: ScratchEnvironment, peers: list[str]) -> None:
         command = [
@@ -99,7 +99,7 @@ def test_a_package_of_its_own_is_found_by_a_running_cluster_and_upgraded_node_by
                 while any("not reachable" in warning for warning in client.status().warnings):
                     time.sleep(0.1)
             assert hits.add() == 9
-            while True:  # the activation follows the last restart by itself
+            while True:  # the new version is activated automatically after the last restart
                 try:
                     assert hits.additions() in (1, 2)
                     break
@@ -152,7 +152,7 @@ def test_the_new_release_passes_its_own_tests(tmp_path: Path) -> None:
 
 
 def test_the_old_release_is_what_new_plugin_writes(tmp_path: Path) -> None:
-    """Its code; the examples are formatted besides."""
+    """Compares only the files under ``src``. Whitespace and order are ignored, because the example is reformatted."""
     for path, text in rendered(names_of("acme-counter")).items():
         if path.startswith("src/"):
             kept = (PACKAGE / "v1" / path).read_text(encoding="utf-8")

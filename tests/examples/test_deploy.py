@@ -1,4 +1,4 @@
-"""The files of ``examples/deploy``: each can be read by what it is for, and names only commands, options and numbers that there are."""
+"""Tests that the files in ``examples/deploy`` parse, and name only commands, options and metrics that exist."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def kubernetes() -> dict[str, Any]:
 
 
 def started() -> Iterator[tuple[str, list[str]]]:
-    """What each file runs, without the program's own name."""
+    """Yield the name of each deployment file, with the arguments that the file passes to `tauraft`."""
     unit = text_of("tauraft.service").replace("\\\n", " ")
     (line,) = re.findall(r"^ExecStart=(.*)$", unit, flags=re.MULTILINE)
     yield "tauraft.service", shlex.split(line)[1:]

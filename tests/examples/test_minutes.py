@@ -1,4 +1,4 @@
-"""Some seconds of each server, with a reload, a touched source and a kill, as `python -m tests.examples.minutes` does it for a minute; and its judge."""
+"""Runs a short version of `python -m tests.examples.minutes` for each server, and tests its `judge_...` functions."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def test_the_judge_finds_a_request_that_hangs_or_is_refused_without_a_reason() -
     ("orders", "answered", "faults"),
     [
         ([(5, 1), (7, 2), (9, 3)], {5, 7, 9}, 0),
-        ([(5, 1), (7, 1), (9, 2)], {7, 9}, 0),  # the first one was killed before it stored its number
-        ([(5, 1), (7, 1), (9, 2)], {5, 7, 9}, 1),  # it was answered
+        ([(5, 1), (7, 1), (9, 2)], {7, 9}, 0),  # the first request was killed before it stored its count
+        ([(5, 1), (7, 1), (9, 2)], {5, 7, 9}, 1),  # the first request was answered, so its count must not repeat
         ([(5, 1), (7, 3)], {5, 7}, 1),
         ([(7, 1), (5, 2)], {5, 7}, 1),
         ([(5, 1)], {5, 7}, 1),

@@ -1,4 +1,4 @@
-"""Rows of docs/where-it-runs.md, each with the real program. Reloads and kills of servers: `minutes.py`."""
+"""Tests the rows of docs/where-it-runs.md with the real programs. `minutes.py` covers reloads and kills of servers."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_cluster_that_gunicorn_preloads_started_is_started_again_by_each_worke
         try:
             connection.request("GET", "/")
             return connection.getresponse().read()
-        except ConnectionError:  # it does not listen yet
+        except ConnectionError:  # the server is not listening yet
             return b""
         finally:
             connection.close()
@@ -127,7 +127,10 @@ def work():
 
 
 def test_a_process_of_celerys_pool_that_has_had_its_tasks_finishes_what_else_it_does(tmp_path: Path) -> None:
-    """Both processes are in a tick when they exit: the first after its only task, the second at the worker's SIGTERM."""
+    """Both pool processes are running a cron tick when they are due to exit.
+
+    The first exits after its only task, and the second when the worker gets SIGTERM.
+    """
     for name in ("tasks", "control"):
         (tmp_path / name).mkdir()
     (tmp_path / "shop.py").write_text(TASKS)
@@ -274,7 +277,7 @@ AS_PROCESS_1 = ("unshare", "--pid", "--mount-proc", "--fork", "--kill-child")
     ids=["program", "exec", "up"],
 )
 def test_the_first_process_of_a_container_ends_when_docker_stops_it(tmp_path: Path, command: Sequence[str]) -> None:
-    """Linux gives process 1 no signal that it has no handler for: Docker would kill it after 10 s."""
+    """Linux delivers a signal to process 1 only if it has a handler. Without one, Docker would kill it after 10 s."""
     (tmp_path / "program.py").write_text(PROGRAM)
     with running(tmp_path, *AS_PROCESS_1, *command) as unshare:
         wait_until("it works", lambda: lines(tmp_path / "log"))

@@ -1,4 +1,7 @@
-"""Django's runserver, whose first process only starts another one anew after each change: what docs/where-it-runs.md says of it."""
+"""Tests what docs/where-it-runs.md says about Django's runserver.
+
+The parent process of runserver does not serve requests. It only restarts a child process after each code change.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,7 @@ def test_cron_functions_run_in_the_process_that_serves_alone(tmp_path: Path) -> 
         )
     try:
         wait_for("old")
-        time.sleep(1.1)  # a change within the same second may have the same time
+        time.sleep(1.1)  # two changes within one second may get the same modification time
         save("new")
         wait_for("new")
         time.sleep(4)

@@ -1,4 +1,4 @@
-"""The examples of one file do what they say."""
+"""Tests that the single-file examples do what they describe."""
 
 from __future__ import annotations
 

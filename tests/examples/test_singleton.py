@@ -1,4 +1,4 @@
-"""The singleton of the examples, as processes that are killed."""
+"""Tests the singleton example by running it in several processes and killing them."""
 
 from __future__ import annotations
 

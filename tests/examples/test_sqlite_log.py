@@ -1,4 +1,4 @@
-"""The log that a plugin brings keeps all that tauraft relies on, and a node lives on it."""
+"""Tests that the example SQLite log store meets tauraft's requirements, and that a node can restart from it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""uWSGI, which forks its workers in C: what docs/where-it-runs.md says of it, with the real program."""
+"""Tests what docs/where-it-runs.md says about uWSGI, which forks its workers from C code. The real uWSGI is used."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 PATIENCE_S = 90.0
-# If any thread of the master has the interpreter's lock when uWSGI forks, the worker waits for it for ever, in uWSGI's own code. So the
-# engine gets time to come to rest, and a server that does not answer is started again.
+# If a thread of the master holds the GIL when uWSGI forks, the worker waits for the GIL forever, in uWSGI's own code.
+# The tests therefore give the engine time to become idle, and restart a server that does not answer.
 HANGS_S = 20.0
 APPLICATION = """
 import time
@@ -41,7 +41,10 @@ def application(environ, start_response):
 
 
 def why_not() -> str:
-    """uWSGI embeds a Python of its own: packages with C code must fit it."""
+    """Return why uWSGI cannot be tested here, or "" if it can.
+
+    uWSGI embeds its own Python, whose version must match the one that the installed C extensions were built for.
+    """
     if shutil.which("uwsgi") is None:
         return "uWSGI is not installed"
     told = subprocess.run(["uwsgi", "--plugin", "python3", "--python-version"], capture_output=True, text=True).stdout
@@ -91,7 +94,7 @@ def test_a_worker_that_was_forked_in_c_is_told_and_one_that_loads_the_applicatio
 
 
 def first_answer(directory: Path, *options: str) -> bytes | None:
-    """None: there was none in time."""
+    """Start uWSGI and return the body of its first response, or None if the request times out."""
     port = free_port()
     server = start(directory, port, *options)
     try:
@@ -103,13 +106,13 @@ def first_answer(directory: Path, *options: str) -> bytes | None:
                 return connection.getresponse().read()
             except TimeoutError:
                 return None
-            except ConnectionError:  # it does not listen yet
+            except ConnectionError:  # the server is not listening yet
                 assert time.monotonic() < give_up
                 time.sleep(0.1)
             finally:
                 connection.close()
     finally:
-        os.killpg(server.pid, signal.SIGKILL)  # and its workers
+        os.killpg(server.pid, signal.SIGKILL)  # this also kills the workers
         server.wait()
 
 
@@ -146,7 +149,7 @@ def application(environ, start_response):
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(why_not()), reason=why_not())
 def test_a_worker_that_is_told_to_end_finishes_its_work_before_openssl_is_gone(tmp_path: Path) -> None:
-    """``.ci/run`` runs this with Debian's uWSGI and with the current one, whose exit handlers have different orders."""
+    """``.ci/run`` runs this with both Debian's and the current uWSGI, which order their exit handlers differently."""
     (tmp_path / "app.py").write_text(WORKING)
     done, log = tmp_path / "done", tmp_path / "log"
     with log.open("wb") as output:

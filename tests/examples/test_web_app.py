@@ -1,4 +1,4 @@
-"""The web example, as its servers really run it: four workers, forked or not, preloaded or not."""
+"""Tests the web example under real servers with four workers, with and without forking and preloading."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Site:
             connection.close()
 
     def reports(self) -> list[tuple[str, int]]:
-        """(tick, worker)."""
+        """Return (tick, worker's pid) for each run of the report job."""
         status, told = self.ask("GET", "/reports")
         assert status == 200, told
         return [(tick, int(pid)) for tick, pid in told]
@@ -62,7 +62,7 @@ class Site:
             try:
                 if is_so():
                     return
-            except OSError:  # not up yet, or the worker that was asked has just ended
+            except OSError:  # the server is not up yet, or the worker that got the request has just exited
                 pass
             assert time.monotonic() < give_up, f"still waiting until {reason}"
             time.sleep(0.1)
@@ -99,7 +99,8 @@ def test_four_workers_sell_no_piece_twice_and_one_of_them_does_each_job(server: 
         if server == "uvicorn":
             return
 
-        # It may be the one that runs the replica: then the others take that over too.
+        # The killed worker may be the one that runs the replica. In that case, another worker takes over the replica
+        # too.
         last, reporter = done[-1]
         os.kill(reporter, signal.SIGKILL)
         site.wait_until(

@@ -1,4 +1,4 @@
-"""For Celery: each process of its pool has a cluster of its own."""
+"""The shop application for Celery. Each process in the pool has its own cluster object."""
 
 from __future__ import annotations
 

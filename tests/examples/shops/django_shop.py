@@ -1,4 +1,4 @@
-"""For Django's runserver: settings, pages and application in one."""
+"""The shop application for Django's runserver, with its settings, views and app in one module."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Shop(AppConfig):
     name = __name__
 
     def ready(self) -> None:
-        if "RUN_MAIN" in os.environ:  # not in the process that waits for changes
+        if "RUN_MAIN" in os.environ:  # not in the autoreloader's parent process
             shop.begin()
 
 

@@ -1,4 +1,4 @@
-"""For uvicorn: the same as `shop.py`, with asyncio."""
+"""The shop application for uvicorn. It does the same as `shop.py`, but with asyncio."""
 
 from __future__ import annotations
 

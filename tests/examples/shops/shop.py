@@ -1,6 +1,6 @@
-"""What the applications beside this file have in common, as one would write it: a job, a counter under a lock, and a worker of a queue.
+"""The code that the shop applications share: a cron job, a counter under a lock, and a queue worker.
 
-Each thing that happens is a line in a file of the working directory, by which `tests/examples/minutes.py` judges.
+Each event is appended to a file in the working directory. `tests/examples/minutes.py` checks these files.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ cluster = tauraft.Cluster("/raft/shop")
 
 
 def note(file: str, *words: object) -> None:
-    """One write, so that the lines of several processes do not mix."""
+    """Append a line to ``file`` with a single write, so that the lines of several processes do not interleave."""
     line = " ".join(map(str, [*words, os.getpid(), round(time.time(), 3)])) + "\n"
     with open(file, "ab", buffering=0) as opened:
         opened.write(line.encode())
@@ -30,7 +30,7 @@ def report(tick: tauraft.Tick) -> None:
 
 
 def order(number: str) -> str:
-    """The token under which it was counted."""
+    """Count an order under the lock, enqueue its parcel, and return the lock's token."""
     with cluster.lock("orders") as hold:
         entry = cluster.kv.get("orders")
         count = 1 if entry is None else int(entry.value) + 1

@@ -1,4 +1,4 @@
-"""For gunicorn and uWSGI: each worker imports it."""
+"""The shop application for gunicorn and uWSGI. Each worker imports this module."""
 
 from __future__ import annotations
 
