@@ -315,7 +315,10 @@ class Case:
 
 
 def canonical(value):
-    """Return a form that is equal only for indistinguishable values: not for 1 and True, 0.0 and -0.0, or 1.0 and 1.00."""
+    """Return a form that is equal only for indistinguishable values.
+
+    It differs for 1 and True, for 0.0 and -0.0, and for the decimals 1.0 and 1.00.
+    """
     if isinstance(value, Sealed):
         return type(value).__name__, canonical(value.content)
     if dataclasses.is_dataclass(value):

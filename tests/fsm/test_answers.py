@@ -1,4 +1,4 @@
-"""Answers to those who wait: values, and refusals."""
+"""Tests how a state machine answers waiting commands, with a value or with a refusal."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.primitives.harness import Harness
 
 @dataclass(frozen=True, slots=True)
 class Queue(Command[int], fsm="tests.turns"):
-    """Waits, unless the line is full."""
+    """Waits in the line, or is refused if the line is full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,10 @@ def test_a_handler_may_refuse_the_ticket_it_has_just_taken() -> None:
 
 @pytest.mark.parametrize("code", ["too-large", "lock-lost", "unavailable"])
 def test_a_refusal_stays_one_whatever_its_code_is_elsewhere(code: str) -> None:
-    """``too-large`` is also the code of ``TooLarge``, an ``InvalidArgument``: who waits for a Refused must get one."""
+    """A ``Refused`` must be decoded as a ``Refused``, even if a built-in error has the same code.
+
+    For example, ``too-large`` is also the code of ``TooLarge``, which is an ``InvalidArgument``.
+    """
     told = errors.decode(errors.encode(errors.Refused(code, "not that much")))
     assert type(told) is errors.Refused
     assert (told.code, str(told), told.outcome) == (code, "not that much", "not-applied")

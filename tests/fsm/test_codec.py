@@ -1,4 +1,4 @@
-"""Values by type: what is packed, and what is refused."""
+"""Tests which types and values the codec encodes, and which it rejects."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ OUTER = Outer(
     ],
 )
 def test_what_was_accepted_is_encoded_again_to_the_same_bytes(hint: Any, value: Any) -> None:
-    """Digests are made of them: replicas that differed here would be taken for damaged."""
+    """Digests are computed from these bytes, so a replica that encoded differently would be considered corrupt."""
     codec = compile_codec(hint)
     assert codec.encode_accepted(value) == codec.encode(value)
 
@@ -104,7 +104,7 @@ class Corner(Enum):
 
 @pytest.mark.parametrize("hint", [Reckoned, Corner])
 def test_what_could_not_be_made_again_from_its_bytes_is_no_codec_value(hint: Any) -> None:
-    """Found out only by a replica that reads it from a snapshot, it would be too late."""
+    """Such a type must be rejected at once. Otherwise the failure would only show when a replica reads a snapshot."""
     with pytest.raises(TypeError):
         compile_codec(hint)
 
@@ -191,7 +191,7 @@ class Old:
 
 @dataclass(frozen=True, slots=True)
 class New:
-    """Of a later release."""
+    """The record as a later release defines it, with additional fields."""
 
     name: str
     size: int = 1

@@ -1,4 +1,7 @@
-"""What a handler is told by its context: revisions, one a command and more for several tokens, and who withdrew. Covers: SAFETY 1."""
+"""Tests what a handler gets from its context: revisions, and the session that withdrew a wait.
+
+Each command has one revision, and a handler can ask for more to issue several tokens. Covers: SAFETY 1.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from tests.primitives.harness import Harness
 
 @dataclass(frozen=True, slots=True)
 class Mint(Command[tuple[int, ...]], fsm="tests.mint"):
-    """Answers its revision, then ``count`` new ones."""
+    """Returns the command's own revision, followed by ``count`` new revisions."""
 
     count: int
 

@@ -24,7 +24,7 @@ class Above(Generic[T]):
 
 class Odd(Above[str]):
     bytes: bytes = b""
-    kind: Number  # noqa: F821 - of the class above: not found, as by ``typing``
+    kind: Number  # noqa: F821 - defined in the base class, where ``typing`` does not look either
     own: Own
     name: Name
     names: tuple[Name, ...]

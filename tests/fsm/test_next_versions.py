@@ -1,4 +1,7 @@
-"""The class of a next version inherits from that of the last: tables, handlers and what it reads; or it is refused, with the reason."""
+"""Tests that a new version of a state machine inherits the tables and handlers of the previous version's class.
+
+An invalid new version is rejected with the reason.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ class Tally(FSM, name=NAME, version=1):
 
 
 class Tally2(Tally, version=2, drops=("ended",)):
-    """One table more and one less; one command more precise, and one gone."""
+    """Adds one table and drops another. It also overrides one handler, removes two, and adds a query."""
 
     calls: Table[str, int]
 

@@ -1,4 +1,4 @@
-"""``tauraft.records.dataclass`` makes what the standard library's makes."""
+"""Tests that ``tauraft.records.dataclass`` builds the same classes as the standard library's ``dataclass``."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def made_by(dataclass):
             return 2 * self.count
 
     class Checked(Generic[T]):
-        """With words of its own."""
+        """A class with its own docstring."""
 
         count: int
 
@@ -139,7 +139,7 @@ class Wider(Row):
 
 
 class WithNotes(Row):
-    """Not a dataclass: it has a dictionary."""
+    """A subclass that is not a dataclass, so its instances have a ``__dict__``."""
 
 
 def test_copies_pickles_and_patterns_work():

@@ -1,4 +1,4 @@
-"""Versions of a state machine, by what they store: which may follow which, and what has the same form."""
+"""Tests which changes to the stored types of a state machine are compatible, and which types have the same shape."""
 
 from __future__ import annotations
 

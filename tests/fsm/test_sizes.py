@@ -41,7 +41,7 @@ def encoded(table: Table[Any, Any]) -> list[tuple[str, bytes, bytes]]:
 
 
 def counted(table: Table[Any, Any]) -> int:
-    """Count the rows from their bytes alone, as a process without their plugin does."""
+    """Compute the table's size from its encoded rows alone, as a process without the plugin does."""
     return sum(row_size(key, row, False) for _, key, row in encoded(table))
 
 

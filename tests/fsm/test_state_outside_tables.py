@@ -1,4 +1,4 @@
-"""A state machine cannot lose its tables, and is told about state that it keeps anywhere else."""
+"""Tests that a state machine cannot lose its tables, and that state outside of tables is reported."""
 
 import logging
 from enum import Enum

@@ -76,7 +76,7 @@ def test_rows_and_keys_of_another_type_are_refused() -> None:
 
 
 def test_a_row_is_what_its_bytes_say() -> None:
-    """A replica that has it from a snapshot finds the same, type for type."""
+    """A stored row must equal the row that a replica loads from a snapshot, including the type of each field."""
     tables, table = make(tuple[float, datetime], Measured)
     given = [1, 2]
     there = timezone(timedelta(hours=2))
@@ -155,7 +155,8 @@ def test_a_view_shows_one_moment_whatever_is_written_meanwhile(slice_size: int) 
 
 
 def test_a_view_of_a_table_of_one_row_ends() -> None:
-    # Its key is None, which an ordered map takes for "no bound": the walk began again for ever.
+    # The only key is None, which the ordered map also uses for "no bound". If the two were confused, the iteration
+    # would restart forever.
     tables, table = make(None, int)
     write(tables, table, {None: 5})
     view = tables.freeze()
@@ -164,7 +165,7 @@ def test_a_view_of_a_table_of_one_row_ends() -> None:
 
 
 def test_a_view_is_not_disturbed_by_a_table_that_takes_the_place_of_one_of_its_own() -> None:
-    """As an upgrade does in the middle of a snapshot."""
+    """A plugin upgrade replaces a table in this way while a snapshot is being written."""
     tables, table = make()
     write(tables, table, {f"{number}": number for number in range(10)})
     view = tables.freeze()
@@ -200,7 +201,7 @@ def test_the_row_of_a_table_of_one_may_change_after_it_was_walked() -> None:
 
 
 def test_the_first_write_of_a_table_of_one_row_is_undone() -> None:
-    # Taken out by a look among sorted keys, which compared None with None: it stopped every replica alike.
+    # Searching the sorted keys for the row would compare None with None. The resulting error would stop every replica.
     tables, table = make(None, int)
     tables.begin()
     table[None] = 5
@@ -278,7 +279,7 @@ def test_the_garbage_collector_looks_at_no_row_and_no_change() -> None:
 
 
 def test_tables_add_no_callback_to_the_garbage_collector() -> None:
-    """Python discards an exception in such a callback, and so a Ctrl-C of the application that arrives during it."""
+    """Python discards exceptions in such a callback, so a Ctrl-C that arrives during the callback would be lost."""
     make()
     assert not [callback for callback in gc.callbacks if callback.__module__.startswith("tauraft")]
 

@@ -1,4 +1,4 @@
-"""What an FSM class may declare as its tables: mistakes are found when the class is made."""
+"""Tests that invalid table declarations of an FSM are rejected when the class is defined."""
 
 from __future__ import annotations
 
@@ -51,6 +51,6 @@ def test_keys_with_an_order_are_taken(hint: Any) -> None:
 
 @pytest.mark.parametrize("name", ["counter", "", ".counter", "acme.", "acme counter.x", "acme/counter"])
 def test_a_name_without_its_owners_is_refused(name: str) -> None:
-    """Names of one part are tauraft's own, and two owners' plugins may meet in one cluster."""
+    """Names without a dot are reserved for tauraft. The owner prefix also keeps plugins of different authors apart."""
     with pytest.raises(TypeError, match=r"starting with the owner, like 'acme\.counter'"):
         type(FSM)("Counter", (FSM,), {}, name=name)

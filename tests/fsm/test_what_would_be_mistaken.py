@@ -1,4 +1,7 @@
-"""Declarations by which one thing would be taken for another, on some replicas or on all, are refused when the class is made or loaded."""
+"""Tests that ambiguous declarations are rejected when the class is defined or loaded.
+
+With such a declaration, some or all replicas would confuse two keys, messages, tables or versions.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ class AnyCase:
 
 @pytest.mark.parametrize("kind", [Seat, AnyCase])
 def test_keys_that_are_equal_and_look_different_are_refused(kind: type) -> None:
-    """The digest of a table would no longer be that of its rows, and no snapshot of the whole state could be read again."""
+    """With such keys, a table's digest would no longer match its rows, and no snapshot could be loaded again."""
     with pytest.raises(TypeError, match="which compare all their fields"):
         type(FSM)("Seats", (FSM,), {"__annotations__": {"taken": Table[kind, int]}}, name=NAME)  # type: ignore[valid-type]
 
@@ -47,12 +50,12 @@ class Cancel(Command[int], fsm=NAME):
 
 @dataclass(frozen=True, slots=True)
 class CancelAll(Cancel):
-    """Without ``fsm=`` it has the tag of its base."""
+    """Inherits the tag of its base class, because it does not pass ``fsm=``."""
 
 
 @dataclass(frozen=True, slots=True)
 class CancelForAFee(Command[int], fsm=NAME, tag="Cancel"):
-    """As a copy of the module for the next version has it."""
+    """``Cancel`` as the next version would define it in a copy of the module."""
 
     seat: int
     fee: int = 0
@@ -64,7 +67,7 @@ class Cancelled(Query[int], fsm=NAME, tag="Cancel"):
 
 
 def test_two_messages_of_one_state_machine_with_one_tag_are_refused() -> None:
-    """One would be handled as the other."""
+    """Otherwise one message would be handled as if it were the other."""
     with pytest.raises(TypeError, match=r"are both sent as acme\.seats/Cancel\. If .* use one class in all versions"):
 
         class WithCommands(FSM, name=NAME):
@@ -89,7 +92,11 @@ def test_two_messages_of_one_state_machine_with_one_tag_are_refused() -> None:
 
 
 def test_versions_with_message_classes_of_their_own_are_refused() -> None:
-    """Commands of the active version would have no handler on members that have the new one too, and run on the others."""
+    """Otherwise replicas would diverge during an upgrade.
+
+    A command of the active version would run on members that have only that version, but would find no handler on
+    members that also have the new version.
+    """
 
     class Seats(FSM, name=NAME, version=1):
         @applies(Cancel)
@@ -106,7 +113,7 @@ def test_versions_with_message_classes_of_their_own_are_refused() -> None:
 
 
 def test_a_default_that_each_process_makes_anew_is_refused() -> None:
-    """A field that has its default is not sent: so the receivers would make another one, each its own."""
+    """A field that equals its default is not sent, so each receiver would compute a different value for it."""
 
     @dataclass(frozen=True, slots=True)
     class Shuffle(Command[int], fsm=NAME):
@@ -131,13 +138,13 @@ def test_a_type_that_contains_itself_is_refused_in_words() -> None:
 
 @pytest.mark.parametrize("name", ["tags", "tables", "version", "reads", "upgrade"])
 def test_a_table_that_would_hide_what_each_fsm_has_is_refused(name: str) -> None:
-    """With a table ``tags``, all its commands were refused."""
+    """For example, a table named ``tags`` would hide ``FSM.tags``, and every command would be refused."""
     with pytest.raises(TypeError, match=f"the FSM base class reserves '{name}'"):
         type(FSM)("Seats", (FSM,), {"__annotations__": {name: Table[str, int]}}, name=NAME)
 
 
 def test_tables_that_would_have_one_name_in_sql_are_refused() -> None:
-    """The one view had the rows of both."""
+    """Otherwise a single SQL view would contain the rows of both tables."""
 
     class Seats(FSM, name="acme.seats"):
         by_row: Table[int, int]
@@ -153,13 +160,13 @@ def test_tables_that_would_have_one_name_in_sql_are_refused() -> None:
 
 @dataclass(frozen=True, slots=True)
 class CancelWithReceipt(Command[str], fsm=NAME, tag="Cancel"):
-    """The same command after an edit: it is answered with something else."""
+    """``Cancel`` after an edit that changes its result type."""
 
     seat: int
 
 
 def test_a_version_whose_command_is_answered_with_another_type_is_another_one() -> None:
-    """Its old handler would fail on members with the edited class, where the others keep what it did."""
+    """Otherwise the old handler would fail on members with the edited class, while other members keep its changes."""
 
     class Seats(FSM, name=NAME, version=1):
         @applies(Cancel)
@@ -183,7 +190,7 @@ class Scaled:
 
 
 def test_a_class_that_takes_more_than_its_fields_is_refused() -> None:
-    """It was stored, and then no snapshot could be read again."""
+    """Such a value could be stored but not decoded, so no snapshot could be loaded again."""
     with pytest.raises(TypeError, match=r"Scaled\.__init__ has a parameter that is not a field"):
         compile_codec(Scaled)
 
@@ -221,7 +228,7 @@ class Walls(FSM, name=NAME):
 
 
 def test_a_row_that_changes_whenever_it_is_read_is_not_stored() -> None:
-    """A replica that was restored from a snapshot had another row than the others."""
+    """Otherwise a replica that is restored from a snapshot would have a different row than the other replicas."""
     with MemoryCluster(plugins=[Walls]) as cluster:
         cluster.submit(Paint(" Red"))
         assert cluster.sql("SELECT text FROM acme_seats_words")[0][0] == "red"
