@@ -1,4 +1,4 @@
-"""The recipe in docs/integrations/apscheduler.md: of several processes one runs the jobs, and another goes on."""
+"""Tests the recipe in docs/integrations/apscheduler.md: one process runs the jobs, and another takes over from it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``celery beat -S tauraft``: beat on every host, each tick once."""
+"""Tests ``celery beat -S tauraft``, which lets beat run on every host and still sends each tick once."""
 
 from __future__ import annotations
 
@@ -41,11 +41,14 @@ app.conf.beat_schedule = {"hello": {"task": "shop.hello", "schedule": 1.0}}
 
 
 class Killed(BaseException):
-    """Ends a beat as SIGKILL does: it writes nothing any more."""
+    """Simulates SIGKILL: the beat stops without writing anything more."""
 
 
 class Beat(TauraftScheduler):
-    """Remembers what it would have sent. ``before`` and ``after`` are raised then."""
+    """Records tasks instead of sending them.
+
+    If set, ``before`` is raised before recording a task, and ``after`` after it.
+    """
 
     before: BaseException | None = None
     after: BaseException | None = None
@@ -64,7 +67,7 @@ class Beat(TauraftScheduler):
             raise self.after
 
     def is_gone(self) -> None:
-        """The cluster has noticed that it was killed."""
+        """Give up the leadership, as happens when the cluster notices that the beat was killed."""
         assert self._term is not None
         self._term.resign()
 
@@ -100,7 +103,10 @@ def test_the_next_beat_goes_on_where_the_last_one_stopped(
 def test_an_entry_that_was_removed_and_comes_back_counts_anew(
     make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster
 ) -> None:
-    """As with Celery's own scheduler: it was sent at once."""
+    """As with Celery's own scheduler, the entry's old run time is forgotten.
+
+    Otherwise its task would be sent at once.
+    """
     was_due_two_hours_ago(tauraft_cluster)
     without = make_beat()
     without.app.conf.beat_schedule = {}
@@ -122,7 +128,7 @@ def test_a_beat_that_leads_no_more_sends_nothing(
     assert beat._leads()
     assert beat._term is not None
     beat._term.resign()
-    monkeypatch.setattr(beat, "_leads", lambda: True)  # as one that has not noticed yet
+    monkeypatch.setattr(beat, "_leads", lambda: True)  # simulate a beat that has not noticed the loss yet
     beat.tick()
     assert beat.sent == []
 
@@ -160,7 +166,7 @@ def test_a_tick_whose_beat_was_killed_around_its_sending_is_sent_by_the_next_one
 def test_a_beat_that_was_told_to_end_when_it_had_sent_a_tick_leaves_no_doubt(
     make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Celery ends beat by ``SystemExit``, wherever it is."""
+    """Celery stops beat by raising ``SystemExit``, which can happen at any point in the scheduler's code."""
     was_due_two_hours_ago(tauraft_cluster)
     first, second = make_beat(), make_beat()
     with monkeypatch.context() as ending:
@@ -173,7 +179,7 @@ def test_a_beat_that_was_told_to_end_when_it_had_sent_a_tick_leaves_no_doubt(
 
 
 def interrupted(function: Callable[..., None], at: int) -> Callable[..., None]:
-    """Raises ``SystemExit`` in place of its call number ``at``."""
+    """Wrap ``function`` so that call number ``at`` raises ``SystemExit`` instead."""
     calls = itertools.count(1)
 
     def call(*arguments: Any) -> None:
@@ -274,7 +280,7 @@ def test_a_beat_that_declares_another_schedule_says_what_it_changes(
 
 
 def test_an_entry_may_have_any_name(make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster) -> None:
-    """``add_periodic_task`` makes one of all arguments of the task."""
+    """``add_periodic_task`` builds the name from all arguments of the task, so a name can be very long."""
     beat = make_beat()
     names = [f"shop.report({'ada, ' * 200}{number})" for number in range(2)]
     beat.app.conf.beat_schedule = dict.fromkeys(names, HOURLY["report"])

@@ -1,4 +1,4 @@
-"""Addresses of clusters, as settings of other libraries have them."""
+"""Tests cluster addresses such as ``tauraft:///app``, which are used in the settings of other libraries."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_nothing_is_connected_until_it_is_used(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_callers_wait_for_a_cluster_together_and_soon_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each waited for the whole time, one after another."""
+    """Concurrent callers share one attempt to start. Otherwise each would wait for the full timeout in turn."""
     may_start, begun = threading.Event(), []
 
     def start(self: tauraft.Cluster, timeout: float) -> tauraft.Cluster:

@@ -1,4 +1,7 @@
-"""The cache, and migrations under a lock. Django's own tests of caches: ``python -m tools.suites django``."""
+"""Tests the Django cache backend, and migrations under a lock.
+
+To run Django's own cache tests, use ``python -m tools.suites django``.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +107,7 @@ call_command("migrate", verbosity=0)
 
 @pytest.mark.middle
 def test_who_finds_no_majority_ends_well_only_if_nothing_is_left_to_migrate(tmp_path: Path) -> None:
-    """The last host, when the others have migrated and ended."""
+    """The last host to run ``migrate`` finds no majority if the other hosts have already migrated and exited."""
     process = start(tmp_path, "-c", ALONE)
     refused, ended = process.communicate(timeout=60)[0].splitlines()
     assert (process.returncode, refused) == (0, "refused")
@@ -148,7 +151,8 @@ def test_of_two_hosts_that_start_at_once_one_migrates(tmp_path: Path) -> None:
 
 def test_a_key_may_be_as_long_as_in_other_caches(cache: TauraftCache) -> None:
     keys = [f"page?{'q' * 600}{number}" for number in range(2)]
-    with warnings.catch_warnings(action="ignore", category=CacheKeyWarning):  # memcached would not take them
+    # Django warns that these keys are too long for memcached.
+    with warnings.catch_warnings(action="ignore", category=CacheKeyWarning):
         cache.set_many({key: key for key in keys})
         assert cache.get_many(keys) == {key: key for key in keys}
         assert cache.delete(keys[0]) and cache.get(keys[0]) is None

@@ -1,4 +1,7 @@
-"""Django's tasks, run by workers. Django's own tests of task backends: ``python -m tools.suites django``."""
+"""Tests the backend for Django's tasks, and its workers.
+
+To run Django's own tests of task backends, use ``python -m tools.suites django``.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,7 @@ def return_much() -> str:
 
 @task(takes_context=True)
 def do(context: ClaimedTaskContext, what: str) -> Any:
-    """What a test has to do while a task runs."""
+    """Call the function that the test has registered in ``during`` under the name ``what``."""
     return during[what](context)
 
 
@@ -195,7 +198,7 @@ def test_results_go_when_their_time_is_over(backend: TauraftBackend, tauraft_clu
 def test_a_task_whose_worker_died_runs_again_until_it_has_had_its_attempts(backend: TauraftBackend) -> None:
     def die(context: ClaimedTaskContext) -> None:
         assert backend.get_result(context.task_result.id).status == "RUNNING"
-        raise KeyboardInterrupt  # this one ends the worker, too
+        raise KeyboardInterrupt  # this exception also stops the worker
 
     during["die"] = die
     result = do.enqueue("die")

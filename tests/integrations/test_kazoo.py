@@ -1,4 +1,4 @@
-"""``KazooClient`` on a cluster. Kazoo's own suite: ``python -m tools.suites kazoo``."""
+"""Tests ``KazooClient`` on a tauraft cluster. To run Kazoo's own suite, use ``python -m tools.suites kazoo``."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_program_of_zookeeper_finds_all_as_it_was(clients: tuple[KazooClient, 
     with one.Lock("/app/lock"):
         assert not other.Lock("/app/lock").acquire(blocking=False)
 
-    one.stop()  # its session ends, and with it what is ephemeral
+    one.stop()  # this ends the session, which deletes its ephemeral nodes
     assert other.get_children("/app/workers") == []
 
 
@@ -98,7 +98,7 @@ def test_in_a_forked_process_a_client_says_that_it_is_the_parents(clients: tuple
 def test_an_idle_client_hears_that_nobody_serves_before_its_session_is_lost(
     clients: tuple[KazooClient, KazooClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its locks go to others then."""
+    """The client must be warned in time, because other clients get its locks once the session is lost."""
     client, _ = clients
     states: queue.Queue[str] = queue.Queue()
     client.add_listener(states.put)

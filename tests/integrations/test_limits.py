@@ -1,4 +1,7 @@
-"""The storage for ``limits``, in time that moves only when told. Its own suite: ``python -m tools.suites limits``."""
+"""Tests the storage for ``limits`` with a manual clock.
+
+To run that library's own suite, use ``python -m tools.suites limits``.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ def test_a_window_over_is_kept_nowhere(tauraft_cluster: MemoryCluster) -> None:
 
 def test_of_a_sliding_window_the_one_before_counts_by_what_is_left_of_it(tauraft_cluster: MemoryCluster) -> None:
     tauraft_cluster.submit(Hit("ada", "sliding", 10, 4))
-    tauraft_cluster.advance(15)  # half of the window before is less than 10 s ago
+    tauraft_cluster.advance(15)  # half of the previous window now lies within the last 10 s
     assert tauraft_cluster.submit(Hit("ada", "sliding", 10, 3, limit=4)) is None
     assert tauraft_cluster.submit(Hit("ada", "sliding", 10, 2, limit=4)) == 2
 

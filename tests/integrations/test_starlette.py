@@ -1,4 +1,4 @@
-"""The lifespan and the dependency, by FastAPI's and Starlette's own test client."""
+"""Tests the lifespan and the dependency, using the test client of FastAPI and Starlette."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_an_application_without_the_lifespan_says_so() -> None:
 
 
 def test_a_lifespan_without_its_decorator_runs_too() -> None:
-    """Starlette took them for years."""
+    """Starlette has long accepted a plain async generator as a lifespan."""
     ran: list[str] = []
 
     async def prepare(app: Any) -> AsyncIterator[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""The driver for ``tooz``. Its own suite: ``python -m tools.suites tooz``."""
+"""Tests the driver for ``tooz``. To run that library's own suite, use ``python -m tools.suites tooz``."""
 
 from __future__ import annotations
 
