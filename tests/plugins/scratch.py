@@ -1,6 +1,7 @@
-"""A virtual environment of its own, in which packages of strangers are installed beside tauraft, without a network.
+"""Provides a scratch virtual environment for installing third-party packages next to tauraft, without a network.
 
-What tauraft itself needs comes from the environment of these tests, and tauraft from this tree; what is installed goes only here.
+tauraft comes from this working tree, and its dependencies come from the environment that runs the tests. Packages are
+installed only into the scratch environment.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ class ScratchEnvironment:
         self.python = directory / "bin" / "python"
         version = f"python{sys.version_info.major}.{sys.version_info.minor}"
         self.site = directory / "lib" / version / "site-packages"
-        # Behind what is installed here, so that it is found first; the tree before an editable installation of another.
+        # These paths come after the scratch environment's own packages, which therefore take precedence. This working
+        # tree is listed first, so that it takes precedence over an editable installation of another tree.
         beside = [*map(str, SOURCES), sysconfig.get_path("purelib"), sysconfig.get_path("platlib")]
         (self.site / "beside.pth").write_text("\n".join(dict.fromkeys(beside)) + "\n", encoding="utf-8")
         self.environment = {
@@ -32,7 +34,7 @@ class ScratchEnvironment:
     def run(
         self, *arguments: str | Path, cwd: Path | None = None, **variables: str
     ) -> subprocess.CompletedProcess[str]:
-        """Its Python with ``arguments``."""
+        """Run the environment's Python with ``arguments``."""
         return subprocess.run(
             [self.python, *arguments],
             cwd=cwd,

@@ -283,7 +283,7 @@ def test_its_holds_are_renewed_or_expire(copy: Any) -> None:
         assert expiring.lost.is_set() and not copy.Lock(cluster, "expiring").locked()
 
 
-# ---- what operators get ----
+# ---- features for operators ----
 
 
 @pytest.fixture

@@ -22,13 +22,13 @@ from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing import MemoryCluster
 from tauraft.transport.memory import MemoryNetwork
 from tauraft.types import Compare
-from tests.watch.board import Board, Pin  # an FSM with messages of its own
+from tests.watch.board import Board, Pin  # an FSM that defines its own messages
 
 WAIT_S = 20.0
 
 
 class Telling:
-    """Hears what happens to a node."""
+    """A plugin that records the node's lifecycle and leadership events."""
 
     def __init__(self) -> None:
         self.told: list[tuple[Any, ...]] = []
@@ -84,7 +84,7 @@ def test_a_cluster_in_memory_waits_for_a_stopping_hook_that_takes_real_time() ->
 
 
 class Broken:
-    """Fails whenever it is told something, and counts what it is told of that."""
+    """A plugin whose notification hooks raise. It keeps the latest metrics, in which these failures are counted."""
 
     def __init__(self) -> None:
         self.samples: list[Sample] = []
@@ -154,7 +154,7 @@ def test_the_last_samples_count_the_failures_of_notifications_that_were_still_wa
 
 
 class Gate:
-    """Refuses the actions that begin with one of ``forbidden``; remembers who asked for what."""
+    """A plugin that denies the actions that start with a prefix in ``forbidden``, and records every request."""
 
     def __init__(self, *forbidden: str) -> None:
         self.forbidden = forbidden
@@ -193,7 +193,7 @@ def test_what_a_plugin_forbids_is_refused_before_it_reaches_the_log(action: str,
         assert refused.value.code == "not-authorized"
         assert refused.value.outcome == "not-applied"
         assert cluster.status().commit_index == before
-        # Nothing else is touched by it.
+        # Other actions are still allowed.
         cluster.lock("l").acquire().release()
 
 
@@ -250,7 +250,7 @@ def test_clients_that_come_over_a_stream_are_asked_about_alike(tmp_path: Path) -
 
 
 class MemoryRoom:
-    """Nodes in memory that reach each other: a transport of its own, and who is in the room."""
+    """A plugin that provides an in-memory transport, and a discoverer that finds the nodes listed in ``present``."""
 
     def __init__(self, gate: Gate | None = None) -> None:
         self.network = MemoryNetwork(Random(1))
@@ -298,7 +298,7 @@ class InTheRoom:
 
 
 class Unwanted(InTheRoom):
-    """Brought, but not named in ``discovery=``."""
+    """A discoverer that the plugin provides, but that ``discovery=`` does not select."""
 
     name = "acme.unwanted"
 
@@ -382,7 +382,7 @@ def test_a_name_without_a_dot_is_tauraft_s_own_or_wrong(option: str, value: Any)
 
 
 class Shelf:
-    """Keeps logs of its own kind: here ours, under another name, that notes what it is given."""
+    """A plugin that provides a log store: a ``SegmentLog`` under another name, which counts the appended entries."""
 
     def __init__(self, room: MemoryRoom) -> None:
         self.room = room

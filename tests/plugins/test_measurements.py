@@ -1,4 +1,4 @@
-"""What a node and its plugins measure, as ``cluster.metrics()`` gives it."""
+"""Tests the metrics of a node and of its plugins, as ``cluster.metrics()`` returns them."""
 
 from __future__ import annotations
 

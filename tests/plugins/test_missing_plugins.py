@@ -1,4 +1,4 @@
-"""Who starts where a plugin is missing is told which, and at once."""
+"""Tests that starting without a required plugin fails at once, with an error that names the plugin."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_start_without_a_plugin_that_the_cluster_runs_ends_at_once_and_names_i
             first.snapshot()
     lacking = cluster()
     with pytest.raises(PluginMissing, match=r"test\.missing version 1"):
-        lacking.start()  # without a time-out
+        lacking.start()  # no timeout: the error must not depend on one
     with cluster(Tally) as again:
         assert again.submit(Add("a")) == 2
 
@@ -87,7 +87,7 @@ class StrictSeat(Seat):
 
 
 def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
-    """A state machine as its author has it at one time, always as version 1."""
+    """Build a state machine from these types. It is always version 1, so two calls simulate an edit in place."""
 
     @applies(message)
     def take(self: Any, command: Any, context: Context) -> int:
@@ -135,7 +135,10 @@ def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
 def test_a_start_with_a_class_that_was_edited_in_place_says_what_to_put_back(
     tmp_path: Path, changed: Callable[[], type[FSM]], with_snapshot: bool, level: int, said: str
 ) -> None:
-    """Not that the snapshot is corrupt, or that the other members have a newer release: whoever believes that moves good data away."""
+    """The error must not claim that the snapshot is corrupt, or that the other members run a newer release.
+
+    An operator who believed that would move intact data out of the way.
+    """
 
     def cluster(plugin: type[FSM]) -> Cluster:
         return Cluster(

@@ -1,4 +1,4 @@
-"""`tauraft new-plugin` and `tauraft twin`: what a stranger starts with is whole, and stays so."""
+"""Tests that `tauraft new-plugin` generates a working package, and that `tauraft twin` generates its sync code."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_new_plugin_is_installed_found_tested_and_typed_at_once(tmp_path: Path
     package = tmp_path / "acme-rate-limit"
     assert tauraft("new-plugin", "acme-rate-limit", "--directory", package).exception is None
     scratch = ScratchEnvironment(tmp_path / "environment")
-    # As its README says, with the pip of Debian 12 too: that knows extras, and no dependency groups.
+    # Install as the README says. It uses an extra, because the pip of Debian 12 does not support dependency groups.
     assert 'pip install -e ".[dev]"' in (package / "README.md").read_text(encoding="utf-8")
     scratch.install(f"{package}[dev]")
     tested = scratch.run("-m", "pytest", "-q", "-p", "no:cacheprovider", cwd=package)
@@ -32,7 +32,7 @@ def test_a_new_plugin_is_installed_found_tested_and_typed_at_once(tmp_path: Path
     metadata = next(scratch.site.glob("*/METADATA")).read_text(encoding="utf-8")
     assert "License-Expression: LicenseRef-Proprietary" in metadata and "Provides-Extra: dev" in metadata
     made = subprocess.run(["git", "init", "-q", package], check=False, capture_output=True)
-    if made.returncode == 0:  # there is git
+    if made.returncode == 0:  # git is usable
         told = subprocess.run(
             ["git", "status", "--porcelain", "-uall"], cwd=package, capture_output=True, text=True, check=True
         )

@@ -112,9 +112,10 @@ def test_a_command_with_its_own_client_says_what_it_waits_for(
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
     monkeypatch.setattr("tauraft.facade.caller_core.START_REMINDER_S", 0.02)
     with monkeypatch.context() as patch:
-        patch.setattr(logging.getLogger(), "handlers", [])  # as in a process of its own
+        patch.setattr(logging.getLogger(), "handlers", [])  # no logging is configured, as in a real `tauraft` process
         assert "tauraft: /raft/nobody is waiting" in shell("connect")[2]
-        # The client that tauraft makes has a timeout, and programs expect one object on stderr.
+        # The client that tauraft creates prints no reminder: it has a timeout, and with --json, programs expect exactly
+        # one object on stderr.
         code, _, said = shell("-n", "/raft/nobody", "--timeout", "0.3", "--json", "seats", "hamlet")
     assert (code, json.loads(said)["error"]["code"]) == (3, "no-leader")
 
@@ -191,7 +192,7 @@ def test_a_command_imports_no_more_than_it_needs(
 
 @pytest.mark.middle
 def test_a_node_imports_no_commands_pages_or_checks(tmp_path: Path) -> None:
-    """The plugin that is imported before pluggy checks that its hooks are marked all the same."""
+    """The code imports a plugin before pluggy, to check that the plugin's hooks are still marked as implementations."""
     code = "import tauraft_plugins.kv as kv, tauraft.plugin_finder as finder; assert kv.KeyValue in finder.find_plugins().fsms"
     loaded = modules_after(code, tmp_path)
     assert not loaded & {"click", "tauraft.cli", "tauraft.console"}

@@ -14,12 +14,12 @@ from tauraft.machine.registry import load_plugins
 
 
 def without_ours(*, group: str) -> metadata.EntryPoints:
-    found = metadata.distribution("pluggy").entry_points  # any package but ours
+    found = metadata.distribution("pluggy").entry_points  # any package other than tauraft will do
     return found.select(group=group)
 
 
 def test_a_frozen_program_has_what_tauraft_brings_though_it_has_no_metadata(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each call on such a cluster was an unknown command."""
+    """Without its bundled plugins, a frozen program's cluster would reject every call as an unknown command."""
     whole = load_plugins()
     monkeypatch.setattr(metadata, "entry_points", without_ours)
     frozen = load_plugins()

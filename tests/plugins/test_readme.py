@@ -1,4 +1,4 @@
-"""The README's state machine, pasted into a package of its own: what it says comes with it does."""
+"""Tests that the README's state machine, pasted into its own package, has the features that the README promises."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def snippets() -> tuple[str, str]:
 
 @pytest.fixture
 def tally(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
-    """The package, as if it was installed."""
+    """Write the README's code into a package with an entry point, as if it were installed, and import it."""
     site = tmp_path / "site"
     about = site / "acme_tally-1.dist-info"
     about.mkdir(parents=True)
