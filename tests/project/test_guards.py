@@ -1,7 +1,8 @@
-"""Could a test of a rule in docs/internals/safety.md fail? ``guards.toml`` has edits that take a rule out of the code, each with a test that must fail then.
+"""Checks by mutation that the tests of the rules in docs/internals/safety.md can fail.
 
-``make guards`` makes them in a copy of the tree, ``make guards ARGS="-k SAFETY-4-"`` those of one rule. The fast tests
-only look whether each edit still has its place.
+``guards.toml`` lists edits that each remove a rule from the code, together with a test that must then fail. ``make
+guards`` applies the edits in a copy of the tree, and ``make guards ARGS="-k SAFETY-4-"`` applies only those of one
+rule. The fast tests only check that each edit still matches the source.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ ROOT = Path(__file__).parent.parent.parent
 @dataclass(frozen=True, slots=True)
 class Guard:
     test: str
-    edit: tuple[str, str, str]  # the file, what is there once, and what is put in its place
+    edit: tuple[str, str, str]  # the file, a text that occurs in it exactly once, and the replacement
 
 
 GUARDS = {
@@ -34,9 +35,12 @@ GUARDS = {
 
 
 def exit_code(test: str, tree: Path) -> int:
-    """Of pytest, with the code of ``tree``: 0 if the test passes, 1 if it fails, and others if it cannot run."""
+    """Run ``test`` in ``tree``, and return pytest's exit code.
+
+    The code is 0 if the test passes, 1 if it fails, and something else if it cannot run.
+    """
     search_path = os.pathsep.join(str(tree / folder) for folder in ("", "plugins", "primitives", "integrations"))
-    # Without new bytecode: two edits of equal length within a second would be taken for one.
+    # Write no bytecode. After two edits of equal length within one second, Python would use the stale cached file.
     environment = {**os.environ, "PYTHONPATH": search_path, "PYTHONDONTWRITEBYTECODE": "1"}
     return subprocess.run([sys.executable, "-m", "pytest", "-qx", test], cwd=tree, env=environment).returncode
 

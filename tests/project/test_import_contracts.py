@@ -1,4 +1,4 @@
-"""The contracts of pyproject.toml: kept by the tree, and broken by what they forbid."""
+"""Tests that the tree satisfies the import contracts in pyproject.toml, and that forbidden imports break them."""
 
 from __future__ import annotations
 
@@ -63,15 +63,16 @@ def test_never_follows_a_chain_of_imports() -> None:
 
 
 def test_not_even_types_tie_packages_into_a_circle() -> None:
-    """The contracts leave out what only a type checker imports. Here that counts, too."""
+    """The import contracts ignore imports under ``TYPE_CHECKING``. This test includes them."""
     graph = build_graph("tauraft", cache_dir=None)
-    # The package itself names all that is public, and the hooks name what plugins may bring: both for type checkers alone.
+    # Two modules are exempt. For type checkers only, the top-level package imports every public name, and the hook
+    # specifications import the types that plugins may provide.
     modules = graph.modules - {"tauraft", "tauraft.hookspecs"}
     packages = TopologicalSorter[str]()
     for module in modules:
         imported = {other.split(".")[1] for other in graph.find_modules_directly_imported_by(module) & modules}
         packages.add(module.split(".")[1], *imported - {module.split(".")[1]})
-    order = list(packages.static_order())  # raises CycleError, which names the circle
+    order = list(packages.static_order())  # raises CycleError, which names the cycle
     assert order.index("core") < order.index("replica") < order.index("node")
 
 

@@ -1,4 +1,4 @@
-"""What ``import tauraft`` costs and offers, and that every module can be the first one imported."""
+"""Tests what ``import tauraft`` loads and exposes, and that every module can be the first one imported."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ SOURCES = {
     "tauraft_integrations": ROOT / "integrations",
 }
 
-# Each module is imported first in a process of its own: forked from one that has the third parties' modules only, which
-# cannot hide a cycle of ours and take seconds to import.
+# Each module is imported in its own forked process. The parent has already imported the third-party modules, because
+# they take seconds to import and cannot hide an import cycle in tauraft.
 IMPORT_EACH = """
 import gc, importlib, json, os, sys, traceback
 gc.disable()
@@ -58,7 +58,7 @@ def every_module() -> list[str]:
 
 
 def in_fresh_process(code: str, given: str = "") -> str:
-    # Warnings of third parties at import, and of forking, are not what is asked about here.
+    # Ignore the warnings that third-party imports and forking cause. They are not the subject of these tests.
     finished = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", code],
         input=given,
@@ -98,7 +98,7 @@ print(json.dumps(list(sys.modules)))
     assert not loaded & {"anyio", "asyncio", "decimal", "difflib", "duckdb", "psutil", "rich", "tarfile", "tomllib"}
 
 
-@pytest.mark.slow  # a fork for each module; `.ci/run` does it
+@pytest.mark.slow  # it forks once for each module; `.ci/run` runs it
 @pytest.mark.timeout(300)
 def test_every_module_can_be_imported_first() -> None:
     assert json.loads(in_fresh_process(IMPORT_EACH, json.dumps(every_module()))) == {}
@@ -112,7 +112,7 @@ def test_every_exported_name_is_there_and_in_dir() -> None:
 
 
 def test_public_modules_are_there_without_an_import_of_their_own() -> None:
-    """``tauraft.commands.Add`` is how the pages name it."""
+    """The pages use names such as ``tauraft.commands.Add`` after a plain ``import tauraft``."""
     code = "import tauraft; print([getattr(tauraft, name).__name__ for name in tauraft._MODULES], set(tauraft._MODULES) <= set(dir(tauraft)))"
     assert in_fresh_process(code) == f"{[f'tauraft.{name}' for name in tauraft._MODULES]} True\n"
 
@@ -136,17 +136,20 @@ def test_type_checkers_are_told_the_same_names() -> None:
 
 def test_a_frozen_program_has_a_version_too(monkeypatch: pytest.MonkeyPatch) -> None:
     assert tauraft.__version__ == metadata.version("tauraft")
-    monkeypatch.setattr(sys, "path", [])  # where metadata is looked for
+    monkeypatch.setattr(sys, "path", [])  # package metadata is searched on sys.path
     assert tauraft.__version__ == "unknown"
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:
     with pytest.raises(AttributeError, match="module 'tauraft' has no attribute 'Clusterr'"):
-        getattr(tauraft, "Clusterr")  # noqa: B009  # a type checker would refuse it written out
+        getattr(tauraft, "Clusterr")  # noqa: B009  # a type checker would reject the plain attribute access
 
 
 def test_a_program_that_configures_no_logging_sees_warnings_and_nothing_else() -> None:
-    """Python's own default. A start that waits for ever, or a full disk, is not to be silent on somebody's first day."""
+    """This is Python's default.
+
+    A new user must see the warning about a start that waits forever, or about a full disk.
+    """
     out = in_fresh_process(
         "import logging, sys, tauraft; sys.stderr = sys.stdout; log = logging.getLogger('tauraft.node');"
         "log.info('this not'); log.warning('heard')"

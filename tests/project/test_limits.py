@@ -1,4 +1,4 @@
-"""The bounds of bytes are one chain: what is let in at one end fits everything behind it."""
+"""Tests that the size limits are consistent: whatever one layer accepts must fit into every later layer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names that have moved since a release are still found where that release had them, also by pickles."""
+"""Tests that names that have moved since a release can still be imported and unpickled from their old modules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What pyproject.toml, the lock and the ways in say of the project, held against each other and the tree."""
+"""Tests that pyproject.toml, the lock file and the entry points agree with each other and with the source tree."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PACKAGES = tuple(PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages
 
 
 def normal(requirement: str) -> str:
-    """The name of a requirement, as an index spells it."""
+    """Return the normalized package name of a requirement."""
     return re.split(r"[^A-Za-z0-9._-]", requirement)[0].lower().replace("_", "-").replace(".", "-")
 
 
@@ -31,14 +31,14 @@ def locked() -> set[str]:
 
 
 def imported_by(source: Path) -> set[str]:
-    """The other distributions that a file imports."""
+    """Return the third-party distributions that a file imports."""
     found = set()
     for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
             found |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
             found.add(node.module.partition(".")[0])
-    standard = {*sys.stdlib_module_names, "annotationlib"}  # that one is imported only on Python 3.14 and later
+    standard = {*sys.stdlib_module_names, "annotationlib"}  # annotationlib is imported only on Python 3.14 and later
     found -= standard | {Path(package).name for package in PACKAGES}
     return {distribution for name in found for distribution in DISTRIBUTIONS.get(name, [name])}
 
@@ -53,7 +53,7 @@ def test_all_that_is_imported_is_declared() -> None:
     declared = {normal(requirement) for requirement in project["dependencies"]}
     declared |= {normal(requirement) for extra in project["optional-dependencies"].values() for requirement in extra}
     imported = {name for package in PACKAGES for file in (ROOT / package).rglob("*.py") for name in imported_by(file)}
-    # pytest: tauraft.testing is for people's tests, which bring it.
+    # pytest and hypothesis are exempt: tauraft.testing runs in users' test suites, which install them.
     assert {normal(name) for name in imported} <= declared | {"pytest", "hypothesis"}
 
 
@@ -71,7 +71,7 @@ def test_the_lock_names_no_machine_and_no_index() -> None:
 
 def test_every_bundled_plugin_is_listed_and_the_released_entry_points_remain() -> None:
     folders = (ROOT / "plugins" / "tauraft_plugins").glob("*/__init__.py")
-    # Others, such as partitions, are brought along by a neighbour.
+    # A folder without hooks, such as partitions, is registered by another plugin.
     plugins = {path.parent.name for path in folders if "@hookimpl" in path.read_text(encoding="utf-8")}
     of_integrations = {name: f"tauraft_integrations.{name}" for name in ("windows", "znodes")}
     listed = {**{name: f"tauraft_plugins.{name}" for name in plugins}, **of_integrations}
@@ -82,7 +82,7 @@ def test_every_bundled_plugin_is_listed_and_the_released_entry_points_remain() -
 
 
 def test_rooms_that_may_use_clocks_and_threads_are_there() -> None:
-    """A room that was renamed must not leave its licence behind."""
+    """When a file is renamed, its exemption from the banned-API rule (TID251) must not remain under the old name."""
     exempt = PROJECT["tool"]["ruff"]["lint"]["per-file-ignores"]
     rooms = [room for room, rules in exempt.items() if "TID251" in rules and room.endswith(".py") and "*" not in room]
     assert rooms

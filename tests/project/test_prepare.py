@@ -1,4 +1,7 @@
-"""``tools/prepare.sh`` on machines that lack something, made of stand-in programs on PATH."""
+"""Tests ``tools/prepare.sh`` on machines that lack a prerequisite.
+
+The machines are simulated by fake programs on PATH.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,14 @@ for header in {lacks}; do
     case $source in *"<$header>"*) exit 1 ;; esac
 done
 """
-# A pyenv shim of a version that is not chosen.
+# A pyenv shim for a Python version that is not selected.
 SHIM = '#!/bin/sh\necho "pyenv: $0: command not found" >&2\nexit 127\n'
 APT = '#!/bin/sh\necho "apt-get $*" >>"$LOG"\n'
 
 
 @dataclass
 class Machine:
-    """A PATH of its own, and what its apt-get was asked for."""
+    """A simulated machine: a directory that serves as PATH, and a log of the calls to its apt-get."""
 
     directory: Path
 
@@ -62,7 +65,7 @@ class Machine:
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
-    """A Debian machine of an ordinary user that has all."""
+    """A Debian machine that has every prerequisite, and a user who is not root."""
     made = Machine(tmp_path)
     for name in NEEDED:
         (tmp_path / name).symlink_to(str(shutil.which(name)))
@@ -122,7 +125,7 @@ def test_without_a_compiler_all_that_it_compiles_is_asked_for_at_once(machine: M
 def test_root_on_debian_gets_it_installed(machine: Machine) -> None:
     machine.put_user(0)
     machine.put("cc", COMPILER.format(lacks="gmp.h"))
-    # Installing brings the header: the compiler finds it from then on.
+    # The fake apt-get replaces the compiler with one that finds the header.
     machine.put(
         "apt-get",
         f'{APT}[ "$2" = -y ] && cat >"{machine.directory}/cc" <<"END"\n{COMPILER.format(lacks="none")}END\nexit 0\n',

@@ -41,7 +41,7 @@ def import_everything() -> int:
         for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}.")
         if not module.name.endswith("__main__")
         and module.name not in LOADED_BY_PYTEST | NEED_AN_EXTRA
-        and not module.name.startswith("tauraft.mesh.")  # all of it needs the extra libp2p
+        and not module.name.startswith("tauraft.mesh.")  # this whole package needs the libp2p extra
     ]
     for name in names:
         importlib.import_module(name)
