@@ -1,6 +1,7 @@
-"""What the directories beside this file have in them, written and read by the public API alone.
+"""Writes and verifies the content of the recorded data directories in this folder, using only the public API.
 
-``python content.py DIRECTORY`` is a member; it does what it is told, a line each: ``make.py`` starts three.
+``python content.py DIRECTORY`` runs a member that reads one instruction a line from stdin. ``make.py`` starts three
+such members.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ FULL_ORDER = Order(
 
 
 def place_orders(cluster: Any, prefix: str) -> None:
-    """Store rows of the third-party plugin: one without defaults, one with nothing else, and each enum member."""
+    """Store orders of the third-party plugin: one that overrides every default, and a plain one for each status."""
     full = FULL_ORDER
     details = (full.priority, full.address, full.carrier, full.due, full.note, {"a": True})
     cluster.submit(acme_orders.Place(f"{prefix}/full", list(full.lines), *details))
@@ -93,7 +94,11 @@ def before_the_snapshot(cluster: Any) -> None:
 
 
 def after_the_snapshot(cluster: Any) -> None:
-    """In the log alone. Commands refer to revisions: so they have an effect only if these are counted as the release did."""
+    """Write the data that exists only in the log, and not in the snapshot.
+
+    Some commands refer to revisions, so replaying them has the same effect only if revisions are counted as they were
+    in the release.
+    """
     kv = cluster.kv
     place_orders(cluster, "log")
     try:
@@ -122,7 +127,10 @@ def after_the_snapshot(cluster: Any) -> None:
 
 
 def what_is_missing(cluster: Any) -> list[str]:
-    """All that is not as it was written; empty if all is there. Changes a little, to see that everything goes on."""
+    """Describe each difference between the cluster's data and what was written.
+
+    The list is empty if nothing differs.
+    """
     kv, queue, schedules = cluster.kv, cluster.queue("mail"), cluster.schedules
     stats = queue.stats()
     jobs = {job.name: job for job in schedules.list()}

@@ -1,12 +1,15 @@
-"""Log entries of a release with what each made of the state: today's code must make the same of them (docs/running.md, "Updating").
+"""Records and replays a release's log entries, with a digest of the state after each entry.
 
-    python tests/released/entries.py FILE    with the release's tree on the path: plays random commands and writes them
+The current code must produce the same states from these entries (see docs/updating.md). To record random commands into
+FILE, put the release's tree on the path and run:
+
+    python tests/released/entries.py FILE
 
 The commands are those of all bundled plugins and of a third-party plugin. The log passes through each level that the
 release has.
 
-Any command may come with any arguments: names from a few, numbers also from earlier answers, so that tokens fit. What is refused counts too,
-since its error is stored as the answer.
+Any command may get any arguments. Names are drawn from a small set. Numbers are also drawn from earlier answers, so
+that some tokens are valid. Refused commands matter too, because their errors are stored as answers.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ def new_machine() -> Machine:
 
 
 def play(machine: Machine, entries: list[bytes]) -> Iterator[bytes]:
-    """A digest of the state after each entry."""
+    """Apply the entries, and yield a digest of the state after each one."""
     for index, data in enumerate(entries, 1):
         machine.apply(Entry(index, 1, EntryKind.BATCH, data))
         yield machine.fingerprint()[:DIGEST_BYTES]
@@ -59,7 +62,7 @@ def read(file: str) -> tuple[list[bytes], list[bytes]]:
 
 
 class Story:
-    """Random entries, each made after the one before has run."""
+    """Generates random log entries. Each entry is applied before the next one is generated."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
@@ -68,7 +71,7 @@ class Story:
         self.entries: list[bytes] = []
         self.digests = bytearray()
         self.now_ns, self.wall_ns = SECOND_NS, 1_700_000_000 * SECOND_NS
-        self.sequences: dict[int, int] = {}  # by session
+        self.sequences: dict[int, int] = {}  # the last sequence number of each session
         self.waiting: list[tuple[int, int]] = []
         self.numbers = [0, 1, 2, 5]
         self.sent: dict[tuple[int, int], Command[Any]] = {}
@@ -154,7 +157,7 @@ class Story:
                 )
                 self.registry.encode(made)
             except Exception:
-                continue  # its class or the codec refuses such arguments
+                continue  # the command's class or the codec rejects these arguments
             return made
 
     def value(self, hint: Any, name: str) -> Any:

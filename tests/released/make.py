@@ -1,7 +1,7 @@
-"""Makes the data directories of three members that a released commit runs: python -m tests.released.make COMMIT
+"""Records the data directories of three members that run a released commit: python -m tests.released.make COMMIT
 
-The commit comes out of git and runs with the libraries of this environment. The last member is killed first, and so lacks the last write.
-All end by SIGKILL, with locks held and an item in work.
+The commit is extracted from git, and runs with the libraries of the current environment. The last member is killed
+first, so it lacks the last write. All members are killed with SIGKILL while locks are held and a queue item is claimed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ HERE = Path(__file__).parent
 
 
 def release(commit: str, directory: Path) -> dict[str, str]:
-    """Unpack the commit. Returns the environment in which Python runs it: as if it, and it alone, were installed."""
+    """Unpack the commit, and return environment variables under which it appears to be the only installed tauraft."""
     directory.mkdir()
     packed = subprocess.run(["git", "-C", ROOT, "archive", commit], check=True, capture_output=True).stdout
     subprocess.run(["tar", "-x", "-C", directory], input=packed, check=True)

@@ -1,4 +1,4 @@
-"""The releases that are kept here, and where today's tauraft is known to differ from them."""
+"""Lists the recorded releases, and reads the known differences between them and the current code."""
 
 from __future__ import annotations
 

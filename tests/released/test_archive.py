@@ -1,4 +1,4 @@
-"""The released code that `tauraft migrate` runs is that of the commit, file by file."""
+"""Tests that the archived code that `tauraft migrate` runs is identical to the released commit, file by file."""
 
 from __future__ import annotations
 

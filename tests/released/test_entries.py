@@ -1,4 +1,4 @@
-"""The log of a released commit means today what it meant then. Covers: SAFETY 27."""
+"""Tests that the log of each release produces the same state with the current code. Covers: SAFETY 27."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/ent
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_each_entry_produces_the_same_state_as_in_the_released_version(release: str) -> None:
-    """If this fails, members of that release would get another state from the entry: ask the level for the new behaviour."""
+    """If this fails, members that run the release would compute a different state from the entry.
+
+    To fix it, make the new behaviour depend on the cluster level.
+    """
     entries, digests = read(str(Path(__file__).parent / release / "entries.gz"))
     machine = new_machine()
     for data, found, expected in zip(entries, play(machine, entries), digests, strict=True):

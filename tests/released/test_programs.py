@@ -47,7 +47,7 @@ def corrected(release: str, where: Path) -> Path:
 
 
 def code(page: Path) -> set[tuple[str, ...]]:
-    """What runs of a page."""
+    """Return the fences of a page that the tests run or check."""
     if not page.exists():
         return set()
     found = snippets(page, "python", "sql", "console", "toml")

@@ -1,4 +1,7 @@
-"""What released commits have stored opens with this one, whole. ``make.py`` has made the directories, each with three members."""
+"""Tests that the current code opens the data of each release without losing anything.
+
+``make.py`` recorded the data directories, three members for each release.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ WRONG_ORDERS = "__import__('tests.released.content', fromlist=['']).wrong_orders
 
 @pytest.fixture
 def processes(tmp_path: Path) -> Iterator[Processes]:
-    """With the plugin that the clusters ran, installed as a package of somebody else is."""
+    """Provide processes in which the plugin that the recorded clusters ran is installed as a third-party package."""
     started = Processes(tmp_path)
     installed = tmp_path / "site" / "acme_counter-1.dist-info"
     installed.mkdir(parents=True)
@@ -50,7 +53,7 @@ def unpack(commit: str, directory: Path) -> None:
 
 
 def tauraft(processes: Processes, number: int, *words: str, namespace: str = KEPT) -> Any:
-    """What the command says with ``--json``; an error is its message."""
+    """Run a command with ``--json``, and return its parsed output, or its error message if it fails."""
     target = ["-n", namespace, "--data-dir", str(processes.directory / f"d{number}")]
     command = [sys.executable, "-m", "tauraft", "--json", *target, *words]
     done = run(command, env=processes.environment, text=True, timeout=100)
@@ -104,7 +107,7 @@ def test_three_members_of_816798e_go_on_after_the_command_that_the_error_names(p
     assert command == ["tauraft", "-n", KEPT, "--data-dir", str(folder.parent), "migrate"]
 
     found = [tauraft(processes, number, "migrate", "--dry-run") for number in range(3)]
-    assert found[0]["entry"] >= found[1]["entry"] > found[2]["entry"]  # the last one lacks the last write
+    assert found[0]["entry"] >= found[1]["entry"] > found[2]["entry"]  # the last member lacks the last write
     assert {len(one["members"]) for one in found} == {3}
     assert "pass --yes" in tauraft(processes, 0, "migrate")
     assert content_of(folder) == before
@@ -115,7 +118,7 @@ def test_three_members_of_816798e_go_on_after_the_command_that_the_error_names(p
     first = begin(processes, 0)
     first.answer(60)
     assert first.ask(WHAT_IS_MISSING) == []
-    # What their sessions held is free, and later tokens are greater.
+    # Everything that the old sessions held has been released, and new tokens are greater than the old ones.
     assert first.ask("cluster.lock('nightly').acquire(timeout=0).token > int(cluster.kv.get('token').value)")
     assert first.ask("cluster.semaphore('pool', 3).acquire(count=3, timeout=0) and None") is None
     assert first.ask("cluster.kv.get('goes')") is None
@@ -129,7 +132,7 @@ def test_three_members_of_816798e_go_on_after_the_command_that_the_error_names(p
 
 
 def test_a_migration_that_is_killed_at_any_moment_can_be_run_again(processes: Processes) -> None:
-    """The second namespace of the directory, which nobody has migrated yet, is not touched by that."""
+    """The data directory has a second namespace that is not migrated yet. It must stay untouched."""
     unpack("816798e", processes.directory)
     other = content_of(processes.directory / "d0" / "raft-_4fther_5f1")
     target = ["-m", "tauraft", "-n", KEPT, "--data-dir", str(processes.directory / "d0")]
@@ -164,14 +167,14 @@ def tauraft_fsms():
 
 
 def test_the_released_code_ends_with_the_migration_that_has_started_it(processes: Processes) -> None:
-    """Else it would write into the folder that the next attempt removes and fills."""
+    """Otherwise the orphaned subprocess would write into the folder that the next attempt removes and fills again."""
     unpack("816798e", processes.directory)
     site = processes.directory / "site"
     (site / "slow.py").write_text(SLOW_WITH_THE_FIRST_RELEASE)
     target = ["-m", "tauraft", "-n", KEPT, "--data-dir", str(processes.directory / "d0")]
     killed = processes.start([*target, "migrate", "--yes", "--plugin", "slow"])
     eventually((site / "begun").exists, "the released code has not loaded the plugin")
-    killed.process.kill()  # this process alone, as the kernel does for want of memory
+    killed.process.kill()  # kill only the parent process, as the kernel's OOM killer would
     with open(site / "held") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
     assert not (site / "went on").exists()
@@ -179,7 +182,7 @@ def test_the_released_code_ends_with_the_migration_that_has_started_it(processes
 
 
 def test_snapshots_in_a_directory_of_their_own_are_read_there(processes: Processes) -> None:
-    """A node with ``snapshot_dir`` had nothing but the end of the log in its data directory."""
+    """A node that ran with ``snapshot_dir`` has only the tail of its log in the data directory, and no snapshot."""
     unpack("816798e", processes.directory)
     folder = processes.directory / "d0" / "raft-kept"
     (snapshot,) = (folder / "snapshots").iterdir()
@@ -208,7 +211,7 @@ def test_snapshots_in_a_directory_of_their_own_are_read_there(processes: Process
 
 
 def test_a_plugin_whose_annotations_are_lazy_is_migrated(processes: Processes) -> None:
-    """Since Python 3.14 they are, unless the module imports ``annotations`` from ``__future__``."""
+    """Since Python 3.14, annotations are lazy unless the module imports ``annotations`` from ``__future__``."""
     unpack("816798e", processes.directory)
     copy = shutil.copytree(
         ROOT / "examples/acme_counter/v1/src/acme_counter", processes.directory / "site/acme_counter"
@@ -227,7 +230,7 @@ def test_a_plugin_that_is_missing_is_named_and_nothing_is_changed(processes: Pro
     installed.write_text("")
     assert "runs acme.counter version 1" in tauraft(processes, 1, "migrate", "--yes")
     assert content_of(processes.directory / "d1" / "raft-kept") == before
-    # One that no package installs is named by its module.
+    # A plugin without an entry point can be passed by its module name.
     assert len(tauraft(processes, 1, "migrate", "--dry-run", "--plugin", "acme_counter.fsm")["members"]) == 3
     other = tauraft(processes, 1, "migrate", "--yes", "--plugin", "acme_counter.fsm", namespace=OTHER)
     assert Path(other["old_data"]).name == "raft-_4fther_5f1.old-1"

@@ -1,4 +1,4 @@
-"""What a program of a release could name is there today, and can be called in the same way (``tools/surface.py``)."""
+"""Tests that each public name of a release still exists and accepts the same calls (see ``tools/surface.py``)."""
 
 from __future__ import annotations
 
