@@ -1,4 +1,4 @@
-"""State machines that break one rule each, for the check that must catch them, and one that breaks none."""
+"""State machines for testing ``check_fsm``. Most break exactly one rule, and a few break none."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ class IteratesASet(FSM, name="bad.counter"):
 
 
 class NamesNoZone(FSM, name="bad.counter"):
-    """Its host's zone decides."""
+    """Converts a timestamp without a time zone, so the result depends on the host's zone."""
 
     counts: Table[str, int]
 
@@ -136,7 +136,7 @@ class NamesNoZone(FSM, name="bad.counter"):
 
 @dataclass(frozen=True, slots=True)
 class Book(Command[str], fsm="bad.counter"):
-    """One field of each kind that a message may have and ``Good`` lacks."""
+    """Has one field of each kind that messages support and that the messages of ``Good`` do not use."""
 
     at: datetime.datetime
     seats: Sequence[int]
@@ -145,7 +145,7 @@ class Book(Command[str], fsm="bad.counter"):
 
 
 class ReadsDates(FSM, name="bad.counter"):
-    """It breaks no rule: an import reads files, and gives the same everywhere."""
+    """Breaks no rule. Its lazy import reads files, but gives the same result on every host."""
 
     booked: Table[datetime.datetime, str]
 
@@ -192,7 +192,7 @@ class RemembersInAGlobal(FSM, name="bad.counter"):
 
 
 class LeavesGhosts(FSM, name="bad.counter"):
-    """Its waits are withdrawn without a trace in code, and so with one in the rows."""
+    """Has no ``@withdraws`` handler, so a withdrawn wait leaves its ticket in the table."""
 
     waiting: Table[int, Ticket[int]]
 
@@ -203,7 +203,7 @@ class LeavesGhosts(FSM, name="bad.counter"):
 
 
 class ForgetsOnlyWithTheSession(FSM, name="bad.counter"):
-    """Whose wait ran out stays in its rows as long as his session lasts."""
+    """Keeps the ticket of a wait that timed out in its table until the session ends."""
 
     waiting: Table[int, Ticket[int]]
 
@@ -227,7 +227,7 @@ def _cache_of(fsm: FSM) -> dict[str, int]:
 
 
 class HidesWhatItKnows(FSM, name="bad.counter"):
-    """A second replica that ran everything knows the same; one from a snapshot does not."""
+    """Keeps state outside its tables. A replica that replays the whole log agrees, but one from a snapshot does not."""
 
     counts: Table[str, int]
 

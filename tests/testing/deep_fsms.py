@@ -139,7 +139,10 @@ class BugBehindAConstant(Seats):
 
 
 class BugAfterADeliveredGrant(FSM, name=NAME):
-    """Only a grant that was acknowledged is left for ``session_ended``."""
+    """Has a bug in its ``session_ended`` handler that only an acknowledged grant reaches.
+
+    Other grants are withdrawn first.
+    """
 
     holders: Table[int, bool]
 

@@ -1,4 +1,4 @@
-"""``check_fsm`` passes what replicates, and names the rule that is broken with the shortest commands that show it."""
+"""Tests that ``check_fsm`` accepts correct state machines, and reports a broken rule with minimal commands."""
 
 from __future__ import annotations
 

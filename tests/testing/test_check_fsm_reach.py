@@ -19,7 +19,10 @@ from tests.testing import deep_fsms as deep
 
 @pytest.fixture(autouse=True, scope="module")
 def _without_child_processes() -> Any:
-    """The rule hash-order takes most of the time of a short check. ``test_check_fsm.py`` covers it."""
+    """Skip the hash-order rule, which takes most of the time of a short check.
+
+    ``test_check_fsm.py`` covers that rule.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fsm_check, "first_difference", lambda fsms, sequences: None)
         yield

@@ -1,4 +1,4 @@
-"""``MemoryCluster`` and the fixture: the real cluster, on time that a test moves."""
+"""Tests ``MemoryCluster`` and its fixture, which run the real cluster on a clock that the test advances."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_wait_ends_when_another_thread_lets_its_time_pass(tauraft_cluster: Mem
 
 
 def test_what_is_not_to_wait_ends_although_time_stands(tauraft_cluster: MemoryCluster) -> None:
-    """Of a command whose handler alone knows that it has to wait."""
+    """``timeout=0`` must also work for a raw command, where only the handler can tell that the command has to wait."""
     lock = tauraft_cluster.lock("l", reentrant="thread")
     with lock, pytest.raises(errors.WaitTimeout):
         tauraft_cluster.submit(Acquire("l"), timeout=0)

@@ -78,7 +78,7 @@ def test_an_installed_new_version_stays_hidden_until_the_upgrade(
 
 def test_a_partial_upgrade_activates_nothing_until_it_is_finished(cluster: SimulatedCluster) -> None:
     cluster.upgrade([Euros, Cents], replicas=[2, 0])
-    cluster.restart(0)  # keeps what was installed
+    cluster.restart(0)  # the replica keeps the upgraded plugins
     cluster.advance(10)
     assert cluster.active_version(NAME) == 1
     cluster.upgrade([Euros, Cents], replicas=[1])

@@ -1,4 +1,4 @@
-"""``SimulatedCluster``: what a user's test sees of three replicas that can be hurt."""
+"""Tests ``SimulatedCluster``, which gives a user's test three replicas and lets it inject faults."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ def test_a_minority_answers_nothing_and_loses_what_it_held() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_client_that_can_reach_another_leaves_a_replica_that_is_cut_off(seed: int) -> None:
-    """In time for its session, so that it keeps what it holds."""
+    """The client must switch replicas before its session expires, so that it keeps its locks."""
     with SimulatedCluster(seed=seed) as cluster:
         client = cluster.client()
         hold = client.lock("l").acquire()
-        leader = cluster.leader  # whom it talks to
+        leader = cluster.leader  # the client is connected to this replica
         assert leader is not None
         cluster.partition({leader})
         client.kv.put("k", b"v", timeout=20)
