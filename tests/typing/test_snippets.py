@@ -1,6 +1,7 @@
-"""What a user's type checker says of the code in ``snippets`` and of the examples: nothing, in its strictest mode. They are not run.
+"""Tests that ``mypy --strict`` reports no errors in user code. The code is not run here.
 
-Nor is what the pages mark as ``user_input``; the files of the tutorial are checked here too.
+This covers the ``snippets`` folder, the examples, and the fences that the pages mark as ``typed`` or ``file``, such as
+the files of the tutorial.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from tests.docs.pages import PAGES, ROOT, snippets
 
 MARKS = ("typed", "file")
 CHECKED_WHOLE = ("writing-a-plugin.md", "plugin-reference.md")  # The fences of each page form one module.
-# Django comes without types, and so do the functions that its decorators return.
+# Django has no type annotations, so the functions that its decorators return are untyped too.
 OTHERS_DECORATORS = {"django.md": "# mypy: allow-untyped-decorators\n"}
 PLUGIN = ROOT / "examples" / "acme_counter" / "v2" / "src"
 TICKETS = ROOT / "examples" / "acme_tickets"

@@ -1,4 +1,4 @@
-"""Cron functions as a user writes them; one that cannot take its tick is a type error."""
+"""Typical uses of cron functions, for the type checker. A function that cannot accept its tick is a type error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a user writes with KV, watches and leases; checked, not run."""
+"""Typical uses of KV, watches and leases. This file is type-checked, but not run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Locks, permits, readers and writers, and fences as a user writes them; every type is what the call says."""
+"""Typical uses of locks, semaphores, read-write locks and fencing. The type checker verifies each result type."""
 
 from __future__ import annotations
 

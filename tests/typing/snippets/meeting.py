@@ -1,4 +1,4 @@
-"""Elections, barriers, groups, partitions, once and rate limits as a user writes them; every type is what the call says."""
+"""Typical uses of elections, barriers, groups, partitions, once and rate limits, for the type checker."""
 
 from __future__ import annotations
 

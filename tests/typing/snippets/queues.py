@@ -1,4 +1,4 @@
-"""Queues, counters and ids as a user writes them; every type is what the call says."""
+"""Typical uses of queues, counters and ids. The type checker verifies each result type."""
 
 from __future__ import annotations
 
