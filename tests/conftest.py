@@ -1,4 +1,4 @@
-"""Options of the suite."""
+"""Defines the options, fixtures and hooks that the whole test suite shares."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from collections.abc import Generator, Iterator
 import hypothesis.strategies
 import pytest
 
-# A shell starts what is to run in the background with Ctrl-C ignored, and so would all that is started here.
+# A shell starts background jobs with SIGINT ignored. Restore the default handler, or every process that the tests start
+# would ignore SIGINT too.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Nodes without a data directory, and all that find each other on this host, do so here: not in the user's home, nor beside another worker's.
+# Nodes without a data directory keep their state here, and nodes on this host discover each other here. This keeps them
+# out of the user's home directory, and apart from the nodes of other pytest workers.
 STATE_HOME = os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="state-")
 
 # Every property test draws the same examples in each run, and none depends on the machine's speed.
@@ -30,15 +32,20 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Side by side, the longest computations come first: one worker computes while the other waits for processes, and what is left at the end
-    is short, so that neither waits for the other.
+    """In a parallel run, start the longest CPU-bound tests first.
+
+    One worker then computes while another waits for subprocesses. Only short tests remain at the end, so no worker is
+    idle for long.
     """
     if hasattr(config, "workerinput"):
         items.sort(key=lambda item: item.path.name != "test_seeds.py")
 
 
 def pytest_collection_finish() -> None:
-    """All that was imported and collected stays to the end: no full pass of Python's collector need look at it again."""
+    """Freeze all imported and collected objects.
+
+    They live until the end, so the garbage collector need not scan them.
+    """
     # On its first run, Hypothesis asks the collector who refers to its random number generator. Frozen objects would
     # not be reported, and it would warn.
     hypothesis.given(hypothesis.strategies.none())(lambda _: None)()
@@ -48,7 +55,10 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture
 def own_shared_clusters(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """What is made from addresses such as ``tauraft:///app`` lives as long as the process; here, as long as the test."""
+    """Close the clusters that a test opens by an address such as ``tauraft:///app``.
+
+    Outside of tests, these shared clusters live as long as the process.
+    """
     from tauraft_integrations import clusters
 
     monkeypatch.setattr(clusters, "_shared", {})
@@ -58,12 +68,15 @@ def own_shared_clusters(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 _users_since: dict[int, pytest.Item] = {}
-"""After which test somebody was first found to use the engine of this process, by `id`."""
+"""Maps the `id` of each user of this process's engine to the test after which that user was first seen."""
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
-    """What the tests of a file open is closed after its last one: those of other files count threads, messages and users."""
+    """After the last test of a file, check that the file's tests have closed everything that uses the engine.
+
+    A leftover would disturb the tests in other files, which count threads, messages and users of the engine.
+    """
     global _users_since
     yield
     running = sys.modules.get("tauraft.engine.engine")
@@ -77,6 +90,9 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 
 def pytest_unconfigure() -> None:
-    """Extension modules complain at exit of what was never freed."""
+    """Unfreeze the garbage collector, and remove the temporary state directory.
+
+    Extension modules warn at exit about objects that were never freed.
+    """
     gc.unfreeze()
     shutil.rmtree(STATE_HOME, ignore_errors=True)

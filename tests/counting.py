@@ -1,4 +1,7 @@
-"""Counts how many Python functions of ours something enters: most of its processor time, and the same on every machine."""
+"""Counts calls of tauraft's Python functions.
+
+These calls account for most of the CPU time, and unlike a time, their number is the same on every machine.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,15 @@ import tauraft
 _PACKAGE = Path(tauraft.__file__).parent
 _GENERATED = "<string>"  # the methods of dataclasses and named tuples
 _OURS = (_GENERATED, *(str(_PACKAGE.parent / folder) for folder in ("tauraft", "plugins", "primitives")))
-# What stands in for sockets, disks and time in tests.
+# These modules simulate sockets, disks and time in tests.
 _STAND_INS = tuple(str(_PACKAGE / name) for name in ("testing", "simulator", "transport/memory", "storage/file_system"))
 
 
 class Counter:
-    """Give it to ``sys.setprofile``, in each thread that counts. It is called for those of libraries too, and leaves them out."""
+    """Counts calls of tauraft's functions, and ignores those of libraries.
+
+    Pass an instance to ``sys.setprofile`` in each thread whose calls should be counted.
+    """
 
     def __init__(self) -> None:
         self.calls = 0

@@ -48,7 +48,7 @@ class Jitter:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item):
-    if item.path.name == "test_python_calls.py":  # it would count the calls of this module
+    if item.path.name == "test_python_calls.py":  # those tests would count the calls of this module
         return (yield)
     jitter, run_sync = Jitter(), trio.to_thread.run_sync
 
