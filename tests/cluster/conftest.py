@@ -1,4 +1,4 @@
-"""Everything in this directory starts processes or real nodes: it is ``middle``, and cleaned up also when it fails."""
+"""Fixtures that start processes or real nodes, and stop them even if the test fails."""
 
 from __future__ import annotations
 

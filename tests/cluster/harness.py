@@ -1,10 +1,13 @@
-"""Real processes for a test, told what to do line by line, and gone when it ends, however it ends.
+"""Runs real processes for a test, sends them commands line by line, and kills them when the test ends.
 
-``Processes`` belongs to one test (the fixture ``processes``): its state directory is the test's own, so that nothing of another test, or of
-the user, is found.  ``node(...)`` starts ``tests/cluster/worker.py`` with a ``tauraft.Cluster`` in it; ``ask`` has it evaluate an
-expression and returns the answer, or raises ``WorkerError`` with what it raised.  ``script(...)`` runs a file as a user would.
+Each test gets its own ``Processes`` (the fixture ``processes``). It has a private state directory, so its nodes cannot
+discover those of another test or of the user.
 
-A worker also ends when its standard input does, so that a killed test run leaves nothing behind.
+``node(...)`` starts ``tests/cluster/worker.py``, which runs a ``tauraft.Cluster``. ``ask`` evaluates an expression in
+that worker and returns the value, or raises ``WorkerError`` if the expression raised. ``script(...)`` runs a file as a
+user would.
+
+A worker also exits when its standard input closes, so a killed test run leaves no workers behind.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ PATIENCE_S = 30.0
 
 
 class WorkerError(Exception):
-    """What the expression raised: ``kind`` is the class's name."""
+    """An expression raised an exception in the worker. ``kind`` is the name of the exception's class."""
 
     def __init__(self, kind: str, message: str) -> None:
         super().__init__(f"{kind}: {message}")
@@ -37,7 +40,7 @@ class WorkerError(Exception):
 
 
 class Worker:
-    """One process. Lines of its standard output are taken with ``line``; standard error is kept in a file."""
+    """One child process. ``line`` reads its standard output, and its standard error is saved to a file."""
 
     def __init__(
         self,
@@ -49,7 +52,7 @@ class Worker:
         python: str = sys.executable,
     ) -> None:
         self._log = log
-        self.begun: dict[str, Any] = {}  # what it was begun with, to begin it again
+        self.begun: dict[str, Any] = {}  # the arguments of ``Processes.begin``, kept for restarts
         with log.open("ab") as errors:
             self.process = QuickPython(
                 [python, *arguments],
@@ -74,7 +77,7 @@ class Worker:
         return self._log.read_text(errors="replace")
 
     def line(self, patience_s: float = PATIENCE_S) -> str:
-        """The next line it prints. Raises ``AssertionError`` with its standard error when none comes."""
+        """Return the next line of output. If none comes, raise ``AssertionError`` with the standard error."""
         try:
             line = self._lines.get(timeout=patience_s)
         except queue.Empty:
@@ -96,7 +99,7 @@ class Worker:
         return told["value"]
 
     def ask(self, expression: str, patience_s: float = PATIENCE_S) -> Any:
-        """The value of ``expression`` there, where ``cluster`` and ``tauraft`` are known."""
+        """Evaluate ``expression`` in the worker and return its value. It can use ``cluster`` and ``tauraft``."""
         self.send(expression)
         return self.answer(patience_s)
 
@@ -104,7 +107,7 @@ class Worker:
         return self.process.poll() is None
 
     def kill(self) -> None:
-        """kill -9; returns when it is gone."""
+        """Send SIGKILL, and wait until the process has exited."""
         self.signal(signal.SIGKILL)
         self.process.wait()
 
@@ -119,7 +122,7 @@ class Worker:
             self.process.send_signal(number)
 
     def end(self, patience_s: float = PATIENCE_S) -> int:
-        """Close its input, which ends a worker cleanly. Returns its exit code."""
+        """Close the standard input, which makes a worker exit cleanly, and return the exit code."""
         assert self.process.stdin is not None
         self.process.stdin.close()
         return self.process.wait(patience_s)
@@ -149,7 +152,7 @@ class Processes:
         self.state = directory / "state"
         self.state.mkdir(mode=0o700)
         self.workers: list[Worker] = []
-        self.place: Sequence[str] = ()  # where they run (``QuickPython``); by default here
+        self.place: Sequence[str] = ()  # the test host to run on (see ``QuickPython``); empty for this machine
         self.python = sys.executable
         paths = [str(ROOT / folder) for folder in ("", "plugins", "primitives", "integrations")]
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("TAURAFT_")}
@@ -162,7 +165,7 @@ class Processes:
         return worker
 
     def tauraft(self, directory: str, *words: str) -> subprocess.CompletedProcess[Any]:
-        """``tauraft --json WORDS`` on ``/raft/test``, with that data directory, until it ends."""
+        """Run ``tauraft --json WORDS`` on ``/raft/test`` with the given data directory, and wait until it exits."""
         target = ["-n", "/raft/test", "--data-dir", str(self.directory / directory)]
         command = [sys.executable, "-m", "tauraft", "--json", *target, *words]
         return run(command, env=self.environment, text=True, timeout=60)
@@ -173,7 +176,7 @@ class Processes:
         return self.start([str(path), *arguments])
 
     def begin(self, namespace: str = "/raft/test", kind: str = "Cluster", **options: Any) -> Worker:
-        """A worker that is starting: the first ``answer`` is its state, or the error of its start."""
+        """Start a worker without waiting. Its first ``answer`` returns its state, or raises its startup error."""
         if kind == "Cluster":
             options = {"preset": "local", **options}
         worker = self.start(["-m", "tests.cluster.worker", kind, namespace, json.dumps(options)])
@@ -181,17 +184,17 @@ class Processes:
         return worker
 
     def again(self, ended: Worker) -> Worker:
-        """The same once more, from the same directory."""
+        """Restart a worker that has exited, with the same options and data directory."""
         return self.node(**ended.begun)
 
     def node(self, namespace: str = "/raft/test", kind: str = "Cluster", **options: Any) -> Worker:
-        """A worker that serves."""
+        """Start a worker, and wait until it is ready."""
         worker = self.begin(namespace, kind, **options)
         worker.answer()
         return worker
 
     def nodes(self, count: int, namespace: str = "/raft/test", **options: Any) -> list[Worker]:
-        """Members with a data directory each (``d0``, ``d1``, ...), started at once; returns when all serve."""
+        """Start ``count`` members at once, in the directories ``d0``, ``d1``, ..., and wait until all are ready."""
         begun = [
             self.begin(namespace, data_dir=str(self.directory / f"d{number}"), **options) for number in range(count)
         ]
@@ -205,7 +208,7 @@ class Processes:
 
 
 def eventually(holds: Callable[[], Any], why: str, patience_s: float = PATIENCE_S) -> Any:
-    """What ``holds`` gives as soon as that is true. Raises ``AssertionError`` saying ``why`` it was waited for."""
+    """Poll ``holds`` and return its first truthy result. On timeout, raise ``AssertionError`` with ``why``."""
     give_up = time.monotonic() + patience_s
     while True:
         found = holds()

@@ -1,4 +1,4 @@
-"""Members in the test's own process, over real libp2p: what needs no kill -9."""
+"""Runs members in the test's own process over real libp2p connections, for tests that need no kill -9."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ NAMESPACE = "/raft/test"
 
 
 class Nodes:
-    """Members in this process, each with a data directory of its own, over real libp2p; closed when the test ends."""
+    """The in-process members of one test. Each has its own data directory, and is closed when the test ends."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._opened: list[tauraft.Cluster | tauraft.Node | tauraft.Client] = []
 
     def make(self, name: str, namespace: str = NAMESPACE, **options: Any) -> tauraft.Cluster:
-        """Not started yet. The same ``name`` later is the same directory again."""
+        """Create a member without starting it. Members with the same ``name`` use the same data directory."""
         cluster = tauraft.Cluster(
             namespace, data_dir=self.directory / name, **{"preset": "local", "label": name, **options}
         )
@@ -34,7 +34,7 @@ class Nodes:
     def start(
         self, *names: str, delays_s: Sequence[float] = (), patience_s: float = 40, **options: Any
     ) -> list[tauraft.Cluster]:
-        """All at once, or each after its delay."""
+        """Start members concurrently, each after its delay in ``delays_s`` (if any), and wait until all are ready."""
         made = [self.make(name, **options) for name in names]
         delays = dict(zip(names, delays_s, strict=False))
 
@@ -48,7 +48,7 @@ class Nodes:
         return made
 
     def voters(self, *names: str, **options: Any) -> list[tauraft.Cluster]:
-        """Started, and all of them voters, the leader first."""
+        """Start members, wait until all of them are voters, and return them with the leader first."""
         made = self.start(*names, **options)
         eventually(lambda: roles(made[0]) == ["voter"] * len(made), "all are voters")
         eventually(lambda: len({c.leader and c.leader.peer_id for c in made} - {None}) == 1, "all name one leader")
@@ -56,7 +56,7 @@ class Nodes:
         return sorted(made, key=lambda cluster: not cluster.is_leader)
 
     def again(self, closed: tauraft.Cluster) -> tauraft.Cluster:
-        """The node of ``closed`` once more, from its directory."""
+        """Restart the node of ``closed`` from its data directory."""
         return self.make(str(closed.options.label)).start(timeout=30)
 
     def keep(self, opened: T) -> T:

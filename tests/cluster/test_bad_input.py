@@ -1,4 +1,7 @@
-"""What is wrong with the user's input or machine: one clear sentence, the documented exit code, no traceback, nothing touched."""
+"""Tests how a node reports a problem with the user's input or machine.
+
+The user must get one clear sentence and the documented exit code, with no traceback and no changed files.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ pytestmark = pytest.mark.middle
 
 
 def up(processes: Processes, *arguments: str, **environment: str) -> tuple[int, str]:
-    """``tauraft up`` in the test's directory: exit code and standard error, as a user sees them."""
+    """Run ``tauraft up`` in the test's directory, and return its exit code and standard error."""
     done = quick_python.run(
         [sys.executable, "-m", "tauraft", "--json", "up", "/raft/test", "--preset", "local", *arguments],
         text=True,
@@ -167,7 +170,7 @@ def test_a_full_disk_is_said_and_loses_nothing(processes: Processes, small_disk:
 
 @pytest.fixture
 def small_disk(processes: Processes) -> Iterator[Path | None]:
-    """A disk of 3 MiB; None where this user may not mount one: then a limit on files stands in for it."""
+    """Mount a 3 MiB file system. Yield None if that is not permitted; the test then limits the file size instead."""
     small = processes.directory / "small"
     small.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=3m,mode=0700", "tauraft-test", str(small)]

@@ -1,4 +1,4 @@
-"""Identical processes, as a web server has workers: one of them runs a tick, and when it is killed another does."""
+"""Cron in identical processes, like a web server's workers: one runs a tick, and another takes over if it is killed."""
 
 from __future__ import annotations
 

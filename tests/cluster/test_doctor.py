@@ -1,4 +1,4 @@
-"""`tauraft doctor`, asked of real nodes."""
+"""Runs `tauraft doctor` against real nodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_members_are_asked_how_they_are_whether_they_answer_or_not(processes: Pr
     assert all(one["sync_ms"] > 0 and one["free_bytes"] and abs(one["clock_off_s"]) < 1 for one in found["members"])
     assert not any(one["is_urgent"] for one in found["findings"])
 
-    nodes[2].stop()  # it takes connections, and never answers
+    nodes[2].stop()  # a stopped process still accepts connections, but never answers
     code, found = doctor(processes, "d0")
     assert code == 1
     assert [one["error"] != "" for one in found["members"]].count(True) == 1

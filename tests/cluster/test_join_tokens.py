@@ -1,4 +1,4 @@
-"""Nodes that become members with a join token, and get the members' key by that. Covers: SAFETY 35."""
+"""Nodes join a cluster with a join token, and receive the member key in exchange. Covers: SAFETY 35."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def token(cluster: tauraft.Cluster, *, key: Key = MEMBERS, **said: Any) -> str:
 
 
 def tauraft_key(cluster: tauraft.Cluster, *arguments: str) -> str:
-    """What the command says, asked as on the node's own host."""
+    """Run `tauraft key ARGUMENTS` through the node's data directory, and return the output."""
     target = ["-n", cluster.namespace, "--data-dir", str(cluster.options.data_dir)]
     done = CliRunner().invoke(root, [*target, "key", *arguments])
     assert done.exit_code == 0, done.output

@@ -1,4 +1,4 @@
-"""The shared key on real nodes: a whole cluster with it, and everyone without it refused by name."""
+"""Tests the shared cluster key on real nodes: peers with the key are served, and others get an error that says why."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_a_node_with_another_key_does_not_start_beside_a_running_one(nodes: Node
     running.set("k", "v")
     found = outcome(nodes.make("b", encryption_key=theirs))
     assert type(found) is tauraft.WrongKey, found
-    # Who is running is not disturbed by one that knocks with another key.
+    # The running node is not affected by a peer that connects with the wrong key.
     assert running.get("k") == b"v" and len(running.members()) == 1
 
 
@@ -81,7 +81,7 @@ def test_a_client_with_another_key_is_told_so(nodes: Nodes, theirs: bytes | None
 def test_without_a_key_the_nodes_and_clients_of_one_user_are_among_themselves(
     nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Anyone on the host can dial a port of loopback; the state directory is what another user has of his own."""
+    """Any local user can connect to a loopback port. The test simulates another user with another state directory."""
     (running,) = nodes.start("a")
     second = nodes.make("b", discovery=(), peers=running.addresses).start(timeout=30)
     with nodes.keep(tauraft.Client(NAMESPACE, running.addresses)) as client:
@@ -99,7 +99,8 @@ def test_without_a_key_the_nodes_and_clients_of_one_user_are_among_themselves(
 def test_a_client_key_allows_normal_use_and_an_operator_key_allows_administration(nodes: Nodes) -> None:
     leader, follower, _ = nodes.voters("a", "b", "c", encryption_key=KEY)
     hold = leader.lock("l").acquire()
-    forged = {"forwarded": True, "asked_by": [leader.peer_id, Rank.MEMBER.value]}  # as members say it of others
+    # the fields that a member adds when it forwards a call
+    forged = {"forwarded": True, "asked_by": [leader.peer_id, Rank.MEMBER.value]}
     for served_by in (leader, follower):
         with nodes.keep(client_of(served_by, Rank.CLIENT)) as client:
             client.set("k", "v")
@@ -116,7 +117,7 @@ def test_a_client_key_allows_normal_use_and_an_operator_key_allows_administratio
                 lambda: client._caller.call("remove_server", {"peer_id": follower.peer_id, **forged}, None),
             ):
                 refused = error_of(forbidden)
-                if refused.outcome == "unknown":  # the client moved to the leader meanwhile, and sent it again there
+                if refused.outcome == "unknown":  # the client reconnected to the leader meanwhile, and resent the call
                     refused = error_of(forbidden)
                 assert isinstance(refused, tauraft.Refused) and refused.code == "not-authorized"
                 assert "needs an operator's key" in str(refused)
@@ -177,7 +178,10 @@ def test_plugins_are_told_who_asks_and_with_which_rank_by_the_leader_too(nodes: 
     def asks_the_follower(
         action: str, rank: Rank, use: Callable[[tauraft.Client], object]
     ) -> set[tuple[str, str, str]]:
-        """Unless it has moved to the leader already, as clients do."""
+        """Run ``use`` in a client of the follower, and return the matching calls of the follower's hook.
+
+        The result is empty if the client has already reconnected to the leader.
+        """
         with nodes.keep(client_of(follower, rank)) as client:
             use(client)
         return {asked for asked in follower_asked if asked[1:] == (action, rank.word)}

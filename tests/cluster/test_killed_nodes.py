@@ -1,4 +1,7 @@
-"""kill -9 and SIGSTOP of real members over libp2p: of the leader, of a follower, of a majority. (Of all: test_one_host.)"""
+"""Sends SIGKILL and SIGSTOP to real members: the leader, a follower, or a majority.
+
+``test_one_host.py`` tests killing all members.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ with tauraft.Cluster("/raft/test", data_dir=sys.argv[2], preset="local") as clus
 
 
 def voters(processes: Processes, count: int = 3, **options: Any) -> list[Worker]:
-    """The leader first."""
+    """Start ``count`` members, wait until all of them are voters, and return them with the leader first."""
     started = processes.nodes(count, **options)
     eventually(lambda: started[0].ask(ROLES) == ["voter"] * count, "all founders become voters")
     return sorted(started, key=lambda node: not node.ask("cluster.is_leader"))
@@ -56,7 +59,7 @@ def test_after_a_kill_of_the_leader_another_leads_nothing_is_lost_and_it_comes_b
 def test_a_killed_follower_is_not_missed_and_catches_up_and_without_a_majority_nothing_is_written(
     processes: Processes,
 ) -> None:
-    # While there is no majority no session is renewed, and on a busy machine a node takes long to start again.
+    # The ttl is long because no session can be renewed without a majority, and a restart is slow on a busy machine.
     leader, follower, third = voters(processes, session_ttl=60)
     third.kill()
     leader.ask("cluster.set('one', 'away')")
@@ -86,7 +89,7 @@ def test_a_stopped_leader_is_replaced_and_what_its_process_held_is_lost_at_the_f
 
 
 def test_a_worker_of_the_example_goes_on_when_the_leaders_host_is_gone(processes: Processes) -> None:
-    """A stopped process is like a host without power: its connections stay open."""
+    """A stopped process simulates a host that has lost power, because its connections stay open."""
     leader, follower, _ = voters(processes)
     pool = processes.script(POOL, str(ROOT / "examples"), str(processes.directory / "d9"))
     assert pool.line() == "works"

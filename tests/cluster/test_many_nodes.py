@@ -10,7 +10,7 @@ import tauraft
 from tests.cluster.harness import eventually
 from tests.cluster.nodes import Nodes
 
-# Twenty are 190 connections, whose handshakes keep a processor busy for half a minute.
+# Twenty nodes need 190 connections, whose handshakes keep a processor busy for half a minute.
 COUNTS = [5, 10, pytest.param(20, marks=[pytest.mark.slow, pytest.mark.timeout(600)])]
 pytestmark = pytest.mark.middle
 
@@ -24,7 +24,7 @@ def one_by_one(nodes: Nodes, names: list[str]) -> list[tauraft.Cluster]:
 
 
 def in_phases(nodes: Nodes, names: list[str]) -> list[tauraft.Cluster]:
-    """One, then a third of the others at once, and so on."""
+    """Start one node, and then the others in three concurrent batches."""
     started = nodes.start(names[0])
     size = -(-(len(names) - 1) // 3)
     for begin in range(1, len(names), size):

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 NAMESPACE = "/raft/capped"
 CAP_BYTES = 500_000_000
-SMALL_CAP_BYTES = 400 << 20  # close to the smallest memory of which the state may take a quarter
+SMALL_CAP_BYTES = 400 << 20  # close to the smallest memory size at which the quota is a quarter of the memory
 PATIENCE_S = 240.0
 # The limit is set before a new interpreter starts, so that it covers everything that the node ever allocates.
 CAPPED = """
@@ -184,7 +184,7 @@ def test_a_full_voter_that_was_away_can_replace_its_state_with_another_full_one(
         voters.must_all_reach(client.status().revision)
         away = next(number for number, member in enumerate(voters.addresses) if not is_leader(client, member))
         voters.workers[away].stop()
-        for _ in range(4):  # more than the leader keeps of its log
+        for _ in range(4):  # write more entries than the leader keeps in its log
             empty(client, KINDS["keys"])
             fill(client, KINDS["keys"], 100_000)
         client.snapshot()

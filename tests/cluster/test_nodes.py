@@ -1,4 +1,4 @@
-"""``tauraft.Node``: many namespaces on one directory, identity and host, in one process and in several."""
+"""Tests ``tauraft.Node``, whose namespaces share a data directory and an identity, in one process and in several."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def test_a_standby_knows_its_leader_and_the_identity_it_stands_by_for(processes:
 
 
 def test_a_backup_goes_on_when_its_client_moves_to_another_member(nodes: Nodes) -> None:
-    """As each client of a follower does, to the leader."""
+    """Every client of a follower reconnects to the leader, and may do so in the middle of a backup."""
     leader, follower, _ = nodes.voters("a", "b", "c")
     leader.set("k", "v")
     told: dict[str, object] = {}

@@ -1,4 +1,7 @@
-"""One script started any number of times on one host: one member, the others stand by for its disk."""
+"""Starts a script several times on one host. One process runs the member, and the others are its standbys.
+
+The *holder* is the process that has locked the data directory and runs the node.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,7 @@ def test_members_of_one_host_are_told_apart_by_the_labels_of_their_programs(proc
 
 
 def test_a_standby_without_a_plugin_of_the_node_leaves_it_to_processes_that_have_it(processes: Processes) -> None:
-    """Else the application could not start any more: the holder would lack its plugin."""
+    """If the standby took over, the application could not restart, because the running node would lack its plugin."""
     application = processes.node(plugins=["tests.simulator.chaos.tally:Tally"])
     beside = processes.node()
     assert beside.ask("cluster.state") == "standby"
@@ -116,7 +119,7 @@ def test_a_lock_of_a_killed_local_client_goes_to_the_next_at_once(processes: Pro
     killed_at = time.monotonic()
     victim.kill()
     _, granted_at = waiter.answer()
-    # Its session lives for 10 s: only the proof that the process is dead ends it earlier.
+    # The victim's session lasts 10 s, so an earlier grant shows that the node detected the death of the process.
     assert granted_at - killed_at < 5
     print(f"granted {1000 * (granted_at - killed_at):.0f} ms after the kill")
 
@@ -160,12 +163,13 @@ def test_a_client_from_elsewhere_that_ends_without_closing_frees_its_locks_at_on
     ended_at = time.monotonic()
     assert client.end() == 0
     _, granted_at = node.answer()
-    # Its session lives for 10 s, and nothing tells this host that a process elsewhere is dead: it said so itself.
+    # The session lasts 10 s, and a node cannot detect the death of a remote process. An earlier grant therefore shows
+    # that the client closed its session at exit.
     assert granted_at - ended_at < 5
 
 
 def test_all_workers_of_a_host_that_end_at_once_free_their_locks(processes: Processes) -> None:
-    """As when a service is stopped: the worker that runs the node may end first, and the others have lost their way to the cluster then."""
+    """When a service is stopped, the worker that runs the node may exit first, which disconnects the other workers."""
     members = processes.nodes(3, expect=3)
     worker = processes.node(data_dir=str(processes.directory / "d0"))
     worker.ask("kept.update(hold=cluster.lock('report').acquire())")
@@ -206,7 +210,10 @@ def test_a_holder_that_closes_hands_over(processes: Processes) -> None:
 
 
 def test_a_program_without_the_address_of_tauraft_up_does_not_get_its_node(processes: Processes) -> None:
-    """It would run the node on loopback as soon as `tauraft up` is restarted, and other hosts would lose the member."""
+    """Otherwise the program would take the node over when `tauraft up` restarts, and listen only on loopback.
+
+    Other hosts could then no longer reach the member.
+    """
     given = {"listen": ["0.0.0.0:0"], "encryption_key": "07" * 32}
     holder = processes.node(**given)
     for is_running in (True, False):

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.middle
 
 @pytest.fixture(autouse=True)
 def memory(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Give the nodes of this process the memory in the returned list."""
+    """Return a list whose only item is the memory limit that the nodes of this process see."""
     limit = [400 * MIB]
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(processes.state))
     monkeypatch.setattr("tauraft.engine.memory_limit._of_host", lambda: limit)

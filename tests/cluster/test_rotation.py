@@ -1,4 +1,4 @@
-"""Another shared key, while nodes and clients work: by their key files, and by restarting one after another."""
+"""Rotates the cluster key while nodes and clients are in use, through key files and through rolling restarts."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def accept(nodes: Sequence[tauraft.Cluster], *keys: Key) -> bool:
 
 @contextmanager
 def writing(*users: tauraft.Client | tauraft.Cluster) -> Iterator[None]:
-    """Each of them counts up meanwhile. All that it counted is there in the end, and nothing failed."""
+    """Increment a counter through each of ``users`` during the block, then check that no call failed or was lost."""
     stop, counted, failed = threading.Event(), dict.fromkeys(range(len(users)), 0), list[BaseException]()
 
     def count(number: int) -> None:
@@ -101,7 +101,7 @@ def test_a_key_is_changed_in_the_key_files_while_all_go_on(nodes: Nodes, tmp_pat
         for name in "bc":
             files[name].write_bytes(of_a.read_bytes())
         eventually(lambda: accept(members, new), "all have the new key alone")
-        # Who has the old one is not served any more, though he was connected.
+        # A client that has only the old key is no longer served, even though it was already connected.
         with pytest.raises((tauraft.WrongKey, tauraft.Unavailable)):
             eventually(lambda: left.counter("left").add() < 0, "it is cut off")
     with nodes.keep(tauraft.Client(NAMESPACE, addresses, encryption_key=new.derive(Rank.CLIENT).encode())) as late:

@@ -1,4 +1,4 @@
-"""SCENARIOS A on real nodes over libp2p: forming, forwarding, operations, membership, reboots."""
+"""Basic scenarios on real nodes over libp2p: forming a cluster, forwarding, operations, membership and reboots."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_with_the_majority_lost_the_last_member_tells_its_status_and_gives_what_
     others[1].close()
 
     def begin(member: tauraft.Cluster) -> None:
-        with suppress(tauraft.TauraftError):  # it waits for the others until it is closed
+        with suppress(tauraft.TauraftError):  # start() waits for the other members until this one is closed
             member.start(timeout=60)
 
     for way in ("runs on", "begins again"):
@@ -169,7 +169,7 @@ def test_a_single_node_does_all_alone(nodes: Nodes) -> None:
         node.transfer_leadership("12D3KooWNobody")
     with pytest.raises(tauraft.Refused, match="is not a member"):
         node.add_voter("12D3KooWNobody")
-    node.remove_server("12D3KooWNobody")  # not a member, as was wanted
+    node.remove_server("12D3KooWNobody")  # removing a peer that is not a member succeeds
     with pytest.raises(tauraft.Refused):
         node.remove_server(node.peer_id)
     assert node.snapshot() > 0
@@ -208,7 +208,7 @@ def test_members_are_removed_and_added_from_a_node_that_does_not_lead(nodes: Nod
     leader.set("k", "v")
     follower.remove_server(third.peer_id)
     eventually(lambda: len(leader.members()) == 2, "the third is out")
-    follower.remove_server(third.peer_id)  # once more is the same
+    follower.remove_server(third.peer_id)  # the removal is idempotent
     third.close()
     back = nodes.again(third)
     assert back.get("k") == b"v"
@@ -223,7 +223,7 @@ def test_voters_are_made_by_the_leader_and_by_a_node_that_does_not_lead(nodes: N
     leader.add_voter(second.peer_id)
     third.add_voter(third.peer_id)
     assert roles(leader) == ["voter"] * 3
-    third.add_voter(second.peer_id)  # once more is the same
+    third.add_voter(second.peer_id)  # adding a voter is idempotent
     third.set("k", "v")
     assert leader.get("k") == b"v"
 
@@ -275,7 +275,7 @@ def test_nodes_that_close_at_once_all_leave(nodes: Nodes) -> None:
 
 
 def test_a_rollout_replaces_every_node_by_one_with_an_empty_disk_and_loses_nothing(nodes: Nodes) -> None:
-    """As the pods of a Kubernetes Deployment: the new one is ready before the old one is told to end."""
+    """As in a Kubernetes Deployment, each new node is ready before an old one is stopped."""
     serving = nodes.voters("a", "b", "c", on_close="leave")
     for count, name in enumerate(("d", "e", "f"), 1):
         (new,) = nodes.start(name, on_close="leave")

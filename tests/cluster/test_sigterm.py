@@ -1,4 +1,4 @@
-"""What docs/primitives/sessions.md says of SIGTERM."""
+"""Checks the behaviour on SIGTERM that docs/primitives/sessions.md describes."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ with tauraft.Cluster("/raft/test", storage="memory", discovery=[], force_bootstr
 def test_a_handler_that_interrupts_the_first_use_of_something_can_use_it_too(
     processes: Processes, use: str, module: str
 ) -> None:
-    """It found half of the module that was being imported."""
+    """The signal arrives during a lazy import. The handler must not see a partially initialized module."""
     program = processes.script(IN_A_HANDLER.format(use=use), module)
-    assert program.line() in ("0", "1")  # 0: that module was there already
+    assert program.line() in ("0", "1")  # 0 means that the module was already imported, so no signal was raised
     assert program.process.wait(30) == 0 and "Error" not in program.errors

@@ -1,4 +1,4 @@
-"""``snapshot_dir``: snapshots apart from the log, of several nodes in one directory."""
+"""Tests ``snapshot_dir``, which stores snapshots apart from the log, in a directory that several nodes may share."""
 
 from __future__ import annotations
 

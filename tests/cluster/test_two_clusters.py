@@ -1,4 +1,7 @@
-"""Two clusters of one name, in real processes: what becomes of them, and what people type (docs/internals/forming.md)."""
+"""Tests a split brain in real processes: two clusters with one name meet, and merge or are healed by an operator.
+
+See docs/internals/forming.md.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,12 @@ pytestmark = pytest.mark.middle
 
 
 def apart(processes: Processes) -> list[Worker]:
-    """Two nodes, each told to form a cluster alone. They find each other later."""
+    """Start two nodes that each bootstrap their own cluster, and discover each other afterwards."""
     return [processes.node(data_dir=str(processes.directory / f"d{n}"), force_bootstrap=True) for n in range(2)]
 
 
 def cluster_of(node: Worker) -> Any:
-    """None: it is between two clusters, or its session is lost with the first one."""
+    """Return the node's cluster id, or None if the node is switching clusters or lost its session in the switch."""
     try:
         return node.ask("cluster.status().cluster_id")
     except WorkerError:
@@ -39,7 +42,7 @@ def test_a_node_that_nobody_has_written_to_joins_the_others_under_a_running_prog
 
 
 def split(processes: Processes) -> tuple[Worker, Worker, str, str]:
-    """Two nodes whose clusters have data and have met, and the clusters' ids."""
+    """Start two clusters that both have data, wait until they report the split brain, and return both nodes and ids."""
     one = processes.node(data_dir=str(processes.directory / "d0"))
     alone = processes.node(data_dir=str(processes.directory / "d1"), discovery=[])
     for name, node in (("one", one), ("other", alone)):
@@ -52,7 +55,7 @@ def split(processes: Processes) -> tuple[Worker, Worker, str, str]:
 
 
 def has_healed(node: Worker, keep: str) -> bool:
-    """People run it again until it has worked."""
+    """Try to heal the split brain, and return whether it worked. Callers retry, as an operator would."""
     try:
         return bool(node.ask(f"cluster.heal('{keep}') and len(cluster.members()) == 2"))
     except WorkerError as error:
@@ -84,7 +87,7 @@ def test_two_with_data_are_reported_once_and_one_of_them_is_kept_by_command(proc
     assert other.ask("cluster.kv.get('both').value.decode()") == "one", "its program goes on, in the kept cluster"
     assert not reports(one)
 
-    # What the dissolved cluster had can be read with all tools, under another name.
+    # The archive of the dissolved cluster can be restored under another namespace, and read with the usual tools.
     (archive,) = processes.directory.glob("d1/raft-test.old-1/archive.tar")
     restored = processes.script(
         "import subprocess, sys\n"
@@ -107,7 +110,7 @@ def test_a_node_that_has_just_started_looks_who_is_there_before_it_answers(proce
 
 
 def test_healing_that_is_killed_is_finished_by_doing_it_again(processes: Processes) -> None:
-    """The command and the node that is to leave its cluster are killed as soon as the other one has decided to stay."""
+    """The command and the dissolving cluster's node are killed once the kept cluster has recorded the decision."""
     one, other, keep, _ = split(processes)
     other.ask("[cluster.kv.put(f'{n}', bytes(1000)) for n in range(300)] and None")
     directory = str(processes.directory / "d0")

@@ -1,7 +1,10 @@
-"""Members of several releases in one cluster: each leads, and each starts from what the other wrote. Covers: SAFETY 41.
+"""Runs several tauraft versions in one cluster. Each version leads, and starts from data that another wrote.
 
 Earlier code comes from git: the releases 26de0d3 and c2bb2a7, and the previous commit (HEAD if the tree has changes).
-Without git history, this tree stands in for each of them. A later release is this tree with another list of protocols.
+Without git history, this tree stands in for each of them. A later release is simulated by a copy of this tree with
+another list of protocol versions.
+
+Covers: SAFETY 41.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ CONTENT = "__import__('tests.released.content', fromlist=[''])"
 
 
 def git(*arguments: str) -> bytes | None:
-    """What it says; None where there is no such commit, or no git."""
+    """Run git and return its output. Return None if git is not installed or fails, as it does for a missing commit."""
     try:
         done = subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, check=False)
     except FileNotFoundError:
@@ -55,12 +58,12 @@ def tree_of(commit: str, directory: Path) -> Path:
     assert packed is not None
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", str(directory)], input=packed, check=True)
-    declare(directory, directory)  # Its entry points may differ from the installed ones.
+    declare(directory, directory)  # That commit's entry points may differ from the installed ones.
     return directory
 
 
 def tree_with(protocols: tuple[int, ...], directory: Path) -> Path:
-    """This one, speaking other protocols."""
+    """Copy this tree to ``directory``, and make the copy support the protocol versions ``protocols``."""
     for folder in SOURCES:
         shutil.copytree(ROOT / folder, directory / folder, ignore=shutil.ignore_patterns("__pycache__"))
     messages = directory / "tauraft" / "protocol" / "__init__.py"
@@ -72,7 +75,7 @@ def tree_with(protocols: tuple[int, ...], directory: Path) -> Path:
 
 
 def of_tree(processes: P, tree: Path) -> P:
-    """The same test's processes, running the packages in ``tree`` with the tests of this one."""
+    """Return a copy of ``processes`` whose workers import tauraft from ``tree``, and the tests from this tree."""
     found = copy(processes)
     folders = [*(tree / folder for folder in ("", *SOURCES[1:])), ROOT, ROOT / "examples/acme_counter/v1/src"]
     paths = os.pathsep.join(map(str, folders))
@@ -81,7 +84,7 @@ def of_tree(processes: P, tree: Path) -> P:
 
 
 def use(member: Worker, others: list[Worker], count: int) -> None:
-    """One member writes with several plugins, and the others find it."""
+    """Write through ``member`` with several plugins, and check that ``others`` see the writes."""
     assert member.ask("cluster.counter('uses').add(1)") == count
     member.ask(f"cluster.kv.put('uses', b'{count}') and None")
     member.ask(f"cluster.queue('jobs').push('{count}', b'work')")
@@ -104,7 +107,8 @@ def lead(member: Worker, others: list[Worker]) -> None:
             try:
                 leader.ask(f"cluster.transfer_leadership({peer_id!r})")
             except WorkerError as error:
-                if error.kind not in ("NoLeader", "Refused"):  # it has just handed over, or the member is catching up
+                # Retry if the leader has just stepped down, or the member is still catching up.
+                if error.kind not in ("NoLeader", "Refused"):
                     raise
         return False
 
@@ -126,7 +130,7 @@ def test_members_of_this_tree_and_of_the_one_before_it_work_together(processes: 
     use(old, [new], 1)
     lead(new, [old, third])
     use(new, [old], 2)
-    # Each starts again from the snapshot, and the log, that the other release has written.
+    # Each member restarts from the snapshot and the log that the other version wrote.
     for worker in (old, new):
         worker.ask("cluster.snapshot()")
         worker.ask("cluster.kv.put('after', b'the snapshot') and None")
@@ -170,7 +174,7 @@ def test_the_first_release_this_one_and_a_later_one_work_together(processes: Pro
     for member in members:
         member.answer()
     addresses = [address for member in members for address in member.ask("cluster.addresses")]
-    # Clients that follow the leader, and two that use the socket of a member of another release.
+    # Start a remote client of each version, and two that use the local socket of a member of another version.
     clients = [release.begin(kind="Client", addresses=addresses) for release in releases]
     clients += [first.begin(data_dir=str(tmp_path / "d2")), later.begin(data_dir=str(tmp_path / "d0"))]
     for client in clients:
@@ -211,7 +215,7 @@ def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
     eventually(lambda: level() == (NEWEST if tree == ROOT else LEVELS[release]), "the release reaches its level")
     old_client.ask(f"{CONTENT}.place_orders(cluster, 'before')")
     members[0].ask("cluster.snapshot()")
-    # Members of the release accept the acknowledgements of today's client, at the release's level.
+    # Members of the old release accept the acknowledgements of this tree's client, at the old cluster level.
     collect_and_close(today, addresses, "before/cancelled")
     assert not members[0].ask("cluster.lock('client').locked()")
     assert members[0].ask(f"cluster.query({ORDERS}.CountReceipts('before/cancelled'))") == 1

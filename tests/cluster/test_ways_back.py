@@ -1,4 +1,4 @@
-"""A backup, restored elsewhere, and a cluster that has lost its majority: by the commands that people type."""
+"""Tests disaster recovery through the command line: restoring a backup, and recovering from a lost majority."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NAMESPACE = "/raft/test"
 
 
 def tauraft(processes: Processes, *arguments: str, directory: str) -> Any:
-    """What the command says with ``--json``; an error is its message."""
+    """Run a command with ``--json``, and return its parsed output, or the error message if it fails."""
     done = processes.tauraft(directory, *arguments)
     if done.returncode:
         return json.loads(done.stderr.splitlines()[-1])["error"]["message"]
@@ -24,7 +24,7 @@ def tauraft(processes: Processes, *arguments: str, directory: str) -> Any:
 
 
 def fill(node: Worker) -> None:
-    """Something of each kind, and holders that are alive when the backup is made."""
+    """Write keys and queue items, and take a lock and a claim that are still held when the backup is made."""
     for expression in (
         "cluster.kv.put('kept', b'1') and None",
         "cluster.kv.put('short-lived', b'1', ttl=3600) and None",
@@ -55,7 +55,7 @@ def test_a_backup_made_under_load_is_a_new_cluster_elsewhere(processes: Processe
     keys = set(restored.ask("[entry.key for entry in cluster.kv.items('w/')]"))
     assert set(before) <= keys <= set(written["keys"])
     assert restored.ask("cluster.kv.get('short-lived').expires_in") > 3_000
-    # Its holders were clients of the old cluster: what they had is free, and newer tokens are greater.
+    # The holders were clients of the old cluster, so their locks and claims are released. New tokens are higher.
     assert restored.ask("cluster.lock('nightly').acquire(timeout=0).token") > max(token, 1 << 40)
     assert sorted(restored.ask("[cluster.queue('mail').claim().body.decode() for _ in range(3)]")) == ["0", "1", "2"]
     assert restored.ask("cluster.status().cluster_id") == told["cluster_id"]
@@ -104,7 +104,10 @@ def test_a_disk_that_does_not_start_for_want_of_a_plugin_goes_on_without_it(proc
 
 
 def test_a_program_goes_on_from_a_backup_that_was_restored_without_its_plugin(processes: Processes) -> None:
-    """The command line need not have what the program gives as ``plugins``. Its rows come along, and it is told that its clients are gone."""
+    """`tauraft restore` does not need the plugins that the program passes as ``plugins``.
+
+    The plugin's rows are restored anyway, and the plugin is notified that the old sessions have ended.
+    """
     node = processes.node(data_dir=str(processes.directory / "d0"), plugins=TALLY)
     assert [node.ask(ADD) for _ in range(2)] == [1, 2]
     backup = str(processes.directory / "app.tar")
@@ -116,7 +119,7 @@ def test_a_program_goes_on_from_a_backup_that_was_restored_without_its_plugin(pr
     assert again.ask(ADD) == 3
     assert not [text for text in again.ask("cluster.status().warnings") if "suspended" in text]
 
-    # The log on a disk has commands, and these need it.
+    # `recover` does need the plugin, because it replays the plugin's commands from the log.
     refused = tauraft(processes, "recover", "--yes", directory="d0")
     assert "--plugin MODULE" in refused and "--without NAME" in refused
     tauraft(processes, "recover", "--yes", "--plugin", TALLY[0], directory="d0")
@@ -139,7 +142,7 @@ def test_one_survivor_of_three_is_a_new_cluster_and_the_others_join_it(processes
     assert survivor.ask("cluster.lock('nightly').acquire(timeout=0).token") > 1 << 40
     assert survivor.ask("len(cluster.members())") == 1
 
-    # A host that is back has the old cluster's data, and joins without it.
+    # A returning host still has the old cluster's data. It can join once that data has been set aside.
     aside = tauraft(processes, "set-aside", directory="d1")["old_data"]
     assert Path(aside).is_dir()
     back = processes.again(nodes[1])
@@ -155,7 +158,7 @@ def test_a_recovery_that_is_killed_at_any_moment_loses_nothing(processes: Proces
     began = time.monotonic()
     assert processes.start(command).process.wait(60) == 0
     whole_s = time.monotonic() - began
-    for part in (0.6, 0.75, 0.9):  # before that, Python imports
+    for part in (0.6, 0.75, 0.9):  # an earlier kill would only interrupt Python's imports
         killed = processes.start(command)
         time.sleep(whole_s * part)
         killed.kill()

@@ -1,7 +1,9 @@
-"""A process with a cluster (or client) in it: ``python -m tests.cluster.worker Cluster /raft/test '{"preset": "local"}'``.
+"""A process that runs a cluster or a client for ``harness.py``::
 
-Prints the state once it has started, then evaluates one expression a line (as JSON) and prints the value, or the error, as JSON.
-Ends cleanly when its input does.
+    python -m tests.cluster.worker Cluster /raft/test '{"preset": "local"}'
+
+It prints its state once it has started. It then reads one JSON-encoded expression per line, evaluates it, and prints
+the value or the error as JSON. It exits cleanly when its standard input closes.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ except ImportError:  # This file also runs with the code of earlier releases.
 
 
 class Writes:
-    """Puts one key after another from a thread of its own, and notes what was acknowledged, and when."""
+    """Writes one key after another in a background thread, and records which writes were acknowledged, and when."""
 
     def __init__(self, cluster: Any, name: str, timeout: float = 20.0) -> None:
         self.acknowledged: list[str] = []
@@ -60,7 +62,7 @@ class Writes:
 
 
 def fill(cluster: Any) -> list[Exception]:
-    """Write until it is refused, and what was said then and when asked again."""
+    """Write large values until two writes have failed, and return the two errors."""
     errors: list[Exception] = []
     for number in range(10_000):
         try:
@@ -73,7 +75,7 @@ def fill(cluster: Any) -> list[Exception]:
 
 
 def limit_files(size_bytes: int) -> None:
-    """No file of this process grows beyond: writing fails, as on a full disk."""
+    """Limit the size of the files that this process writes, so that writes fail as they would on a full disk."""
     resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, resource.RLIM_INFINITY))
 
 
