@@ -1,7 +1,8 @@
-"""Celery's beat on three hosts, killed again and again: each tick is sent, and none counts twice.
+"""Kills Celery beat repeatedly on three hosts, and checks that every tick is sent and that none is counted twice.
 
-``python -m tests.hosts.beats --ticks 1000 --seed 1`` kills (SIGKILL) one beat after another, now and then all at once, and starts them again, until so many
-ticks were sent. Then what was sent is compared with what the cluster has on record; and with what has run, as there is a worker too (``--worker``).
+``python -m tests.hosts.beats --ticks 1000 --seed 1`` kills one beat after another with SIGKILL, and sometimes all at
+once. It restarts them, and continues until ``--ticks`` ticks have been sent. It then compares the sent ticks with the
+cluster's records. With ``--worker`` it also runs a Celery worker, and compares the sent ticks with the tasks that ran.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ def note(entry):
 class Sent:
     entry: str
     task_id: str
-    at_s: float  # of the machine's clock
+    at_s: float  # on the machine's monotonic clock
 
 
 class Beats:
@@ -105,13 +106,13 @@ class Beats:
         self._worker = self.hosts[0].start(arguments)
 
     def sent(self) -> list[Sent]:
-        """In this order."""
-        # In this order: a message that the worker takes meanwhile is found twice, not missed.
+        """Return all messages that the beats have sent, oldest first."""
+        # Read ``_sent`` before ``_taken``, so that a message that the worker moves meanwhile is seen twice, not missed.
         files = {file.name: _read(file) for folder in (self._sent, self._taken) for file in folder.glob("[0-9]*")}
         return sorted(filter(None, files.values()), key=lambda one: one.at_s)
 
     def round(self) -> str:
-        """Returns which hosts' beats were killed."""
+        """Kill and restart one beat or all of them, and return the names of their hosts."""
         how = self.random.random()
         if how < 0.1:
             killed = self.hosts.hosts
@@ -129,7 +130,7 @@ class Beats:
         return ", ".join(host.name for host in killed)
 
     def _wait_until_one_sends(self) -> Host:
-        """So that it is killed where it matters, before or after a message."""
+        """Return the next host whose beat logs that it is sending, so that a kill lands just before or after a send."""
         sizes = {host: len(beat.errors) for host, beat in self._beats.items()}
         return eventually(
             lambda: next((h for h, beat in self._beats.items() if "Sending due" in beat.errors[sizes[h] :]), None),
@@ -141,7 +142,7 @@ class Beats:
         self.hosts.end()
 
     def check(self) -> str:
-        """Raises ``AssertionError``. Returns what there is to say."""
+        """Stop the beats, check the ticks, and return a summary. Raise ``AssertionError`` if a check fails."""
         for beat in self._beats.values():
             beat.signal(signal.SIGTERM)
         for beat in self._beats.values():
@@ -170,7 +171,10 @@ class Beats:
         return Counter(line.split()[1] for line in self._ran.read_text().splitlines())
 
     def _recorded(self, ids: Collection[str]) -> Counter[str]:
-        """How often each entry was due. What a beat was to send when it was told to end is left out: the next one would send it."""
+        """Return how often each entry was due, according to the cluster.
+
+        A tick that was recorded but not yet sent when its beat stopped is not counted. The next beat would send it.
+        """
         given = {**OPTIONS, "listen": [OPTIONS["listen"]], "peers": PEERS.split(",")}
         workers = [host.begin("/raft/shop", **given) for host in self.hosts.hosts]
         for worker in workers:
@@ -187,7 +191,7 @@ class Beats:
 
 
 def _read(file: Path) -> Sent | None:
-    """None: a worker has just taken it."""
+    """Parse a message file. Return None if the worker has just moved it."""
     try:
         message = json.loads(file.read_text())
     except FileNotFoundError:

@@ -1,10 +1,15 @@
-"""A process of an application at work: ``python -m tests.hosts.callers NAME DIRECTORY Cluster '{"preset": "regional"}'``.
+"""An application process that generates the workload of ``releases.py``::
 
-It uses registers, a lock, a queue, a counter, a cron job, a watch and a third-party plugin all the time. Each call is a line in ``DIRECTORY/NAME.calls`` when it begins, and
-one more when it has returned: so what a kill interrupts is known, too. An error is a line as well, and ends the thread that met it.
-The process may run another release than the program that started it, and imports public names alone.
+    python -m tests.hosts.callers NAME DIRECTORY Cluster '{"preset": "regional"}'
 
-It prints a line when it serves. SIGTERM ends it as a program should end. Given a line, it makes no new work, does what is left of it, and prints one.
+It continuously uses registers, a lock, a queue, a counter, a cron job, a watch and a third-party plugin. It appends one
+line to ``DIRECTORY/NAME.calls`` when a call begins and another when it returns, so calls that a kill interrupts are
+recorded too. An error is also recorded, and ends the thread in which it occurred.
+
+The process may run another tauraft version than its parent, so it imports only public names.
+
+It prints "serves" when it is ready. After a first line of input it creates no new work, completes the remaining work,
+and prints "finished". After a second line it stops its threads and prints "ended". SIGTERM shuts it down gracefully.
 """
 
 from __future__ import annotations
@@ -29,15 +34,21 @@ from tauraft.commands import Ack, Put
 from tests.released import acme_orders
 
 NAMESPACE: Final = "/raft/test"
-NEW_REGISTERS_S: Final = 3.0  # so that each has a short history, which is quickly checked
+NEW_REGISTERS_S: Final = 3.0  # switch registers this often, so that each history is short and quick to check
 PAUSE_S: Final = 0.15
 PATIENCE_S: Final = 30.0
-MOST_ITEMS: Final = 5  # that wait, by process: where the machine is busy, making them is quicker than doing them
+# Limits the pending items per process, because a busy machine produces items faster than it consumes them.
+MOST_ITEMS: Final = 5
 T = TypeVar("T")
 
 
 class Callers:
-    """Made before ``cluster`` starts: of a killed process the kernel closes the ledger first, and then what tells the cluster."""
+    """Runs the workload in threads.
+
+    Create this before ``cluster`` starts, so that the ledger file is opened before the cluster's own files and sockets.
+    If the process is killed, the kernel then unlocks the ledger before the cluster notices the death and grants the
+    lock to another process.
+    """
 
     def __init__(self, cluster: Any, name: str, directory: Path) -> None:
         self._cluster, self._name = cluster, name
@@ -56,7 +67,7 @@ class Callers:
             thread.start()
 
     def finish(self) -> None:
-        """Make no new work, and do what is left."""
+        """Stop creating work, and wait until the queue is empty."""
         self._is_finishing.set()
         for thread in self._makers:
             thread.join()
@@ -115,7 +126,7 @@ class Callers:
                 return
 
     def _hold(self) -> None:
-        """The ledger refuses a second writer, and a token that is not above all before."""
+        """Write to the ledger under the lock. Fail if there is a second writer, or if the token does not increase."""
         lock = self._cluster.lock("ledger")
         while not self._is_finishing.wait(PAUSE_S):
             with self._call("lock", "ledger", None, lock.acquire) as hold:
@@ -128,7 +139,7 @@ class Callers:
                 fcntl.lockf(self._ledger, fcntl.LOCK_UN)
 
     def _make_items(self) -> None:
-        """And count them, with a counter."""
+        """Put items into the queue, and increment a shared counter."""
         for number in itertools.count():
             item = f"{self._name}-{number}"
             if self._room.acquire(blocking=False):
@@ -151,7 +162,7 @@ class Callers:
                 return
 
     def _do_items(self) -> None:
-        """What is done, and that it is done, are one step."""
+        """Process queue items. One transaction records each item's result and acknowledges the item."""
         while not self._is_ending.is_set():
             with suppress(tauraft.QueueEmpty), self._cluster.queue("jobs").claim(timeout=PAUSE_S) as job:
                 done = Put(f"done/{job.id}", self._name.encode())
@@ -162,7 +173,7 @@ class Callers:
         self._note("tick", tick.scheduled_at.isoformat(), tick.attempt, tick.token, time.monotonic(), time.monotonic())
 
     def _watch(self) -> None:
-        """Until it sees what is written last."""
+        """Record the changes of the registers, until the end marker that ``end`` writes arrives."""
         last = f"register/end/{self._name}"
         with self._cluster.kv.watch(prefix="register/") as watch:
             self._is_watching.set()
@@ -174,7 +185,8 @@ class Callers:
 
 
 def _read_line() -> None:
-    if not sys.stdin.readline():  # the program that started it is gone, and so may be the others
+    # The parent has exited, and the other members may be gone too, so do not try to close gracefully.
+    if not sys.stdin.readline():
         os._exit(1)
 
 

@@ -1,7 +1,7 @@
-"""One of the clients under faults: ``python -m tests.hosts.client NAME FILE ADDRESS ...``.
+"""A client for the fault injection tests: ``python -m tests.hosts.client NAME FILE ADDRESS ...``.
 
-It calls one operation after another on a few keys and writes each to FILE, with when it was called and when it returned (the machine's
-clock, which all test hosts share).  It ends when its standard input does.
+It runs one operation after another on a few keys, and writes each to FILE with its start and end times. The times come
+from the machine's clock, which all test hosts share. It exits when its standard input closes.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ import tauraft
 from tests.simulator.chaos.history import Known, Operation
 
 NAMESPACE: Final = "/raft/test"
-NEW_KEYS_S: Final = 5.0  # so that each has a short history, which is quickly checked
+NEW_KEYS_S: Final = 5.0  # switch keys this often, so that each history is short and quick to check
 PAUSE_S: Final = 0.03
 PATIENCE_S: Final = 3.0
-SESSION_TTL_S: Final = 3.0  # so short that many faults end the session: the client goes on in the next one
+SESSION_TTL_S: Final = 3.0  # so short that many faults expire the session; the client then opens a new one
 
 
 class UnderFaults:
@@ -42,7 +42,7 @@ class UnderFaults:
                 client.start(timeout=PATIENCE_S)
                 while not is_over.wait(PAUSE_S):
                     self._call(client)
-            except tauraft.NoLeader:  # when it starts there is no cluster
+            except tauraft.NoLeader:  # the cluster was unavailable when the client started
                 pass
             finally:
                 client.close()

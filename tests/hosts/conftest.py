@@ -1,4 +1,4 @@
-"""Three hosts for a test, gone when it ends, however it ends."""
+"""Provides three test hosts, and removes them even if the test fails."""
 
 from __future__ import annotations
 

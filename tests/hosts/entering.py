@@ -1,4 +1,4 @@
-"""How a process enters a test host: its network namespace, host name, hosts file, resolver and machine id."""
+"""Moves a process into a test host, with that host's network namespace, name, hosts file, resolver and machine id."""
 
 from __future__ import annotations
 
@@ -23,22 +23,25 @@ def _call(function: str, *arguments: object) -> None:
 
 
 def enter_network(space: str) -> None:
-    """The calling thread does, and what it opens from then on is there."""
+    """Move the calling thread into the network namespace ``space``. Sockets that it opens later belong there."""
     with open(f"/run/netns/{space}") as network:
         _call("setns", network.fileno(), _CLONE_NEWNET)
 
 
 def enter(space: str, name: str, directory: str) -> None:
-    """The calling process must have one thread, and be root's. ``directory``: where the host's own files are."""
+    """Move the calling process into a test host. The process must be single-threaded and run as root.
+
+    ``directory`` contains the host's own hosts file, resolver configuration and machine id.
+    """
 
     def replace(path: Path, by: str) -> None:
-        if path.exists():  # a machine without an id, say, has none to hide
+        if path.exists():  # if the machine lacks this file, there is nothing to hide
             _call("mount", os.fsencode(Path(directory, by)), os.fsencode(path), None, _MS_BIND, None)
 
     enter_network(space)
     _call("unshare", _CLONE_NEWNS | _CLONE_NEWUTS)
     _call("mount", None, b"/", None, _MS_REC | _MS_PRIVATE, None)
-    _call("umount2", b"/sys", _MNT_DETACH)  # it shows the devices of the network in which it was mounted
+    _call("umount2", b"/sys", _MNT_DETACH)  # remount, since sysfs shows the network in which it was mounted
     _call("mount", b"sysfs", b"/sys", b"sysfs", 0, None)
     socket.sethostname(name)
     replace(Path("/etc/hosts"), "hosts")

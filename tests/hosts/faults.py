@@ -1,7 +1,8 @@
-"""Faults on three hosts, one after another, beside five clients whose histories must be linearizable.
+"""Injects faults into three hosts, and checks that the histories of five clients are linearizable.
 
-``python -m tests.hosts.faults --rounds 300 --seed 1`` prints each round.  In each, one fault lasts for some seconds and ends; then writes must work again
-within three election time-outs.  At the end the histories are checked: no acknowledged write is lost, and none counts twice.
+``python -m tests.hosts.faults --rounds 300 --seed 1`` prints each round. In a round, one fault lasts for a few seconds.
+Writes must succeed again within three election timeouts after it ends. Finally the histories are checked: no
+acknowledged write may be lost or applied twice.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Faulty:
         self.random = random.Random(seed)
         self.hosts = Hosts(directory, MEMBERS + 1)
         self.members: dict[Host, Worker] = {}
-        self.ends: list[tuple[str, float]] = []  # what each round was, and when it was over
+        self.ends: list[tuple[str, float]] = []  # each round's fault, and the time at which it ended
         self._files: list[Path] = []
         self._clients: list[Worker] = []
 
@@ -72,7 +73,7 @@ class Faulty:
             self.hosts.end()
 
     def round(self) -> str:
-        """Returns which fault it was."""
+        """Inject one random fault, let the cluster recover, and return the fault's name."""
         fault = self.random.choice(FAULTS)
         with fault(self):
             time.sleep(self.random.uniform(0.5, 4))
@@ -81,7 +82,7 @@ class Faulty:
         return fault.__name__
 
     def check(self) -> History:
-        """Raises ``NotLinearizable``."""
+        """Return the combined history of the clients. Raise ``NotLinearizable`` if it is not linearizable."""
         history = History()
         for one in sorted((one for file in self._files for one in operations(file)), key=lambda one: one.returned):
             history.add(one)
@@ -89,7 +90,10 @@ class Faulty:
         return history
 
     def check_outages(self, history: History) -> dict[str, float]:
-        """How long after each fault's end a write was acknowledged, the longest by fault. Raises ``AssertionError`` if it took too long."""
+        """Return, for each kind of fault, the longest time from its end until a write was acknowledged.
+
+        Raise ``AssertionError`` if such a time exceeds ``BACK_S``.
+        """
         back = dict[str, float]()
         for fault, over_s in self.ends:
             writes = (one.returned - over_s for one in history.operations if _is_write_after(one, over_s))
@@ -104,13 +108,13 @@ class Faulty:
                 raise AssertionError(f"after {fault} no write was acknowledged for {after:.1f} s:\n{story}")
         return back
 
-    # For the faults.
+    # Helpers for the fault functions below.
 
     def any_member(self) -> Host:
         return self.random.choice(list(self.members))
 
     def leader(self) -> Host:
-        """Any member, if none leads."""
+        """Return the leader's host, or a random member's host if there is no leader."""
         found = [host for host, worker in self.members.items() if worker.ask("cluster.is_leader")]
         return found[0] if found else self.any_member()
 
@@ -119,7 +123,7 @@ class Faulty:
         self.members[host].answer()
 
     def replace_disk(self, host: Host) -> None:
-        """It has lost what it had, and joins as a new member; an operator removes the old one."""
+        """Delete the host's data, start it as a new member, and remove the old member as an operator would."""
         other = next(worker for one, worker in self.members.items() if one is not host)
         old = other.ask(f"next(member.peer_id for member in cluster.members() if member.host == {host.name!r})")
         shutil.rmtree(host.directory / "data")
@@ -160,7 +164,7 @@ def stop_a_process(here: Faulty) -> Iterator[None]:
 
 @contextmanager
 def cut_two_members(here: Faulty) -> Iterator[None]:
-    """From each other; both reach the third."""
+    """Partition two members from each other. Both can still reach the third."""
     one, other = here.random.sample(list(here.members), 2)
     here.hosts.cut(one, other)
     yield
@@ -192,7 +196,7 @@ def isolate_all(here: Faulty) -> Iterator[None]:
 
 @contextmanager
 def flap(here: Faulty) -> Iterator[None]:
-    """A host's link comes and goes."""
+    """Disconnect and reconnect one host several times."""
     host = here.any_member()
     for _ in range(here.random.randrange(2, 8)):
         _isolate(here, host)
@@ -219,7 +223,7 @@ def lose_a_disk(here: Faulty) -> Iterator[None]:
 
 @contextmanager
 def replace_a_host(here: Faulty) -> Iterator[None]:
-    """By one of the same name, with another address and machine id."""
+    """Replace a host with one that has the same name, but a new address, a new machine id and an empty disk."""
     host = here.any_member()
     here.members[host].kill()
     yield

@@ -1,6 +1,7 @@
-"""A name server for test hosts: ``python -m tests.hosts.name_server '{"app.internal A": ["10.0.0.5"]}'``. Prints a line when it answers.
+"""A name server for test hosts: ``python -m tests.hosts.name_server '{"app.internal A": ["10.0.0.5"]}'``.
 
-Names that it lacks do not exist (NXDOMAIN). A record is as dnspython writes it: ``0 0 4001 host1.internal.`` for SRV.
+It prints a line when it is ready, and answers NXDOMAIN for unknown names. Records use dnspython's text format, such as
+``0 0 4001 host1.internal.`` for SRV.
 """
 
 from __future__ import annotations

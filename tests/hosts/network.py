@@ -1,8 +1,10 @@
-"""Test hosts on this machine: what the documentation says of several hosts is tried on several.
+"""Simulates several hosts on this machine, to test what the documentation says about clusters that span hosts.
 
-A ``Host`` is a network namespace with an address of its own (10.0.0.5, .6, ... and fd00::5, ...), and a ``Processes`` whose processes see
-their own host name, machine id, hosts file and home.  Between them is a switch (``switch.py``) with distance, loss and cuts.  Nothing of the
-machine's own network is touched, and tests may run side by side.  Needs root and iproute2.
+A ``Host`` is a network namespace with its own addresses (10.0.0.5, .6, ... and fd00::5, ...). It is also a
+``Processes`` whose processes see their own host name, machine id, hosts file and home directory. A switch
+(``switch.py``) connects the hosts, and can add latency, packet loss and partitions.
+
+The machine's own network is not changed, and tests may run in parallel. This needs root and iproute2.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ _numbers = count()
 
 @cache
 def why_not() -> str:
-    """What this machine lacks for test hosts; empty: nothing."""
+    """Return the reason why this machine cannot run test hosts, or an empty string if it can."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return "only root can make network namespaces"
     if shutil.which("ip") is None:
@@ -43,7 +45,7 @@ def why_not() -> str:
 
 
 class Host(Processes):
-    """One of them. ``start``, ``begin`` and the like run there; what has died with ``switch_off`` may be begun again."""
+    """One test host. ``start`` and ``begin`` run processes on it, and can be used again after ``switch_off``."""
 
     def __init__(self, directory: Path, number: int, space: str) -> None:
         directory.mkdir()
@@ -53,18 +55,18 @@ class Host(Processes):
         self.space = space
         self.environment["HOME"] = str(directory)
         (directory / "machine-id").write_text(f"{FIRST + number:032x}\n")
-        # Nobody listens there: a name that the hosts file lacks is not found.
+        # No name server listens at this address, so only the names in the hosts file resolve.
         (directory / "resolver").write_text("nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")
         self.place = ("tests.hosts.entering", space, self.name, str(directory))
 
     def switch_off(self) -> None:
-        """As a power cut does, but for the disk."""
+        """Kill all processes of the host, as a power cut would. Unlike in a power cut, unsynced writes survive."""
         for worker in self.workers:
             worker.kill()
 
 
 class Hosts:
-    """All of one test."""
+    """All hosts of one test, and the switch that connects them."""
 
     def __init__(self, directory: Path, number_of_hosts: int) -> None:
         prefix = f"tauraft-{os.getpid()}-{next(_numbers)}"
@@ -77,7 +79,10 @@ class Hosts:
         return self.hosts[number]
 
     def _write_names(self) -> None:
-        """``app.internal`` stands for all. A host's own name is at 127.0.1.1 there, as Debian's installer has it."""
+        """Write each host's hosts file, in which ``app.internal`` resolves to all hosts.
+
+        A host's own name resolves to 127.0.1.1, as it does after a Debian installation.
+        """
         for host in self.hosts:
             lines = ["127.0.0.1 localhost", f"127.0.1.1 {host.name}"]
             lines += [f"{other.ip} {other.name}" for other in self.hosts if other is not host]
@@ -85,7 +90,7 @@ class Hosts:
             (host.directory / "hosts").write_text("\n".join(lines) + "\n")
 
     def move(self, *hosts: Host, by: int = 100) -> None:
-        """They get other addresses, and all hosts know where the names lead now."""
+        """Give ``hosts`` new IPv4 addresses, and update all hosts files."""
         for host in hosts:
             _ip("-n", host.space, "addr", "del", f"{host.ip}/24", "dev", "eth0")
             host.ip = f"10.0.0.{int(host.ip.rpartition('.')[2]) + by}"
@@ -111,7 +116,7 @@ class Hosts:
                 _ip("-n", host.space, "link", "set", device, "up")
 
     def plug_out(self, *hosts: Host) -> None:
-        """They have no network and no address, as while they boot."""
+        """Take the links of ``hosts`` down and remove their addresses, as during boot."""
         for host in hosts:
             _ip("-n", host.space, "link", "set", "eth0", "down")
             _ip("-n", host.space, "addr", "flush", "dev", "eth0")
@@ -122,7 +127,7 @@ class Hosts:
             _ip("-n", host.space, "addr", "add", f"{host.ip}/24", "dev", "eth0")
 
     def have_large_frames(self) -> None:
-        """So that the switch, which is a program, is not what limits them."""
+        """Raise the MTU, so that the switch, which handles each frame in Python, does not limit the throughput."""
         for host in self.hosts:
             _ip("-n", host.space, "link", "set", "eth0", "mtu", "9000")
 
@@ -131,23 +136,23 @@ class Hosts:
             _ip("-n", host.space, "addr", "del", f"{host.ip}/24", "dev", "eth0")
 
     def have_containers(self) -> None:
-        """Each gets a bridge for containers, as Docker makes it: with the same address everywhere."""
+        """Give each host a bridge for containers. As with Docker, it has the same address on every host."""
         for host in self.hosts:
             _ip("-n", host.space, "link", "add", "docker0", "type", "bridge")
             _ip("-n", host.space, "addr", "add", "172.17.0.1/16", "dev", "docker0")
             _ip("-n", host.space, "link", "set", "docker0", "up")
 
     def cut(self, one: Host, other: Host, *, both_ways: bool = True) -> None:
-        """Nothing that the one sends reaches the other, nor the other way round."""
+        """Drop all traffic from ``one`` to ``other``, and in the opposite direction too if ``both_ways`` is true."""
         here, there = self.hosts.index(one), self.hosts.index(other)
         self.change(cuts=[*self.network.cuts, [here, there], *[[there, here]] * both_ways])
 
     def heal(self) -> None:
-        """All cuts."""
+        """Remove all partitions."""
         self.change(cuts=[])
 
     def change(self, **what: Any) -> None:
-        """The fields of ``Network``. Holds when this returns."""
+        """Set fields of ``Network``, and wait until the switch has applied them."""
         self.network = replace(self.network, **what)
         assert self._switch is not None and self._switch.stdin is not None
         self._switch.stdin.write(json.dumps(asdict(self.network)) + "\n")
@@ -164,7 +169,8 @@ class Hosts:
         if self._switch is not None:
             self._switch.communicate()
         for host in self.hosts:
-            subprocess.run(["ip", "netns", "del", host.space], capture_output=True)  # it may never have been made
+            # This fails harmlessly if the network namespace was never created.
+            subprocess.run(["ip", "netns", "del", host.space], capture_output=True)
 
 
 def _ip(*arguments: str) -> None:

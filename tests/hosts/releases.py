@@ -1,9 +1,9 @@
-"""Rolling upgrades under load. Applications notice only a pause, unless their own process is killed.
+"""Runs rolling upgrades under load. Applications must notice only a pause, unless their own process is killed.
 
 ``python -m tests.hosts.releases --rounds 100 --seed 1`` runs that many rounds, each with three new members and the next
-seed. The members first run a release (``--release``), then this tree, and then a build whose log entries mean something
-else. They are replaced one at a time, by SIGTERM or ``kill -9`` at random moments, and some are rolled back halfway.
-``callers.py`` has the workload, which runs in the members' processes and in clients.
+seed. The members first run a released version (``--release``), then this tree, and then a simulated next version, which
+applies counter commands differently. They are replaced one at a time, by SIGTERM or ``kill -9`` at random moments, and
+some are rolled back halfway. ``callers.py`` has the workload, which runs in the members' processes and in clients.
 
 Each round prints its longest call. ``--calm`` restarts nothing, for comparison. With ``--python``, given once for each
 interpreter, the upgraded members run on different versions of Python.
@@ -41,9 +41,9 @@ MEMBERS: Final = 3
 KEY: Final = "5c" * 32
 ADDRESSES: Final = [f"host{number + 1}:4001" for number in range(MEMBERS)]
 LONGEST_S: Final = 3.0
-START_S: Final = 60.0  # where the machine has much else to do
+START_S: Final = 60.0  # long enough for a busy machine
 STOP_S: Final = 30
-NEXT_COUNTS: Final = 1_000_000  # what one counts in the next build
+NEXT_COUNTS: Final = 1_000_000  # the simulated next version multiplies each counter increment by this
 
 
 class Trees(NamedTuple):
@@ -73,7 +73,7 @@ def edit(file: Path, find: str, replace: str) -> None:
 
 
 class Call(NamedTuple):
-    """A line of ``callers.py``. ``returned`` None: its process was killed meanwhile."""
+    """A call that ``callers.py`` recorded. ``returned`` is None if the process was killed during the call."""
 
     caller: str
     kind: str
@@ -103,7 +103,7 @@ class Round:
         self._members: dict[Host, Worker] = {}
         self._clients: list[Worker] = []
         self._killed: set[str] = set()
-        self._down: list[tuple[float, float]] = []  # from a kill until that member serves again
+        self._down: list[tuple[float, float]] = []  # the intervals from a kill until that member is ready again
         self._names: dict[Worker, str] = {}
 
     def begin(self) -> None:
@@ -136,7 +136,7 @@ class Round:
         return started
 
     def update(self, *trees: Path) -> None:
-        """All members, from each tree to the next."""
+        """Upgrade all members from each of ``trees`` to the next, one member at a time, with random rollbacks."""
         for old, new in itertools.pairwise(trees):
             level = NEWEST + (new == self._trees.next)
             hosts = self.random.sample(list(self._members), MEMBERS)
@@ -151,7 +151,7 @@ class Round:
         eventually(lambda: self._reader.ask("cluster.counter('items').get()") > NEXT_COUNTS, "one counts more")
 
     def _refuse(self, host: Host, old: Path, new: Path) -> None:
-        """Too late to be set back: that is said, and the newer build goes on."""
+        """Check that a rollback is refused once the cluster level has risen, and that the new version still starts."""
         self._stop(self._members[host])
         self._start(host, old)
         refused = self._members[host]
@@ -187,7 +187,7 @@ class Round:
         self.hosts.end()
 
     def check(self) -> str:
-        """Raises ``AssertionError``. Returns what there is to say."""
+        """Stop the workload, check the recorded calls, and return a summary. Raise ``AssertionError`` on failure."""
         workers = [*self._clients, *self._members.values()]
         for worker in workers:
             worker.send("finish")
@@ -205,7 +205,7 @@ class Round:
         )
         for worker in workers:
             worker.send("end")
-        for worker in workers:  # while the others are there: with them gone nothing could be written
+        for worker in workers:  # wait before stopping any member, because ending the workload needs a write
             assert worker.line(START_S) == "ended"
         self._stop(*workers)
         calls = [call for file in files for call in calls_in(file)]
@@ -213,7 +213,8 @@ class Round:
         assert not errors, errors
         check_registers(calls)
         check_items(calls, done)
-        # What a process of 26de0d3 had begun when it closed, another one begins again, as after a kill.
+        # If a process of the release 26de0d3 closes during a tick, another process runs that tick again, as it would
+        # after a kill.
         cut_off = {name for name in self._names.values() if name.endswith(self._trees.released.name)} | self._killed
         check_ticks([call for call in calls if call.caller not in cut_off], ticks)
         check_orders(orders, receipts, cut_off)
@@ -225,7 +226,10 @@ class Round:
         return f"{len(calls)} calls, the longest of {took_s:.2f} s: {longest.kind}"
 
     def _longest(self, calls: Sequence[Call]) -> Call:
-        """A lock that a killed process held is free when its member is back."""
+        """Return the slowest call, ignoring lock calls that overlap the downtime of a killed member.
+
+        Those calls may be slow because a killed process's lock is released only when its member is back.
+        """
 
         def waits_for_the_dead(call: Call) -> bool:
             return call.kind == "lock" and any(call.returned > down and call.called < up for down, up in self._down)
@@ -251,14 +255,17 @@ def check_items(calls: Sequence[Call], done: dict[str, int]) -> None:
 
 
 def check_orders(orders: Sequence[Call], receipts: dict[str, int], cut_off: set[str]) -> None:
-    """A receipt may be withdrawn only from a process that was killed or that ran the release."""
+    """Check that receipts were withdrawn only from processes that were killed or that ran the released version."""
     assert {call.result for call in orders} == {"shipped"}
     withdrawn = [call.key for call in orders if receipts[call.key] != 1 and call.caller not in cut_off]
     assert not withdrawn, f"delivered and withdrawn: {withdrawn}"
 
 
 def check_ticks(calls: Sequence[Call], recorded: dict[str, str]) -> None:
-    """``calls`` of processes that nothing cut off: what others had begun may be begun again."""
+    """Check that no tick was missed or ran twice.
+
+    ``calls`` must exclude the processes that may have been interrupted, because their ticks may be run again.
+    """
     times = sorted(map(datetime.fromisoformat, recorded))
     missed = [str(one) for one, other in itertools.pairwise(times) if (other - one).total_seconds() != 1]
     assert not missed, f"no tick after {missed}"
@@ -278,7 +285,7 @@ def check_watches(calls: Sequence[Call]) -> None:
 
 
 def check_counts(calls: Sequence[Call]) -> None:
-    """From some count on, and for all, one counts more."""
+    """Check that the counter's values are unique, and that all members switched to the larger increment together."""
     counts = sorted(call.result for call in calls if call.kind == "count" and call.returned is not None)
     steps = [other - one for one, other in itertools.pairwise(counts)]
     assert 0 not in steps, "two got one count"

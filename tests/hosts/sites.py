@@ -1,7 +1,7 @@
-"""A Django site of two workers on each of three hosts, all started at once: together they migrate their database once.
+"""Starts a Django site with two workers on each of three hosts, and checks that each migration runs only once.
 
-``python -m tests.hosts.sites --rounds 20 --seed 1``: in each round there is a new database. In most, the worker that migrates is killed (SIGKILL) in the middle
-of a migration, once or several times, and started again.
+``python -m tests.hosts.sites --rounds 20 --seed 1`` starts all workers at once on a new database in each round. In most
+rounds, the migrating worker is killed with SIGKILL during a migration and restarted, once or several times.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.hosts.network import Host, Hosts
 
 KEY: Final = "5c" * 32
 HOSTS: Final = 3
-WORKERS: Final = 2  # on each
+WORKERS: Final = 2  # per host
 MIGRATIONS: Final = 5
 PEERS: Final = ",".join(f"host{number + 1}:4001" for number in range(HOSTS))
 
@@ -78,7 +78,10 @@ class Sites:
                 (migrations / f"{number:04}.py").write_text(source, encoding="utf-8")
 
     def round(self, kills: int | None = None) -> str:
-        """``kills``: how often the worker that migrates is killed. Returns what happened, or raises ``AssertionError``."""
+        """Migrate a new database, killing the migrating worker ``kills`` times (by default, 0 to 2 times).
+
+        Return a summary, or raise ``AssertionError``.
+        """
         (self._directory / "db.sqlite3").unlink(missing_ok=True)
         (self._directory / "migrations").write_text("")
         began_s = time.monotonic()
@@ -106,12 +109,15 @@ class Sites:
         return next((worker for worker in workers if worker.pid == pid), None) if what == "begins" else None
 
     def _notes(self) -> list[tuple[str, int, int]]:
-        """(begins or ends, which migration, which process), in this order."""
+        """Return the recorded events in order, each as ("begins" or "ends", migration number, process id)."""
         lines = (self._directory / "migrations").read_text().splitlines()
         return [(what, int(number), int(pid)) for what, number, pid in map(str.split, lines)]
 
     def _check(self, killed: set[int]) -> None:
-        """Each migration has run to its end once, one after another; those of a killed process count only if they were committed."""
+        """Check that the migrations ran in order, one at a time, and that each completed once.
+
+        A migration may be repeated if its process was killed, because it may not have been committed.
+        """
         running = by = done = 0
         for what, number, pid in self._notes():
             if what == "begins":

@@ -1,9 +1,10 @@
-"""The network between test hosts: a switch with distance, loss and cuts, in a process of its own.
+"""The switch between test hosts, which simulates latency, packet loss and partitions. It runs in its own process.
 
-``python -m tests.hosts.switch SPACE ...`` gives each of these network namespaces an ``eth0``, numbered from 0, and says ``ready``. Each line on its
-standard input is a ``Network`` as JSON, which holds from then on. It ends when its input does.
+``python -m tests.hosts.switch SPACE ...`` creates an ``eth0`` in each of these network namespaces, and prints
+``ready``. The hosts are numbered from 0. Each line of its standard input is a ``Network`` as JSON, which replaces the
+current settings. It exits when its standard input closes.
 
-The kernel could do this too (netem), but not every kernel has it.
+The kernel's netem could do the same, but not every kernel has it.
 """
 
 from __future__ import annotations
@@ -27,31 +28,31 @@ _TUNSETIFF: Final = 0x400454CA
 _IFF_TAP: Final = 0x0002
 _IFF_NO_PI: Final = 0x1000
 _FRAMES_AT_ONCE: Final = 64
-_QUEUE_S: Final = 0.3  # what waits longer for a slow way is dropped, as routers do
+_QUEUE_S: Final = 0.3  # a frame that would queue longer than this for a slow link is dropped, as in a router
 
 
 @dataclass
 class Network:
-    delay_s: float = 0.0  # one way
+    delay_s: float = 0.0  # the one-way latency
     near: list[int] = field(default_factory=list)  # hosts between which there is no delay
-    loss: float = 0.0  # of all frames
-    cuts: list[list[int]] = field(default_factory=list)  # [0, 1]: nothing that 0 sends reaches 1
-    bits_per_s: float = 0.0  # from each host to each other; 0: no limit
+    loss: float = 0.0  # the fraction of frames that are dropped
+    cuts: list[list[int]] = field(default_factory=list)  # [0, 1] drops all frames from host 0 to host 1
+    bits_per_s: float = 0.0  # the bandwidth from each host to each other host; 0 means unlimited
 
 
 class Switch:
     def __init__(self, ports: Sequence[int]) -> None:
-        """``ports``: a descriptor for each host."""
+        """Create a switch. ``ports`` has the file descriptor of each host's TAP device."""
         self.network = Network()
         self._ports = ports
-        self._where: dict[bytes, int] = {}  # a host's port by its hardware address
-        self._under_way: list[tuple[float, int, int, bytes]] = []  # a heap: when, which frame, to which port
-        self._delayed = 0  # frames so far
-        self._free_s: dict[tuple[int, int], float] = {}  # when the way from one port to another has sent all before
+        self._where: dict[bytes, int] = {}  # maps a MAC address to its port
+        self._under_way: list[tuple[float, int, int, bytes]] = []  # a heap of (due time, sequence number, port, frame)
+        self._delayed = 0  # the number of frames delayed so far
+        self._free_s: dict[tuple[int, int], float] = {}  # when each link will have sent all of its queued frames
         self._random = random.Random(0)
 
     def run(self) -> None:
-        """Until the standard input ends."""
+        """Forward frames until the standard input closes."""
         poll = select.epoll()
         for descriptor in (0, *self._ports):
             poll.register(descriptor, select.EPOLLIN)
@@ -75,7 +76,7 @@ class Switch:
         for _ in range(_FRAMES_AT_ONCE):
             try:
                 frame = os.read(self._ports[port], 1 << 16)
-            except OSError:  # there is no more, or the interface is down
+            except OSError:  # no frame is waiting, or the interface is down
                 return
             to, sender = frame[:6], frame[6:12]
             self._where[sender] = port
@@ -106,12 +107,12 @@ class Switch:
     def _write(self, port: int, frame: bytes) -> None:
         try:
             os.write(self._ports[port], frame)
-        except OSError:  # the interface is down, or has no room
+        except OSError:  # the interface is down, or its buffer is full
             pass
 
 
 def plugged_in(space: str) -> int:
-    """The other end of a new ``eth0`` in this namespace."""
+    """Create a TAP device ``eth0`` in the network namespace ``space``, and return its file descriptor."""
     enter_network(space)
     descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     fcntl.ioctl(descriptor, _TUNSETIFF, struct.pack("16sH", b"eth0", _IFF_TAP | _IFF_NO_PI))

@@ -1,4 +1,4 @@
-"""Some rounds of ``faults.py``."""
+"""Runs a few rounds of the fault injection in ``faults.py``."""
 
 from __future__ import annotations
 

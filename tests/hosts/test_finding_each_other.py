@@ -1,4 +1,4 @@
-"""Hosts that were told nothing of each other but a key, a name or one that all know form one cluster."""
+"""Hosts form one cluster when they share only a key, a DNS name or a rendezvous node."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_three_hosts_with_one_key_find_each_other_on_their_network(hosts: Hosts,
 
 
 def test_hosts_whose_network_comes_up_late_find_each_other(hosts: Hosts) -> None:
-    """As at boot."""
+    """At boot, a service may start before the network is up."""
     hosts.plug_out(*hosts.hosts)
     workers = [begin(host, "lan", expect=3) for host in hosts.hosts]
     time.sleep(3)
@@ -85,12 +85,12 @@ def test_a_host_that_has_only_the_new_key_finds_those_that_changed_to_it(hosts: 
 
 
 def test_hosts_find_each_other_by_one_name_for_all(hosts: Hosts) -> None:
-    """It is in their hosts files; no name server answers."""
+    """The name is only in the hosts files. No name server is running."""
     assert are_one_cluster([begin(host, "dns:app.internal:4001", expect=3) for host in hosts.hosts])
 
 
 def test_the_pods_of_a_stateful_set_find_each_other_by_their_headless_service(hosts: Hosts) -> None:
-    """A pod has its full name in its hosts file, and the name server has the service's addresses and ports."""
+    """Each pod has its own full name in its hosts file. The name server has the service's A and SRV records."""
     service = "app.default.svc.cluster.local"
     records = {f"_tauraft._tcp.{service} SRV": [f"0 0 4001 app-{n}.{service}." for n in range(3)]}
     records |= {f"app-{n}.{service} A": [host.ip] for n, host in enumerate(hosts.hosts)}

@@ -1,4 +1,4 @@
-"""One cluster on three hosts, as docs/running.md has it, whatever the order in which they start."""
+"""Three hosts form one cluster as docs/running.md describes, in whatever order they start."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_the_documented_program_makes_two_hosts_with_one_key_a_cluster(hosts: Ho
 
 
 def documented(note: str) -> str:
-    """A program of docs/running.md."""
+    """Return the program that is marked with ``note`` in docs/running.md."""
     page = (ROOT / "docs/running.md").read_text(encoding="utf-8")
     found = re.search(rf"<!-- typed: {note} -->\n```python\n(.*?)```", page, re.S)
     assert found is not None

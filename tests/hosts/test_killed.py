@@ -1,4 +1,4 @@
-"""Some rounds of what keeps its promises on three hosts while processes are killed: see the modules beside."""
+"""Runs a few rounds of the programs in this folder that kill or restart processes on three hosts."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_clients_see_no_error_while_all_nodes_are_restarted_one_after_another(tm
         here.end()
 
 
-@pytest.mark.timeout(300)  # 20 s of processor time, of which a busy machine gives it little
+@pytest.mark.timeout(300)  # needs 20 s of CPU time, which takes much longer on a busy machine
 @pytest.mark.parametrize("release", ["26de0d3", "c2bb2a7"])
 def test_applications_work_while_their_members_are_updated_to_this_release_and_to_the_next(
     tmp_path: Path, release: str

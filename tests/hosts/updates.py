@@ -1,7 +1,8 @@
-"""Rolling updates of three nodes under load, as ``examples/deploy`` runs them: no client notices more than a pause.
+"""Restarts three nodes under load, as ``examples/deploy`` does, and checks that clients notice only a pause.
 
-``python -m tests.hosts.updates --rounds 10`` restarts one node after another, ``--rounds`` times as the systemd unit and as often as the StatefulSet,
-where each node comes back at another address. The next one is restarted as soon as the last one is ready. Meanwhile five clients write.
+``python -m tests.hosts.updates --rounds 10`` runs ``--rounds`` rolling restarts with the command of the systemd unit,
+and as many with that of the Kubernetes StatefulSet. In the StatefulSet, each node comes back at a new address. A node
+is restarted as soon as the previous one is ready. Five clients write throughout.
 """
 
 from __future__ import annotations
@@ -25,17 +26,17 @@ KEY: Final = "5c" * 32
 NODES: Final = 3
 CLIENTS: Final = 5
 STOP_S: Final = 30  # TimeoutStopSec and terminationGracePeriodSeconds
-TIMEOUT_S: Final = 10  # of a client's calls, unless it asks for another one
+TIMEOUT_S: Final = 10  # the default timeout of a client's calls
 SERVICE: Final = "tauraft.default.svc.cluster.local"
 
 How: TypeAlias = Literal["tauraft.service", "kubernetes.yaml"]
 
-# `systemctl restart` returns when the node says that it is ready, a kubelet asks it every ``periodSeconds``.
+# `systemctl restart` returns as soon as the node reports that it is ready. A kubelet polls every ``periodSeconds``.
 ASKED_EVERY_S: Final[dict[How, float]] = {"tauraft.service": 0.0, "kubernetes.yaml": 5.0}
 
 
 class Updated:
-    """``how``: the file of ``examples/deploy`` that says how nodes are run."""
+    """Three nodes and their clients. ``how`` names the file in ``examples/deploy`` that has the nodes' command."""
 
     def __init__(self, directory: Path, how: How) -> None:
         self.hosts = Hosts(directory, NODES + 1)
@@ -58,9 +59,9 @@ class Updated:
         self._begin_clients()
 
     def update(self) -> float:
-        """All nodes, one after another. Returns how long it took."""
+        """Restart all nodes, one after another, and return how many seconds that took."""
         began_s = time.monotonic()
-        for host in reversed(list(self._nodes)):  # as a StatefulSet does
+        for host in reversed(list(self._nodes)):  # a StatefulSet also updates its pods in reverse order
             self._nodes[host].signal(signal.SIGTERM)
             code = self._nodes[host].process.wait(STOP_S)
             assert code == 0, f"{host.name} ended with {code}: {self._nodes[host].errors}"
@@ -87,7 +88,7 @@ class Updated:
                 time.sleep(every_s or 0.02)
 
     def _begin_clients(self) -> None:
-        """Two reach the nodes over the network. Three more are beside a node each, where there is one on their host."""
+        """Start five clients. With Kubernetes, all are remote. With systemd, three of them share a host with a node."""
         apart = self.hosts[NODES]
         addresses = [f"host{number + 1}:4001" for number in range(NODES)]
         if self._how == "kubernetes.yaml":
@@ -101,7 +102,7 @@ class Updated:
             client.ask(f"kept.update(writes=Writes(cluster, 'client{number}', {TIMEOUT_S}), session=cluster.session)")
 
     def check(self) -> str:
-        """Raises ``AssertionError``. Returns what there is to say."""
+        """Stop the writes, check that none failed or was lost, and return a summary."""
         seen = [client.ask("kept['writes'].end()", 2 * TIMEOUT_S) for client in self._clients]
         written = [key for one in seen for key in one["keys"]]
         errors = [error for one in seen for error in one["errors"]]
@@ -114,7 +115,7 @@ class Updated:
         return f"{len(written)} writes, none lost, no error; longest pauses by client: {pauses} s"
 
     def _serve_names(self) -> None:
-        """As the cluster's DNS does for a headless service. A pod has its own name in its hosts file."""
+        """Serve the DNS records of a Kubernetes headless service, and put each pod's own name in its hosts file."""
         if self._name_server is not None:
             self._name_server.kill()
         apart, pods = self.hosts[NODES], self.hosts.hosts[:NODES]
@@ -141,10 +142,10 @@ def _is_ready(host: Host) -> bool:
         try:
             with urllib.request.urlopen("http://127.0.0.1:8080/readyz", timeout=5) as answer:
                 return bool(answer.status == 200)
-        except OSError:  # it does not listen yet, or says 503
+        except OSError:  # the node is not listening yet, or answers 503
             return False
 
-    with ThreadPoolExecutor(1) as apart:  # the thread stays in that network
+    with ThreadPoolExecutor(1) as apart:  # use a new thread, because it never leaves the host's network namespace
         return apart.submit(ask).result()
 
 

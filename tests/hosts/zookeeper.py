@@ -1,7 +1,8 @@
-"""A program written for ZooKeeper, on three hosts, killed again and again: on tauraft it comes to the same result.
+"""Checks that a ZooKeeper program gets the same result on tauraft, while it is killed repeatedly on three hosts.
 
-``python -m tests.hosts.zookeeper --jobs 500 --seed 1`` runs ``zookeeper_program.py`` as it is on three ZooKeeper servers (Debian's package ``zookeeper``),
-which are not killed; and then, with another import and another address, on tauraft, where its own processes are the servers.
+``python -m tests.hosts.zookeeper --jobs 500 --seed 1`` first runs ``zookeeper_program.py`` unchanged against three
+ZooKeeper servers (Debian's package ``zookeeper``), which are not killed. It then runs the program on tauraft, with only
+the import and the address changed. On tauraft, the program's own processes are the servers.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def has_zookeeper() -> bool:
 
 
 class Programs:
-    """``on``: zookeeper or tauraft."""
+    """One copy of the program on each host. ``on`` is "zookeeper" or "tauraft"."""
 
     def __init__(self, directory: Path, on: str, jobs: int, seed: int) -> None:
         self.random = random.Random(seed)
@@ -67,7 +68,7 @@ class Programs:
         self._programs[host] = host.start(["program.py", ADDRESSES[self._on], host.name, str(self._jobs)])
 
     def round(self) -> str:
-        """Returns which hosts' programs were killed."""
+        """Kill and restart one program or all of them, and return the names of their hosts."""
         all_at_once = self.random.random() < 0.1
         killed = self.hosts.hosts if all_at_once else [self.random.choice(self.hosts.hosts)]
         for host in killed:
@@ -80,7 +81,7 @@ class Programs:
         return ", ".join(host.name for host in killed)
 
     def _wait(self, seconds: float) -> None:
-        """Meanwhile programs that have failed are started again."""
+        """Wait for ``seconds``, and meanwhile restart any program that fails."""
         give_up = time.monotonic() + seconds
         while time.monotonic() < give_up:
             for host, program in self._programs.items():
@@ -93,7 +94,7 @@ class Programs:
         return any(map(_result, self.hosts.hosts))
 
     def results(self, patience_s: float) -> list[str]:
-        """What each program says at the end."""
+        """Wait until every program has written its result, and return the results."""
         give_up = time.monotonic() + patience_s
         while not all(map(_result, self.hosts.hosts)):
             said = "\n".join(program.errors for program in self._programs.values())
@@ -106,7 +107,7 @@ class Programs:
 
 
 def _result(host: Host) -> str:
-    """Empty: there is none yet."""
+    """Return the result of the host's program, or an empty string if there is none yet."""
     file = host.directory / "result"
     return file.read_text() if file.exists() else ""
 

@@ -1,10 +1,11 @@
-"""A program written for ZooKeeper, as its users write them: ``python zookeeper_program.py HOSTS NAME JOBS``.
+"""A typical program for ZooKeeper: ``python zookeeper_program.py HOSTS NAME JOBS``.
 
-All processes of it elect one of them, which puts jobs, numbered from 1 to JOBS, into a queue. All take jobs from there, and add the number of each to a sum that
-a lock protects. It knows nothing of what it runs on: ``zookeeper.py`` gives it another import.
+Its processes elect a leader, which puts the jobs 1 to JOBS into a queue. Every process takes jobs from the queue, and
+adds each job's number to a sum that a lock protects. The program knows nothing about tauraft: ``zookeeper.py`` only
+replaces its import.
 
-Where something fails it ends, as it would when killed, and is started again. When its watches have seen that all is done, it writes the sum to the file ``result``, with how many jobs
-were done, and the party.
+On any error the process exits at once, as if killed, and ``zookeeper.py`` restarts it. When its watches show that all
+jobs are done, it writes the sum, the number of completed jobs and the party's members to the file ``result``.
 """
 
 from __future__ import annotations
