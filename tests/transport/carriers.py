@@ -1,4 +1,4 @@
-"""Two carriers joined by a TCP connection of this host, without the handshakes that come before them."""
+"""Connects two carriers over loopback TCP, skipping the handshakes that normally come first."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ class Session:
 
 
 class Linked:
-    """``left`` has dialled. ``opened``: what it opens arrives there."""
+    """Two connected carriers, of which ``left`` is the dialler. New incoming streams arrive on ``opened``."""
 
     def __init__(self, left: Carrier, right: Carrier, opened: trio.MemoryReceiveChannel[CarrierStream]) -> None:
         self.left, self.right, self.opened = left, right, opened
 
     async def open(self, first: bytes = b"first") -> tuple[CarrierStream, CarrierStream]:
-        """A stream from left to right, and its other end, on which ``first`` has been read."""
+        """Open a stream from left to right, send and receive ``first`` on it, and return both of its ends."""
         here = self.left.open_stream()
         here.send(first)
         self.left.flush()
@@ -89,7 +89,7 @@ async def linked(
 
 
 async def until(condition: Callable[[], bool], reason: str) -> None:
-    """Some conditions are seen by nobody but who looks."""
+    """Poll ``condition`` for up to 10 s. Use this for conditions that no event signals."""
     with trio.move_on_after(10):
         while not condition():
             await trio.sleep(0.001)

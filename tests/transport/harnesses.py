@@ -1,4 +1,4 @@
-"""How the suite starts nodes of each transport."""
+"""Harnesses with which the conformance suite starts nodes of each transport."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class MemoryHarness:
 
 
 class Libp2pHarness:
-    """Real sockets on loopback."""
+    """Starts nodes that use real sockets on loopback."""
 
     def __init__(self, *, encryption_keys: Sequence[bytes] = ()) -> None:
         self._keys = encryption_keys

@@ -1,6 +1,7 @@
-"""A node in a process of its own, to be killed and stopped: ``python -m tests.transport.node_process NAME``.
+"""An echoing node that a test can kill or stop: ``python -m tests.transport.node_process NAME``.
 
-Prints its address; then reads lines ``<peer id> <address>`` of members from its standard input, and lives until that ends.
+It prints its peer id and address. It then reads members from its standard input, as lines of the form ``<peer id>
+<address>``, and exits when the input closes.
 """
 
 from __future__ import annotations

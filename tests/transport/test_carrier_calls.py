@@ -1,4 +1,4 @@
-"""How many functions of ours a message on a real connection enters."""
+"""Limits how many of tauraft's functions are called for a round trip on a real connection."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.counting import Counter
 from tests.transport.carriers import linked
 
 ROUND_TRIPS = 20
-MOST = 39  # hardly above what it takes: lower it with each change that makes the way shorter
+MOST = 39  # just above the current count; lower it whenever a change shortens the path
 
 
 @pytest.mark.skipif(not hasattr(os, "eventfd"), reason="tasks read it, which takes half as many again")

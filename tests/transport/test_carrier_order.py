@@ -1,6 +1,7 @@
-"""Streams of a carrier under whatever load a seed draws: each message arrives whole, once and in its order, and nothing is left behind.
+"""Under a random load, each message on a carrier arrives intact, once and in order, and nothing stays buffered.
 
-The sizes at which the carrier changes its mind (who goes next, how much at once) are small here, so that little data meets all of them.
+The tests lower the thresholds that control the carrier's scheduling and batching, so that little data reaches all of
+them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a forked child inherits of our connections: nothing (SAFETY 6)."""
+"""A forked child inherits none of tauraft's connections (SAFETY 6)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def open_sockets() -> set[int]:
 
 
 def kept_by_a_child(ours: set[int]) -> int:
-    """How many of ``ours`` are still open in a child of fork."""
+    """Fork, and return how many of the sockets in ``ours`` are still open in the child."""
     child = os.fork()
     if child == 0:
         os._exit(len(ours & open_sockets()))

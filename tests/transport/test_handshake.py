@@ -20,7 +20,7 @@ PAYLOAD = make_payload(Ed25519PrivateKey.from_private_bytes(SEED), STATIC_KEY, M
 
 
 class Pipe:
-    """One end of a connection in memory. ``alter`` may change what is written, given its number and its bytes."""
+    """One end of an in-memory connection. ``alter`` may change each write, given its sequence number and its bytes."""
 
     def __init__(self, stream, alter=lambda number, data: data):
         self._stream, self._alter, self._written = stream, alter, 0
@@ -41,7 +41,7 @@ class Pipe:
 
 
 async def both(dialler, listener, dialler_alters=lambda _, data: data, listener_alters=lambda _, data: data):
-    """Run two sides against each other. Return their results, with None for one that refused or waited in vain."""
+    """Run two sides against each other. Return their results, with None for a side that refused or timed out."""
     results = [None, None]
 
     async def side(place, function, pipe):

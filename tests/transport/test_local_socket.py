@@ -1,4 +1,4 @@
-"""The Unix socket between processes of one host: only the same user, complete, cancellable, long paths too."""
+"""Tests the Unix socket between local processes: access control, delivery, cancellation and long paths."""
 
 from __future__ import annotations
 
@@ -281,7 +281,7 @@ def test_connections_without_a_greeting_keep_nobody_out(tmp_path: Path) -> None:
 
 
 def test_a_frame_that_is_read_together_with_the_greeting_is_delivered() -> None:
-    """A node that is still starting sends the reason directly after its greeting."""
+    """A node that is still starting sends the reason why it is not ready directly after its greeting."""
 
     async def story() -> None:
         here, there = socket.socketpair()

@@ -1,4 +1,4 @@
-"""How connections become carriers between real nodes: who is refused, what a relay gets, and that frames keep their order over reconnects."""
+"""Tests how connections between real nodes become carriers: refusals, relays, and frame order across reconnects."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def carriers_of(node: Any) -> list[Any]:
     return list(node._host.muxer.carriers())
 
 
-# Who speaks something else.
+# Protocol versions.
 
 
 def test_a_release_with_no_protocol_in_common_is_refused_with_what_is_to_be_done(caplog, monkeypatch) -> None:
@@ -55,7 +55,7 @@ def test_a_release_with_no_protocol_in_common_is_refused_with_what_is_to_be_done
 @pytest.mark.parametrize(
     ("listener", "agreed"),
     [
-        ([], 1),  # the first release says nothing
+        ([], 1),  # the first release announces no versions
         ([1], 1),
         ([2, 1], 2),
         ([3, 2, 1], 2),
@@ -85,16 +85,16 @@ def test_two_nodes_agree_on_the_newest_protocol_that_both_speak(
     trio.run(story)
 
 
-# The take-over.
+# Taking over the socket after the handshake.
 
 
 def test_what_comes_right_behind_the_last_word_of_the_agreement_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The one that dialled speaks at once, so its first records often arrive with its confirmation."""
+    """The dialler starts sending at once, so its first records often arrive together with its confirmation."""
     slowly = agreement._read_part
 
     async def read_late(session: Any) -> bytes:
         if not session.is_initiator:
-            await trio.sleep(0.05)  # the last word lies there by then, and more
+            await trio.sleep(0.05)  # let the confirmation and the first records arrive
         return await slowly(session)
 
     monkeypatch.setattr(agreement, "_read_part", read_late)
@@ -111,10 +111,10 @@ def test_what_comes_right_behind_the_last_word_of_the_agreement_is_read(monkeypa
 
 
 def test_each_connection_has_its_own_keys_derived_from_both_secrets() -> None:
-    """The one that was said inside the Noise session, and the shared one."""
+    """The two secrets are the sending key that is exchanged inside the Noise session, and the shared cluster key."""
 
     class Session:
-        """What ``agree`` needs of a ``NoiseSession``."""
+        """The part of a ``NoiseSession`` that ``agree`` needs."""
 
         def __init__(self, ours: trio.abc.HalfCloseableStream, is_initiator: bool) -> None:
             self.is_initiator = is_initiator
@@ -176,15 +176,15 @@ def test_nodes_listen_on_one_port_and_have_one_connection() -> None:
 
 
 def listening() -> set[tuple[str, int]]:
-    """In this process."""
+    """Return the IPv4 addresses and ports on which this process listens."""
     return {one.laddr for one in psutil.Process().net_connections("tcp4") if one.status == psutil.CONN_LISTEN}
 
 
-# A relay.
+# Relays.
 
 
 def test_a_connection_through_a_relay_carries_all_that_a_direct_one_does() -> None:
-    """Its ends have no socket of each other's: the records go through the Noise session, over a stream to a third node."""
+    """The two ends share no socket, so their records go through the Noise session, over streams to a third node."""
 
     async def story() -> None:
         async with AsyncExitStack() as stack:
@@ -278,7 +278,7 @@ def test_frames_keep_their_order_and_come_once_while_connections_break() -> None
 
 
 def test_a_connection_that_died_without_a_word_is_given_up_though_the_peer_is_heard_on_another() -> None:
-    """As when its host got another address: it opened a new connection from there, and the old one leads nowhere."""
+    """This happens when a peer's address changes: it connects from the new address, and the old connection is dead."""
 
     async def story() -> None:
         async with AsyncExitStack() as stack:
@@ -289,7 +289,7 @@ def test_a_connection_that_died_without_a_word_is_given_up_though_the_peer_is_he
             (first,) = carriers_of(a)
             await b._host.dial(a.peer_id, split_address(a.addresses[0])[0])  # type: ignore[attr-defined]
             await wait_until(lambda: len(carriers_of(a)) == 2, "a has the other one too")
-            for _ in range(4):  # nothing is heard on it
+            for _ in range(4):  # simulate four ping intervals without incoming data
                 first.beat()
             assert first.end_reason
             await wait_until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way again")
@@ -299,7 +299,7 @@ def test_a_connection_that_died_without_a_word_is_given_up_though_the_peer_is_he
     trio.run(story)
 
 
-# Many namespaces, and far away.
+# Many namespaces, and high latency.
 
 
 def test_a_thousand_namespaces_share_a_connection_and_each_hears_its_own() -> None:
@@ -329,7 +329,7 @@ def test_a_thousand_namespaces_share_a_connection_and_each_hears_its_own() -> No
 
 @asynccontextmanager
 async def far_away(port: int, one_way_s: float) -> AsyncIterator[int]:
-    """A port behind which ``port`` is, so far away."""
+    """Run a TCP proxy to ``port`` that delays each direction by ``one_way_s``, and yield the proxy's port."""
 
     async def carry(source: trio.SocketStream, target: trio.SocketStream) -> None:
         on_their_way, arriving = trio.open_memory_channel[tuple[float, bytes]](10_000)
@@ -377,7 +377,7 @@ def test_between_distant_nodes_as_much_is_under_way_as_the_distance_asks_for() -
                         await trio.sleep(0.01)
                     stream.send(bytes(8 << 20))
                 await receive_count(stream, 4)
-                # With 256 KiB under way each of the two directions would take 6.4 s.
+                # With a window of only 256 KiB, each direction would take 6.4 s.
                 assert trio.current_time() - began < 5
 
     trio.run(story)

@@ -1,4 +1,4 @@
-"""Whoever keeps many connections, perhaps because an application never closes its clients, keeps nobody else out."""
+"""A peer with many connections, such as an application that never closes its clients, cannot lock others out."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PLACES = 4
 
 @asynccontextmanager
 async def client_host() -> AsyncIterator[PeerHost]:
-    """It holds the key, and dials as often as it is told to."""
+    """Run a ``PeerHost`` that has the cluster key, and that opens a new connection for each ``dial``."""
     host = PeerHost(os.urandom(32), (), KeyRing([KEY]))
     await host.start()
     try:

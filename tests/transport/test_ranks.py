@@ -1,4 +1,4 @@
-"""Three ranks of keys, made from one another, and what each of them proves. Covers: SAFETY 43."""
+"""Tests how member, operator and client keys are derived, and what each of them proves. Covers: SAFETY 43."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tauraft.transport.transport import MessageStream, NotAdmitted, StreamClosed
 from tests.transport.harnesses import Libp2pHarness
 
 OLD, NEW = (Key(Rank.MEMBER, bytes([number]) * 32) for number in (1, 2))
-RANKS = (Rank.MEMBER, Rank.OPERATOR, Rank.CLIENT)  # those of keys
+RANKS = (Rank.MEMBER, Rank.OPERATOR, Rank.CLIENT)  # the ranks of keys, as opposed to join tokens
 CONTEXT = StreamContext("/raft/v1/x", "/x", "alice", "bob")
 
 
@@ -31,7 +31,7 @@ def ring(*keys: Key) -> KeyRing:
 
 
 def proven(initiator_ring: KeyRing, responder_ring: KeyRing) -> Rank:
-    """The rank that the responder believes, when both have the same keys for what follows."""
+    """Run the key handshake, check that both sides derive matching keys, and return the rank that the responder saw."""
     initiator, responder = Initiator(initiator_ring, CONTEXT, bytes(32)), Responder(responder_ring, CONTEXT, bytes(32))
     confirmation, ours = initiator.confirm(responder.answer(initiator.hello()))
     theirs = responder.finish(confirmation)
@@ -88,7 +88,7 @@ def test_whoever_claims_a_higher_rank_than_he_has_proves_nothing() -> None:
     for claimed in (Rank.MEMBER, Rank.OPERATOR):
         with pytest.raises(WrongKey):
             proven(ring(Key(claimed, client.secret, client.members if claimed is Rank.OPERATOR else b"")), ring(OLD))
-    # The same with a rank that was changed in what he says, and a tag under the key that he has.
+    # The client also fails if it raises the rank in its greeting, and authenticates with its real key.
     initiator, responder = Initiator(ring(client), CONTEXT, bytes(32)), Responder(ring(OLD), CONTEXT, bytes(32))
     raised = bytes([Rank.MEMBER.value]) + initiator.hello()[1:]
     with pytest.raises((WrongKey, BrokenRecord)):
@@ -115,10 +115,10 @@ def test_a_join_token_proves_what_it_says_and_nothing_else() -> None:
 
 
 def test_a_client_does_not_take_another_client_for_a_member() -> None:
-    """All clients have the same key. One of them listens, and says what it can."""
+    """All clients share one key, so a client could listen for connections and try to pose as a member."""
     client = OLD.derive(Rank.CLIENT)
     poser = KeyRing([NEW.encode()])
-    poser._made = {Rank.CLIENT: (client,)}  # the right key, and a private one of his own
+    poser._made = {Rank.CLIENT: (client,)}  # the correct client key, but the private key of another cluster
     with pytest.raises(WrongKey, match="may be posing as a member"):
         proven(ring(client), poser)
     with pytest.raises(WrongKey):
@@ -192,7 +192,7 @@ def test_connections_end_with_the_key_that_they_were_agreed_on_with() -> None:
 
 
 def test_members_connections_do_not_end_all_at_once() -> None:
-    """Followers that lose their leader together elect another one."""
+    """Followers that lost their connections to the leader at the same time would elect a new leader."""
 
     async def story() -> None:
         ended: dict[str, float] = {}

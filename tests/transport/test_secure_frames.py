@@ -1,4 +1,4 @@
-"""The shared key: agreement, what is refused, and that both sides are told."""
+"""Tests the handshake that checks the shared key: agreement, refusals, and that both sides learn of a mismatch."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_a_changed_answer_is_refused() -> None:
     initiator = Initiator(KeyRing([OLD]), CONTEXT, bytes(32))
     responder = Responder(KeyRing([OLD, NEW]), CONTEXT, bytes(32))
     answer = responder.answer(initiator.hello())
-    stripped = answer[:-32]  # as if the newer key were not there, to bring us back to the old one
+    stripped = answer[:-32]  # a downgrade attempt: hide the newer key, so that the old one is used
     confirmation, _ = initiator.confirm(stripped)
     with pytest.raises(WrongKey):
         responder.finish(confirmation)
@@ -160,7 +160,7 @@ def test_both_sides_are_told_of_a_wrong_key(others: tuple[bytes, ...]) -> None:
             with pytest.raises(WrongKey):
                 await a.connect(NAMESPACE, addresses=b.addresses)
             await wait_until(lambda: told["a"] == [b.peer_id] and told["b"] == [a.peer_id], "both are told")
-            # Raft's frames neither.
+            # The channel for Raft's frames cannot connect either.
             pair = Pair(a, b)
             pair.channel_a.set_members({b.peer_id: b.addresses})
             await wait_until(lambda: len(told["a"]) > 1 and len(told["b"]) > 1, "both are told again")

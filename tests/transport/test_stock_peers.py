@@ -46,7 +46,7 @@ def test_peer_ids_and_payloads_have_the_same_bytes_as_the_librarys(seed):
     keys, static_key = ed25519.create_new_key_pair(seed), x25519.create_new_key_pair().public_key
     assert peer_id_of(seed) == str(ID.from_pubkey(keys.public_key))
     signature = make_handshake_payload_sig(keys.private_key, static_key)
-    for muxers in (MUXERS, MUXERS * 10):  # the longer list needs a length of two bytes
+    for muxers in (MUXERS, MUXERS * 10):  # the longer list needs a two-byte length field
         theirs = NoiseHandshakePayload(keys.public_key, signature, NoiseExtensions(stream_muxers=list(muxers)))
         ours = make_payload(Ed25519PrivateKey.from_private_bytes(seed), static_key.to_bytes(), muxers)
         assert ours == theirs.serialize()

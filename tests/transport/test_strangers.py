@@ -1,4 +1,7 @@
-"""Who has proven nothing yet: what he says ends nothing but his own connection, and what he holds keeps nobody out (SAFETY 42)."""
+"""Tests the limits on unauthenticated peers, which are called *strangers* (SAFETY 42).
+
+A stranger's input can close only its own connection, and the resources that it holds cannot lock others out.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ KEY = bytes(range(32))
 
 
 def line(text: bytes) -> bytes:
-    """As multistream-select has it, where it is short."""
+    """Encode ``text`` as a multistream-select message. It must be short enough for a one-byte length."""
     return bytes([len(text) + 1]) + text + b"\n"
 
 
@@ -55,7 +58,7 @@ WORDS = {
 
 @asynccontextmanager
 async def stranger_at(node: Transport) -> AsyncIterator[Carrier]:
-    """The connection of somebody who has a way to the port, and no key. Where the node has one, that ends here: ``WrongKey``."""
+    """Connect to ``node`` without a key, and yield the carrier. Raise ``WrongKey`` if the node has a key."""
     host = PeerHost(os.urandom(32), ())
     await host.start()
     try:
@@ -67,7 +70,10 @@ async def stranger_at(node: Transport) -> AsyncIterator[Carrier]:
 
 @asynccontextmanager
 async def node_and_client(*keys: bytes) -> AsyncIterator[tuple[Transport, Transport]]:
-    """Without a key a stranger gets furthest: he is one until he is admitted to a namespace."""
+    """Start a node that serves ``echo``, and a client, both with ``keys``.
+
+    A stranger gets furthest if there are no keys: it can connect, and stays a stranger until a namespace admits it.
+    """
     harness = Libp2pHarness(encryption_keys=keys)
     async with harness.start("node") as node, harness.start("client") as client:
         node.serve(NAMESPACE, echo)
@@ -126,8 +132,9 @@ def test_whatever_a_stranger_says_on_a_connection_the_node_goes_on(what: bytes) 
 
 
 def test_who_proposes_one_protocol_after_another_is_soon_given_up(caplog: pytest.LogCaptureFixture) -> None:
-    """He says two bytes for each, and it is answered without a pause in which others had their turn. It is no news: so does a peer whose
-    namespaces are not here yet.
+    """Each proposal costs the peer only two bytes, and the node answers it without yielding to other tasks.
+
+    The refusal is not logged at INFO level, because a starting peer also proposes namespaces that are not served yet.
     """
     proposals = line(b"/multistream/1.0.0") + 20_000 * line(b"")
 
@@ -173,7 +180,7 @@ def test_a_handler_that_fails_ends_its_stream_alone() -> None:
 
 
 def test_a_stranger_who_says_much_is_cut_off() -> None:
-    """The muxer tells him how much he may send, and keeps all that he sends anyway."""
+    """Flow control alone is not enough, because a stranger can ignore its credit and the node buffers what it sends."""
 
     async def story() -> None:
         async with node_and_client() as (node, client):
@@ -185,7 +192,7 @@ def test_a_stranger_who_says_much_is_cut_off() -> None:
 
 
 def test_a_stranger_whom_the_node_has_dialled_is_cut_off_too() -> None:
-    """Somebody may listen where a member was."""
+    """A stranger may be listening at the former address of a member."""
 
     async def story() -> None:
         async with node_and_client() as (node, client):
@@ -206,7 +213,7 @@ async def say_much(muxed: Carrier) -> None:
         with suppress(PeerUnreachable, StreamClosed):
             stream = muxed.open_stream()
             await stream.write(bytes(UNAUTHENTICATED_BYTES // 4))
-    with trio.fail_after(5):  # who only says nothing more has twice as long
+    with trio.fail_after(5):  # a stranger that is merely silent is disconnected only after 10 s
         while not muxed.end_reason:
             await trio.sleep(0.01)
 
@@ -215,7 +222,7 @@ async def say_much(muxed: Carrier) -> None:
 def test_who_is_known_and_sends_what_nobody_reads_is_cut_off_and_the_others_are_served(
     kind: Kind, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Though it keeps to its credit."""
+    """The peer is disconnected even though it stays within its flow control credit."""
     monkeypatch.setattr(muxer, "MAX_UNREAD_BYTES", 6 << 20)
 
     async def never_read(stream: MessageStream) -> None:
@@ -267,7 +274,7 @@ def test_what_waits_for_a_client_that_reads_nothing_is_bounded_over_all_its_stre
 
 
 def test_what_waits_for_a_member_s_log_takes_no_room_from_answers() -> None:
-    """A member is far away, or slow, and an application in its process is a client of this node."""
+    """A slow member has a replication backlog, and an application in its process is a client of this node."""
 
     async def story() -> None:
         async with node_and_client(KEY) as (node, member):
@@ -297,7 +304,7 @@ def test_a_stranger_has_a_few_streams_and_whoever_proves_a_key_has_many() -> Non
                 streams = [muxed.open_stream() for _ in range(UNAUTHENTICATED_STREAMS + 1)]
                 for stream in streams:
                     await stream.write(line(b"/multistream/1.0.0"))
-                await until_end(streams[-1], patience_s=1.5)  # the others are given up after 2 s
+                await until_end(streams[-1], patience_s=1.5)  # the other streams time out only after 2 s
             open_ones = [
                 await client.connect(NAMESPACE, addresses=node.addresses) for _ in range(3 * UNAUTHENTICATED_STREAMS)
             ]
@@ -359,7 +366,7 @@ def test_when_the_places_of_strangers_are_taken_the_longest_there_makes_way() ->
 
 
 def test_who_opens_connection_after_connection_takes_no_places_of_others() -> None:
-    """Else nobody farther away than his next hundred connections could ever prove a key."""
+    """Otherwise a flood of connections would evict every distant peer before it could finish its handshake."""
 
     async def story() -> None:
         async with node_and_client(KEY) as (node, _):
@@ -384,7 +391,7 @@ def test_addresses_that_one_host_may_take_as_it_likes_are_of_one_origin() -> Non
 def test_strangers_begin_handshakes_in_turn_and_who_has_the_key_does_not_wait_for_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A handshake costs the node milliseconds, and a stranger next to nothing."""
+    """A handshake costs the node milliseconds of CPU time, and costs a stranger almost nothing."""
     monkeypatch.setattr(guarded_tcp, "HANDSHAKES_PER_S", 0.1)
     monkeypatch.setattr(guarded_tcp, "HANDSHAKES_AT_ONCE", 1)
 
@@ -515,7 +522,7 @@ def test_of_the_addresses_that_a_peer_tells_only_those_are_known_that_are_some()
 
 
 def test_the_librarys_own_protocols_are_not_served() -> None:
-    """They take words and memory from anyone."""
+    """Serving libp2p's identify and ping protocols would let any peer send input to the node and use its memory."""
 
     async def story() -> None:
         async with node_and_client() as (node, _), stranger_at(node) as carrier:

@@ -1,4 +1,4 @@
-"""Who opens thousands of streams holds up nobody who opens one."""
+"""A peer that opens thousands of streams does not delay a peer that opens one."""
 
 from __future__ import annotations
 
