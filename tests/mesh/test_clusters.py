@@ -72,7 +72,7 @@ def contents(directory: Path) -> dict[Path, bytes]:
 async def test_three_members_form_a_cluster_among_their_hosts_peers_and_open_no_port(tmp_path: Path) -> None:
     async with hosts("abc") as (a, b, c):
         await connect(b, a)
-        await connect(c, a)  # b and c have not met
+        await connect(c, a)  # b and c are not connected to each other
         ports = listening_ports()
         async with started(*(member(host, tmp_path, expect=3) for host in (a, b, c))) as clusters:
             await clusters[1].kv.put("greeting", b"hello")
@@ -296,7 +296,8 @@ async def test_a_data_directory_of_another_identity_is_refused_and_not_changed(t
         both = f"belongs to the peer {a.get_id()}, but the libp2p host is {b.get_id()}"
         async with founder(a, tmp_path, data_dir=tmp_path) as cluster:
             await cluster.kv.put("greeting", b"hello")
-            with pytest.raises(DataDirectoryError, match=both):  # as a standby
+            # while the directory is in use, so b would be a standby
+            with pytest.raises(DataDirectoryError, match=both):
                 await founder(b, tmp_path, data_dir=tmp_path).start()
         before = contents(tmp_path)
         with pytest.raises(DataDirectoryError, match=both):

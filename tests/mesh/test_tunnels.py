@@ -1,4 +1,4 @@
-"""Tunnels limit what strangers can use, and do no harm to the application's host."""
+"""Tunnels limit the resources of unauthenticated peers (strangers), and do not disturb the application's host."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ PATIENT = {"timeout": 30_000.0}
 
 
 class Policy:
-    """Refuses the pairs of rank and action in ``refused``, and records what it is asked about ``peer_id``."""
+    """Refuses the (rank, action) pairs in ``refused``, and records the authorization checks for ``peer_id``."""
 
     def __init__(self, peer_id: str) -> None:
         self.peer_id = peer_id
@@ -290,7 +290,8 @@ def test_any_member_serves_a_peer_and_only_local_reads_work_without_a_majority(p
             assert send(member, "set", {"key": "k", "value": bytes([number]), **PATIENT}) == SUCCESS
             authorizers.append(sum(("client", "submit:tauraft.kv/Put") in policy.asked for policy in policies))
             assert send(members[number - 1], "get", {"key": "k", **BARRIER})["value"] == bytes([number])
-        assert max(authorizers) >= 2  # the leader was asked about the peer too, and not about the forwarding member
+        # The leader also authorized the original peer, and not the member that forwarded the command.
+        assert max(authorizers) >= 2
 
         first, last, ids = members[0], members[1], {member.peer_id for member in members}
         eventually(lambda: send(last, "clusterInfo", {})["leader"] in ids, "a leader is named", TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""The key that opens a sealed body decides the sender's rank, and a body opens only once."""
+"""The key that decrypts a sealed body determines the sender's rank, and a replayed body is refused."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ KEY = bytes(32)
 
 
 class Bench:
-    """A server behind a gate. It is also the server's member, whose commands wait for ``may_finish``."""
+    """A server behind a ``Gate``. This object also fakes the server's member. Commands wait for ``may_finish``."""
 
     keys = (Key(Rank.MEMBER, KEY),)
 
