@@ -1,4 +1,4 @@
-"""Processes of `tauraft up --http`, and how to ask them."""
+"""Starts `tauraft up --http` processes, and sends requests to them."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Nodes:
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("TAURAFT_")} | {
             "TAURAFT_STATE_DIR": str(directory)
         }
-        self.running: dict[str, subprocess.Popen[str]] = {}  # by the address of their HTTP server
+        self.running: dict[str, subprocess.Popen[str]] = {}  # keyed by the address of the HTTP server
 
     def command(self, name: str, *options: str) -> list[str]:
         data_dir = str(self.directory / name)

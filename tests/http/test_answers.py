@@ -1,4 +1,4 @@
-"""What the three addresses answer, by what a node measures."""
+"""Tests how the responses of the health and metrics endpoints follow from a node's metrics."""
 
 from __future__ import annotations
 

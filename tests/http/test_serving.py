@@ -1,4 +1,4 @@
-"""`tauraft up --http` and ``tauraft.http.serve``, asked as a supervisor and Prometheus do."""
+"""Queries `tauraft up --http` and ``tauraft.http.serve`` as a supervisor and Prometheus would."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def value_of(text: str, name: str) -> float:
 
 
 class WithoutLeader(MemoryCluster):
-    """Whoever needs the leader waits until it is ``found``."""
+    """A cluster whose queries block until ``found`` is set, as if it had no leader."""
 
     found = threading.Event()
 
@@ -39,7 +39,7 @@ class WithoutLeader(MemoryCluster):
 
 
 class TestServe:
-    """In the process of an application."""
+    """Tests ``tauraft.http.serve`` inside an application's process."""
 
     def test_the_logs_of_an_application_on_uvicorn_lose_nothing_and_gain_nothing(
         self, caplog: pytest.LogCaptureFixture
@@ -185,7 +185,7 @@ def test_systemd_is_told_that_a_node_serves_lives_and_ends(nodes: Nodes, tmp_pat
         assert said == b"STOPPING=1"
         assert process.wait(PATIENCE_S) == 0
 
-        nodes.start("1", NOTIFY_SOCKET=path)  # `systemctl restart`
+        nodes.start("1", NOTIFY_SOCKET=path)  # as after `systemctl restart`
         assert systemd.recv(100) == b"READY=1"
 
 

@@ -9,6 +9,6 @@ from tests.http.api.served import Served, new_cluster, serving
 
 @pytest.fixture(scope="module")
 def api() -> Iterator[Served]:
-    """One server for all tests of a file. Each test uses names of its own."""
+    """Run one server for all tests of a module. Each test must use its own names for keys, locks and queues."""
     with new_cluster() as cluster, serving(cluster) as served:
         yield served

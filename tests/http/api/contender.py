@@ -46,7 +46,7 @@ class Contender:
 
     async def consume(self) -> None:
         while not self.is_told("done"):
-            # A wait that runs out during an election raises Unavailable, and is withdrawn in the background.
+            # A wait that times out during an election raises Unavailable, and is withdrawn in the background.
             job = None
             with suppress(tauraft.QueueEmpty, tauraft.WaitTimeout, tauraft.Unavailable):
                 job = await self.client.queue("jobs").claim(timeout=WAIT_S, visibility=3600)

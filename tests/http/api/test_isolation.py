@@ -1,4 +1,4 @@
-"""One caller can neither share another's session by accident, nor stall or exhaust the member that serves both."""
+"""A caller must not share another caller's session by accident, or stall or exhaust the member that serves both."""
 
 from __future__ import annotations
 

@@ -40,7 +40,8 @@ def test_the_commands_print_what_the_page_shows(nodes: Nodes, tmp_path: Path) ->
     nodes.said(address)
     script = "".join(f"{command}\necho '{SEPARATOR}'\n" for command, _, _ in steps)
     script = script.replace("127.0.0.1:8080", address).replace("/raft/app", f"{NAMESPACE} --data-dir node")
-    # The page's watch ends after a second. Here it ends with its last line, so that the machine's speed does not matter.
+    # The page's watch ends after a second. Stop it after its last expected line instead, so that the machine's speed
+    # does not matter.
     script = re.sub(r"(?m)^(api .*)&wait=1(.*)$", r"head -n 7 <(exec 2>/dev/null; \1\2)", script)
     environment = nodes.environment | {"PYTHON": sys.executable, "SELECT": SELECT, "no_proxy": "*"}
     ran = subprocess.run(

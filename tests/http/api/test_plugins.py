@@ -1,4 +1,4 @@
-"""Anybody's plugin adds routes through ``tauraft_http_routes``."""
+"""A third-party plugin adds routes through the hook ``tauraft_http_routes``."""
 
 from __future__ import annotations
 

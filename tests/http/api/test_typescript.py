@@ -42,7 +42,8 @@ class Members:
 
     def __init__(self, nodes: Nodes, key_file: Path) -> None:
         self.nodes, self.key_file = nodes, key_file
-        self.listen = {free_address(): free_address() for _ in range(3)}  # by the address of the HTTP server
+        # maps each member's HTTP address to its listen address
+        self.listen = {free_address(): free_address() for _ in range(3)}
 
     def start(self, address: str) -> None:
         options = [
@@ -145,7 +146,7 @@ def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed
         journal.wait_for("stopped")
         journal.wait_until("every item is acknowledged", lambda: journal.details("ack") >= journal.details("put"))
         with tauraft.Client(NAMESPACE, list(members.listen.values()), key_file=key_file, timeout=PATIENCE_S) as client:
-            # The sessions are still open, so nothing that was left behind has been cleaned up by their end.
+            # The sessions are still open, so closing them cannot have cleaned up a leaked lock or claim.
             journal.wait_until("the lock is released", lambda: client.lock("shared").info().holder is None)
             stats = client.queue("jobs").stats()
         (tmp_path / "done").touch()

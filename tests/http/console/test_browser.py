@@ -1,6 +1,6 @@
-"""The console in Chromium: by keyboard, on a phone, in both colour schemes, while things change and a leader is killed.
+"""Tests the console in Chromium: by keyboard, on a phone, in both colour schemes, with live updates and a failover.
 
-With ``PICTURES_IN=docs/pictures`` it also renews the pictures of the documentation.
+With ``PICTURES_IN=docs/pictures``, these tests also regenerate the screenshots of the documentation.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tauraft.Cluster]:
-    """One that looks like a working day."""
+    """Run a cluster with realistic keys, locks, queue items and a cron job."""
     data_dir = tmp_path_factory.mktemp("shop")
     with ExitStack() as stack:
         made = stack.enter_context(tauraft.Cluster("/raft/shop", data_dir=data_dir, discovery=[], label="web-1"))
@@ -81,7 +81,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tauraft.Cluste
         made.group("workers").join()
 
         def wait_for_it() -> None:
-            with suppress(tauraft.TauraftError):  # until the end
+            with suppress(tauraft.TauraftError):  # waits until the fixture closes the client
                 workers[0].lock("invoice-1", reason="a customer waits").acquire()
 
         threading.Thread(target=wait_for_it, daemon=True).start()
@@ -95,7 +95,7 @@ def address(cluster: tauraft.Cluster) -> Iterator[str]:
 
 
 def opened(browser: Browser, address: str, cluster: Any = None, **options: Any) -> Page:
-    """A page of an operator, or of a stranger. It fails the test if the console's script or policy makes an error."""
+    """Open a browser page that fails the test on a script error. With ``cluster``, sign in as an operator."""
     context = browser.new_context(viewport=options.pop("viewport", DESK), **options)
     if cluster is not None:
         name, _, value = Visitor(address, cluster, is_operator=True).cookie.partition("=")
@@ -110,7 +110,7 @@ def go(page: Page, address: str, name: str) -> None:
     page.goto(f"http://{address}/console/{name}")
 
 
-@pytest.mark.timeout(300)  # every page in two sizes, which a busy machine draws slowly
+@pytest.mark.timeout(300)  # loads every page in two sizes, which is slow on a busy machine
 def test_on_a_phone_and_at_a_desk_nothing_is_cut_off(
     browser: Browser, address: str, cluster: tauraft.Cluster, tmp_path: Path
 ) -> None:
@@ -255,7 +255,7 @@ def test_a_link_signs_in_once_it_is_opened(
 ) -> None:
     code = secrets.token_urlsafe()
     cluster.submit(AdmitOperator(hash_of(code), Owner(label="alice")))
-    for method in ("GET", "HEAD"):  # a chat program shows what the link leads to
+    for method in ("GET", "HEAD"):  # a chat program's link preview must not use up the code
         assert Visitor(address).ask(method, f"/console/enter?code={code}")[0] == 200
     page = opened(browser, address, java_script_enabled=has_scripts)
     page.goto(f"http://{address}/console/enter?code={code}")
@@ -267,7 +267,8 @@ def test_a_link_signs_in_once_it_is_opened(
 
 def test_the_slider_shows_the_past(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
     cluster.kv.put("slid", b"before")
-    # The slider shows how each second began, and the first press leaves the present one: two seconds must begin in between.
+    # The slider shows the state at the start of each second, and the first key press skips the current second. Two new
+    # seconds must therefore begin between the two writes.
     time.sleep(2.1)
     cluster.kv.put("slid", b"after")
     page = opened(browser, address, cluster)
@@ -310,7 +311,7 @@ def test_a_page_goes_on_when_the_leader_is_killed_and_says_when_its_node_is(brow
     page.get_by_text("no leader").wait_for()
 
     def shows(past: str, told: str) -> bool:
-        """Not what is asked in the moment in which the node loses its session."""
+        """Return whether the page contains ``told``. Callers retry, since a request fails if the session ends."""
         return told in reader.ask("GET", f"/console/locks?{past}")[1]
 
     wait_until("the past needs no leader", lambda: shows(f"at={then}", "after the leader"))

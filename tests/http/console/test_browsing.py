@@ -1,4 +1,4 @@
-"""``cluster.tables`` and ``cluster.browse``: rows of any table, as SQL would show them."""
+"""Tests ``cluster.tables`` and ``cluster.browse``, which return the rows of any table as SQL would show them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_each_page_goes_on_where_the_last_one_ended(cluster: MemoryCluster) -> N
         while True:
             page = cluster.browse("tauraft_kv_kv", limit=7, cursor=cursor, reverse=reverse)
             found += [row["key"] for row in page]
-            if deletes:  # it also goes on where the last row is gone
+            if deletes:  # the cursor must work even if the last row that it returned was deleted
                 cluster.kv.delete(found[-1])
             cursor = page.cursor
             if cursor is None:

@@ -1,4 +1,4 @@
-"""What the console shows to whom, and what it lets them do. ``test_browser.py`` looks at it in a browser."""
+"""Tests what each kind of visitor can see and do in the console. ``test_browser.py`` tests it in a real browser."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def mistaken(change: Change) -> str:
 
 
 class WithPage:
-    """A plugin of somebody else."""
+    """A third-party plugin that adds pages to the console."""
 
     @hookimpl
     def tauraft_fsms(self) -> list[type[FSM]]:
@@ -92,7 +92,7 @@ class WithPage:
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[tauraft.Cluster]:
     with tauraft.Cluster("/raft/shown", storage="memory", plugins=[WithPage()], label=NASTY) as cluster:
-        cluster.sql("SELECT 1")  # in memory, history begins with the first query
+        cluster.sql("SELECT 1")  # with in-memory storage, history is recorded only from the first SQL query on
         yield cluster
 
 
@@ -363,7 +363,7 @@ def test_strangers_leave_room_for_those_who_have_signed_in(address: str, reader:
         connection.request("GET", "/console/live", headers={"Cookie": cookie})
         response = connection.getresponse()
         if response.status == 200:
-            response.readline()  # it has begun
+            response.readline()  # wait until the event stream has started
         return response.status
 
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""`tauraft console` with keys of every rank, and where it finds the console."""
+"""Tests `tauraft console`: signing in with a key of each rank, and choosing the console's address."""
 
 from __future__ import annotations
 

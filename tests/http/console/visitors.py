@@ -1,4 +1,4 @@
-"""Visitors of a console: without a browser, but with a cookie."""
+"""An HTTP client for the console that keeps its cookie, for tests that need no browser."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tauraft_primitives.console.messages import Admit, AdmitOperator, hash_of
 
 
 class Visitor:
-    """``cluster`` lets them in, unless they stay a stranger."""
+    """A visitor of the console. It signs in through ``cluster``, or stays anonymous if ``cluster`` is None."""
 
     def __init__(self, address: str, cluster: Any = None, *, is_operator: bool = False) -> None:
         self.address, self.cookie = address, ""
@@ -23,7 +23,7 @@ class Visitor:
 
     @classmethod
     def by_link(cls, address: str, link: str) -> Visitor:
-        """Somebody who opens what `tauraft console` printed."""
+        """Return a visitor that has signed in with a link that `tauraft console` printed."""
         visitor = cls(address)
         status, text, _ = visitor.ask("GET", link.removeprefix(f"http://{address}"))
         code = link.partition("?code=")[2]
