@@ -1,4 +1,4 @@
-"""What a node leaves on its disk when it is closed."""
+"""Tests which snapshot, if any, a node writes when it is closed."""
 
 from __future__ import annotations
 

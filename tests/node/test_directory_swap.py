@@ -1,4 +1,4 @@
-"""A directory is replaced as a whole, wherever the power fails."""
+"""A directory is replaced atomically, at whatever moment the power fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node says at its start about a plugin that was edited, or that an earlier release activated despite a flaw."""
+"""Tests the startup warnings about a plugin that was edited, or that an earlier version activated despite a flaw."""
 
 from enum import Enum
 

@@ -1,4 +1,4 @@
-"""An exception in a plugin's hook, or in an object that the hook returns, stays that plugin's own."""
+"""An exception in a plugin's hook, or in an object that the hook returns, is contained and blamed on that plugin."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_a_hook_wrapper_still_sees_the_answers_of_the_other_plugins() -> None:
 
 
 class Flaky:
-    """A discoverer that fails the first time that ``broken`` is called."""
+    """A discoverer whose method named ``broken`` fails on its first call."""
 
     name, minimum_s = "acme.flaky", 0.0
 

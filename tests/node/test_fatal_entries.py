@@ -1,4 +1,4 @@
-"""An entry that ends a node at each start is identified, and `tauraft recover --skip-entry` gets past it."""
+"""A log entry that crashes a node at each start is identified, and `tauraft recover --skip-entry` gets past it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def output_of(result: Result) -> str:
 
 
 def advised(text: str) -> list[str]:
-    """Return the option of the command that an error recommends."""
+    """Return the last option and its value from the command that the error message ``text`` recommends."""
     found = re.search(r"`(tauraft .*?)`", text)
     assert found is not None, text
     return shlex.split(found[1])[-2:]

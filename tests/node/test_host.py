@@ -1,4 +1,4 @@
-"""The namespaces of one process: opened by its own users and for other processes of the host, ended, and opened again."""
+"""Tests how ``NodeHost`` opens, closes and reopens namespaces, for its own process and for other local processes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OPTIONS = cluster_options("/raft/host", {"storage": "memory"})
 
 
 class Lives:
-    """In place of what a namespace does while it runs: who is at work on its files, and that leaving them takes a while."""
+    """Replaces the main task of a namespace with a stub that is slow to stop, and counts how many run at once."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.at_work = 0
@@ -160,7 +160,7 @@ def test_one_that_failed_makes_way_for_the_next(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_node_that_closes_opens_nothing_for_others_any_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A stand-by comes back as soon as it is cut off: served once more, it would keep the process it waits for from ending."""
+    """A disconnected standby reconnects at once. Serving it again would keep the closing process from exiting."""
     lives = Lives(monkeypatch)
 
     async def story() -> None:
@@ -177,7 +177,7 @@ def test_a_node_that_closes_opens_nothing_for_others_any_more(monkeypatch: pytes
 
 
 def test_a_standby_that_would_hide_the_node_does_not_take_it_over(tmp_path: Path) -> None:
-    """The process that ran the node meanwhile gave it an address; this one was started before that."""
+    """The standby starts first. The process that runs the node then records a listen address that the standby lacks."""
 
     def host(**options: Any) -> Any:
         clock = SimpleNamespace(monotonic_ns=lambda: int(trio.current_time() * 1e9))
