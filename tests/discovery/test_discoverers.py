@@ -54,9 +54,9 @@ def test_the_file_of_a_dead_process_is_ignored_and_removed(tmp_path: Path, chang
 
 
 def in_a_container(record: Path, *, network: str = "") -> None:
-    """As a node in another container writes it: its process has a number that here nobody has, or another one."""
+    """Rewrite a node's record as if it came from another container, with a process id that is meaningless here."""
     told = json.loads(record.read_text()) | {"pid": 2**22 + 7, "pids": "pid:[1]"}
-    with record.open("r+") as file:  # the same file, which the node has locked
+    with record.open("r+") as file:  # edit in place, because the node holds a lock on this file
         json.dump(told | ({"network": network} if network else {}), file)
         file.truncate()
 
@@ -66,7 +66,7 @@ def test_a_node_in_another_container_is_found_until_it_ends(tmp_path: Path) -> N
     anyio.run(there.announce, "one", ["/ip4/127.0.0.1/tcp/1"])
     in_a_container(tmp_path / "d/one.json")
     assert [found.peer_id for found in LocalHostDiscoverer(tmp_path / "d").look()] == ["one"]
-    there.free_lock()  # as when its process is killed
+    there.free_lock()  # the lock is also released when the node's process is killed
     assert LocalHostDiscoverer(tmp_path / "d").look() == []
     assert not (tmp_path / "d/one.json").exists()
 
@@ -95,7 +95,7 @@ def test_another_host_that_shares_the_directory_keeps_its_record(
 
 
 def test_a_record_that_somebody_removed_is_written_again(tmp_path: Path) -> None:
-    """A cleaner does so, and an older release in another container."""
+    """A cleaner of temporary files may remove the record, and so may an older tauraft version in another container."""
     own = LocalHostDiscoverer(tmp_path / "d")
 
     async def story() -> None:

@@ -1,4 +1,4 @@
-"""SRV records of name servers that are threads of this test."""
+"""Tests the lookup of SRV records, against name servers that run in threads of the test."""
 
 from __future__ import annotations
 

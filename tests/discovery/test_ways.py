@@ -1,4 +1,4 @@
-"""What ``discovery=`` can name, and what a node makes of it."""
+"""Tests how the values of ``discovery=`` are parsed, and which discoverers a node creates from them."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_who_looks_on_other_hosts_must_be_reached_from_there() -> None:
 
 def test_a_node_uses_all_that_it_is_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
-    wanted = ("local", "dns:db:4001", "rendezvous:/ip4/10.0.0.5/tcp/4001", "acme.dns")  # the last one is a plugin's
+    wanted = ("local", "dns:db:4001", "rendezvous:/ip4/10.0.0.5/tcp/4001", "acme.dns")  # "acme.dns" is left to a plugin
     assert discoverers(*wanted, peers=("/ip4/10.0.0.6/tcp/4001",)) == ["peers", "local", "dns", "rendezvous"]
 
 
